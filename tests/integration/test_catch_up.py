@@ -1,4 +1,4 @@
-"""A control plane from an old ISO, beside a real etcd and the content service of another control plane."""
+"""Machines from old ISOs, beside a real etcd and the content service of a control plane."""
 
 from __future__ import annotations
 
@@ -15,21 +15,25 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.content.client import ContentError
+from nodebake.agent.content.index import FINISHED, OFFERED, parse_entries
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.update import Update
-from nodebake.builder.credentials import store
+from nodebake.builder.credentials import store, tokens
+from nodebake.builder.model.files import File
 from nodebake.builder.model.history import blob_id
 from nodebake.builder.render import overlays
-from nodebake.protocol import paths
+from nodebake.protocol import paths, update_round
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
 from tests.support import artifacts, samples
 from tests.support.content import client, serving
-from tests.support.generations import FIRST, FORK, NEWEST
+from tests.support.generations import FIRST, FORK, NEWEST, REKEYED
 from tests.support.layout import Layout, Running, on_loopback
+from tests.support.plane import Stand, begun, eventually
 
 pytestmark = pytest.mark.needs("age")
 CURRENT = NEWEST.lineage
@@ -81,15 +85,16 @@ def rotated(folder: Path, binaries: Path, kinds: Sequence[str]) -> Iterator[Site
 
 def call(machine: Layout, code: str) -> None:
     """Run Python code with the machine's copy of the agent."""
-    imports = "from nodebake.protocol import update_round; from nodebake.agent.update.catch_up import *"
+    imports = "from nodebake.agent.content.client import Client; from nodebake.agent.update.catch_up import *"
     environment = {"PATH": f"{machine.path('/bin')}:{os.environ['PATH']}"}
     command = [sys.executable, "-Bc", f"{imports}; {code}"]
-    subprocess.run(command, cwd=machine.path(overlays.CURRENT), env=environment, check=True)
+    result = subprocess.run(command, cwd=machine.path(overlays.CURRENT), env=environment, capture_output=True)
+    assert result.returncode == 0, result.stderr.decode()
 
 
 def reconcile(machine: Layout) -> str:
     """Let a control plane compare itself with the cluster, and return the problem that it reports."""
-    call(machine, f"CatchUp(System(), {machine.node.name!r}, lambda: None).reconcile()")
+    call(machine, "CatchUp(System(), behind.identity.identity(System()), lambda: None).reconcile()")
     return machine.path(paths.BEHIND).read_text() if machine.path(paths.BEHIND).exists() else ""
 
 
@@ -106,6 +111,17 @@ def starting_api_server(machine: Layout) -> Iterator[Running]:
             process.kill()
 
 
+def upload(plane: Layout, verifier: System, path: Path, entry: str) -> Bundle:
+    content = client(plane)
+    with path.open("rb") as file:
+        bundle = Bundle(verifier, file)
+        for part in bundle.manifest.included:
+            content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
+    content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
+    content.call("PUT", f"/entries/{entry}", [bundle.digest, *(part.digest for part in bundle.archive.carried)])
+    return bundle
+
+
 def finish_update(site: Site) -> Bundle:
     """Give a bundle to the peer, and record its generation as finished. Each machine has one omitted layer."""
     cluster = site.peer.cluster
@@ -118,15 +134,10 @@ def finish_update(site: Site) -> Bundle:
     for machine, blob in zip((site.old, site.peer), built.blobs[:2], strict=True):
         machine.path(f"{paths.BLOBS}/{blob.part.digest}").write_bytes(artifacts.content_of(blob))
     update.write(folder / "update.tar", omitted=[blob_id(blob.part.digest) for blob in built.blobs[:2]])
-    content = client(site.peer)
-    with (folder / "update.tar").open("rb") as file:
-        bundle = Bundle(System(site.peer.root), file)
-        for part in bundle.manifest.included:
-            content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
-    content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
-    content.call("PUT", "/entries/update/offered", [bundle.digest, *(part.digest for part in bundle.archive.carried)])
+    bundle = upload(site.peer, System(site.peer.root), folder / "update.tar", OFFERED)
     call(
         site.peer,
+        "from nodebake.protocol import update_round;"
         f"import nodebake.agent.content.client as content, nodebake.agent.update.catch_up as module;"
         f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
         f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
@@ -163,7 +174,7 @@ def test_a_control_plane_with_retired_cas_says_what_to_do_until_an_update_repair
 ) -> None:
     with rotated(tmp_path, binaries, [CA]) as site, starting_api_server(site.old) as start:
         start.until("cannot start the API server")
-        assert re.search("out of service: .*CAs were replaced.* sudo nodebake apply DIR", reconcile(site.old))
+        assert re.search("out of service: .*CAs were replaced.* sudo nodebake apply BUNDLE", reconcile(site.old))
         bundle = finish_update(site)
         assert reconcile(site.old) == ""
         assert_is_being_installed(site.old, bundle)
@@ -183,3 +194,78 @@ def test_a_generation_that_all_control_planes_got_by_hand_is_finished(binaries: 
         install(site.old, site.secrets, FORK.lineage)
         assert re.search("out of service: .*it is a fork.*resolve-a-fork.md", reconcile(site.old))
         assert reconcile(site.peer) == ""
+
+
+def test_bundles_are_staged_and_shared_without_an_api_server(binaries: Path, tmp_path: Path) -> None:
+    with rotated(tmp_path, binaries, [CA]) as site:
+        machine = site.peer
+        parts = artifacts.Parts(tmp_path / "parts", addons=True)
+        built, tarball = artifacts.bake(tmp_path, machine.cluster, machine.node, parts, site.secrets)
+        omitted = built.blobs[0].part.digest
+        for name, head, left_out in (("earlier", REKEYED, []), ("newest", NEWEST, [blob_id(omitted)])):
+            update = Update(machine.cluster, site.secrets, head.lineage, {})
+            update.add(machine.node, nodes.read(tarball, site.secrets).packed, built)
+            update.write(tmp_path / name, omitted=left_out)
+
+        def stage(*names: str) -> None:
+            code = f"""from nodebake.agent.update.apply_bundle import *
+context = client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY)
+share_payloads.local_client = lambda: Client('{machine.node.address}', context, 60)
+with opened(System(), [Path('{tmp_path}', name) for name in {names}]) as bundles:
+    stage(System(), bundles)
+    share(bundles)"""
+            call(machine, code)
+
+        with pytest.raises(AssertionError, match="name the earlier bundles"):
+            stage("newest")
+        stage("earlier", "newest")
+        assert not blobs.missing(System(machine.root), built.payload.parts)
+        entry = parse_entries(client(machine).send("GET", "/entries"))[OFFERED]
+        assert omitted in entry.blobs
+        assert update_round.parse(client(machine).send("GET", f"/blobs/{entry.top}")).lineage == CURRENT
+
+
+def finish_for_workers(plane: Stand, worker: Layout) -> None:
+    """Store a finished bundle. Each machine's files have its token, at the path that the service's copy expects."""
+    built = artifacts.fake_payload(plane.folder, plane.cluster, worker.node, artifacts.Parts(plane.folder / "parts"))
+    update = Update(plane.cluster, plane.secrets, CURRENT, {})
+    for node in plane.cluster.nodes:
+        kubeconfig = tokens.bootstrap_kubeconfig(plane.cluster, node, plane.secrets)
+        file = File(str(plane.machine.path(kubeconfig.path)), data=kubeconfig.data)
+        update.add(node, nodes.pack([file], mtime=0), built)
+    update.write(plane.folder / "update.tar")
+    upload(plane.machine, System(worker.root), plane.folder / "update.tar", FINISHED)
+
+
+def test_only_a_valid_token_gets_a_workers_files_before_its_kubelet_starts(binaries: Path, tmp_path: Path) -> None:
+    sample = samples.ha()
+    cluster = on_loopback(replace(sample, nodes=(sample.control_planes[0], *sample.workers[:2])))
+    with begun(tmp_path, binaries, cluster) as (plane, _), serving(plane.machine):
+        worker = Layout(plane.folder / "worker", cluster, cluster.workers[0], binaries)
+        install(worker, plane.secrets, FIRST.lineage)
+        gate = [str(worker.path(paths.NODEBAKE)), "wait-until-current"]
+        worker.path(paths.NEW_MACHINE).touch()
+        subprocess.run(gate, check=True, timeout=120)  # the cluster has had no update
+
+        finish_for_workers(plane, worker)
+        token = plane.bearer("worker-1")
+        for unknown in ("", token):  # no controller has created the token yet
+            for path in ("/update/finished", "/update/finished/worker-1"):
+                with pytest.raises(ContentError, match="does not confirm"):
+                    client(plane.machine, "", unknown).send("GET", path)
+        with plane.daemon(plane.artifact(1)):
+            eventually(lambda: plane.secret("worker-1") is not None, "the token exists")
+        worker.path(paths.NEW_MACHINE).touch()
+        with subprocess.Popen(gate) as start:
+            try:
+                eventually(lambda: "is installing" in (System(worker.root).text(paths.BEHIND) or ""), "it is behind")
+                reconcile(worker)
+                assert "--reason=update" in worker.path("commands").read_text()
+                assert start.poll() is None
+            finally:
+                start.kill()
+        for credentials in (("", token), ("system:node:worker-1", "")):
+            assert client(plane.machine, *credentials).send("GET", "/update/finished/worker-1")
+            for name in ("worker-2", "control-1"):
+                with pytest.raises(ContentError, match="no such worker"):
+                    client(plane.machine, *credentials).send("GET", f"/update/finished/{name}")

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.controller.bootstrap_tokens import SECRETS
+from nodebake.agent.host.files import write_atomic
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.builder.artifacts import node as nodes
@@ -199,6 +200,7 @@ def test_control_planes_judge_the_iso_of_a_new_machine(site: Site) -> None:
     first_boot = "descent_check.check(System(Path('/nonexistent')), System(), is_dry_run=False); print('installs')"
     site.fork.write(worker)
     assert "it is a fork" in run(worker, first_boot)
+    write_atomic(worker.path(paths.NEW_MACHINE), "")
     assert_waits(worker, "it is a fork")
     site.first.write(worker)
     assert run(worker, first_boot) == "installs\n"

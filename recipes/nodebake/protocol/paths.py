@@ -94,6 +94,9 @@ ETCD_DATA_OWNER = "/var/lib/nodebake/etcd-of"  # the cluster and the machine tha
 FIRST_BOOT_RUNTIME = "/run/nodebake"  # in memory: locks, and artifacts that are not accepted yet
 FIRST_BOOT_LOCK = f"{FIRST_BOOT_RUNTIME}/lock"
 MEMORY_BLOBS = f"{FIRST_BOOT_RUNTIME}/blobs"  # verified blobs that may not be written to the disk yet
+STAGED_ARTIFACT = f"{FIRST_BOOT_RUNTIME}/stage"
+# Exists from first boot until the machine has caught up. Names the operating system that the machine has tried, if any.
+NEW_MACHINE = "/var/lib/nodebake/new-machine"
 FIRST_BOOT_COPY = "/var/lib/nodebake/first-boot"  # the copy of FIRST_BOOT that nodebake-first-boot.service runs
 # Exists while services of an earlier artifact may be running, and lists those to restart or reload. Empty means all.
 RESTART_MARKER = "/var/lib/nodebake/restart"

@@ -5,32 +5,72 @@ from __future__ import annotations
 import logging
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import descent, paths
 from nodebake.protocol.daemons import FIRST_BOOT_UNIT
 from nodebake.protocol.errors import UsageError
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+from nodebake.protocol.media import TARBALL
 
 from ..host.files import write_atomic
+from ..host.identity import identity
 from ..host.system import System
-from ..install import transient_unit
+from ..install import generation_store, transient_unit
 from ..status import cluster_objects
+from ..update import apply_bundle, new_machine
+from ..update.bundle import Bundle
+from .requirements import require_root
 
 log = logging.getLogger(__name__)
 
 
-def apply(folder: Path, *, dry_run: bool) -> ExitCode:
-    """Install the artifact node.tar that is in the folder. With `dry_run`, only print what that would do."""
-    if not folder.is_dir():
-        raise UsageError(f"cannot read {folder}: no such directory", "Name the directory that contains node.tar")
-    check = [paths.FIRST_BOOT, "check", "--media", str(folder.absolute())]
+def apply(sources: Sequence[Path], *, dry_run: bool) -> ExitCode:
+    """Install node.tar from a folder, or the newest of some bundles. With `dry_run`, only print what that would do."""
+    names = [str(source.absolute()) for source in sources]
+    if len(sources) == 1 and sources[0].is_dir():
+        check = [paths.FIRST_BOOT, "check", "--media", *names]
+        install = [paths.FIRST_BOOT, "install", "--media", *names]
+        return _install(check, partial(_change, install, "Installing node.tar on this machine"), dry_run=dry_run)
+    for source in sources:
+        if not (source.is_file() or source.is_block_device()) or source.name == TARBALL:
+            remedy = "Name update bundles, or one directory that contains node.tar"
+            raise UsageError(f"cannot read {source}: it is missing, or is not an update bundle", remedy)
+    require_root()
+    system = System()
+    install = [paths.NODEBAKE, "install-bundle", *names]
+    with apply_bundle.opened(system, sources) as bundles:
+        change = partial(_install_bundle, system, install, bundles)
+        return _install([*install, "--check"], change, dry_run=dry_run)
+
+
+def _install_bundle(system: System, program: Sequence[str], bundles: Sequence[Bundle]) -> ExitCode:
+    """Like _change(), but do not wait for the health of an etcd member without data: it may need `nodebake recover`."""
+    before = generation_store.newest(system)
+
+    def waits_for_etcd() -> bool:
+        is_in_place = generation_store.newest(system) != before and not new_machine.is_changing(system)
+        return is_in_place and bool(system.exists(paths.ETCD_ROSTER)) and not system.exists(paths.ETCD_MEMBER_DATA)
+
+    generation = bundles[0].manifest.generation
+    if code := transient_unit.run_in_unit(system, program, f"Installing {generation}", detach_if=waits_for_etcd):
+        return _exit_code(code)
+    if identity(system).role == "control-plane":
+        apply_bundle.share(bundles)
+    print(f"The machine has the files of {generation}.")
+    if waits_for_etcd():
+        print("Its etcd member has no data yet. If no member has any, restore a backup: sudo nodebake recover FILE")
+        return ExitCode.OK
+    return _report_objects(system)
+
+
+def _install(check: Sequence[str], change: Callable[[], ExitCode], *, dry_run: bool) -> ExitCode:
+    """Make a change. For an adoption, show the plan with the command `check`, and ask for the ID."""
     if dry_run:
         return _exit_code(subprocess.run(check).returncode)
-    install = [paths.FIRST_BOOT, "install", "--media", str(folder.absolute())]
-    title = "Installing node.tar on this machine"
-    code = _change(install, title)
+    code = change()
     if code != ExitCode.UNCONFIRMED_ADOPTION:
         return code
     subprocess.run(["systemctl", "stop", FIRST_BOOT_UNIT])  # it holds the lock for as long as the machine is unhealthy
@@ -41,7 +81,7 @@ def apply(folder: Path, *, dry_run: bool) -> ExitCode:
     print(descent.PROMPT, end="", flush=True)
     try:
         write_atomic(Path(paths.TYPED_ID), sys.stdin.readline().strip())
-        return _change(install, title)
+        return change()
     finally:
         Path(paths.TYPED_ID).unlink(missing_ok=True)
 
@@ -59,8 +99,10 @@ def _change(program: Sequence[str], title: str) -> ExitCode:
     """Run an installation in a systemd unit. Then wait until the controller has applied the cluster's objects."""
     system = System()
     code = transient_unit.run_in_unit(system, program, title)
-    if code != ExitCode.OK:
-        return _exit_code(code)
+    return _report_objects(system) if code == ExitCode.OK else _exit_code(code)
+
+
+def _report_objects(system: System) -> ExitCode:
     applied = cluster_objects.wait_for_report(system)
     if applied.state:
         print(f"cluster objects: {applied.state}")

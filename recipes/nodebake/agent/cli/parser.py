@@ -154,8 +154,12 @@ def _add_status_commands(commands: _Commands) -> None:
 
 
 def _add_apply_commands(commands: _Commands) -> None:
-    apply = commands.add("apply", "cli.apply:apply", "apply the artifact", help="update this machine from an artifact")
-    apply.add_argument("folder", metavar="DIR", type=Path, help="directory that contains node.tar")
+    apply = commands.add(
+        "apply", "cli.apply:apply", "apply the artifact", help="update this machine from a tarball or a bundle"
+    )
+    apply.add_argument(
+        "sources", nargs="+", metavar="SOURCE", type=Path, help="a directory that contains node.tar, or update bundles"
+    )
     apply.add_argument("--dry-run", action="store_true", help="check the artifact, but do not install it")
     commands.add(
         "rollback",
@@ -327,6 +331,10 @@ def _add_install_program(commands: _Commands) -> None:
     add("--check", action="store_true", help="with DIR: only check that this machine can run the artifact")
     add("--force", action="store_true", help="in a rollback: do not compare the versions")
     add("--result", type=Path, metavar="FILE", help="write the impact or the error to this file, as JSON")
+
+    bundle = commands.add_program("install-bundle", "update.apply_bundle:main", "install an update bundle")
+    bundle.add_argument("files", nargs="+", type=Path, metavar="BUNDLE", help="the newest bundle, and earlier ones")
+    bundle.add_argument("--check", action="store_true", help="only check that this machine can run the bundle")
 
 
 def _add_controller_program(commands: _Commands) -> None:

@@ -1,4 +1,4 @@
-"""Name the cluster's generation, and the stored update bundles with which a control plane catches up."""
+"""Name the cluster's generation, and the stored update bundles with which a machine catches up."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _READING = Lock()  # thousands of requests must not hold copies of a large file 
 
 
 class BundleList:
-    """The route that tells a control plane the digests of the manifests that list the machine.
+    """The route that tells a machine the digests of the manifests that list it. Workers use new_workers.py.
 
     The machine may have no valid certificate, so it names the digest of its token. A manifest leads only to signed or
     encrypted files. A bundle lists neither removed nor denied machines.
@@ -60,4 +60,4 @@ def send_is_revoked(request: Request, name: str, token_id: str) -> None:
 @lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines
 def _tokens(manifest_file: Path) -> frozenset[str]:
     machines = update_round.parse(manifest_file.read_bytes()).machines.values()
-    return frozenset(target.token_digest for target in machines if target.role == "control-plane")
+    return frozenset(target.token_digest for target in machines if target.role != "worker")

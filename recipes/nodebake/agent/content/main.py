@@ -20,6 +20,7 @@ from . import administrators
 from .baked_images import BakedImages
 from .bundles import BundleList, send_generation, send_is_revoked
 from .client import Client, client_context
+from .new_workers import NewWorkers
 from .node_users import NodeUsers
 from .payloads import PayloadDownloads
 from .registry import Registry
@@ -60,6 +61,7 @@ def main(
         Route(r"GET /revoked/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_is_revoked),
         *Relay(store, workers_key, nodes).routes,
         *BundleList(store).routes,
+        *NewWorkers(store, workers_key, client_context(authority=paths.KUBERNETES_CA)).routes,
         *PayloadDownloads(store, Path(paths.BLOBS)).routes,
         *StoreApi(store, replication).routes,
         *Registry(store, replication, BakedImages(nodes)).routes,

@@ -47,8 +47,20 @@ def _slowdown(report: MachineReport) -> int:
     return 2 if report.phase == Phase.DONE else 1
 
 
-def _token(request: Request) -> str:
+def bearer_token(request: Request) -> str:
+    """Return the token in a request, or ""."""
     return request.header("Authorization").removeprefix("Bearer ")
+
+
+def read_node_files(store: Store, manifest: UpdateRound, target: Target, workers_key: Path) -> bytes:
+    """Return a machine's node files. A worker has no key, so its files are decrypted here."""
+    with store.path(manifest.node_files.digest).open("rb") as file:
+        file.seek(target.offset)
+        node_files = file.read(target.size)
+    try:
+        return decrypt(node_files, workers_key) if target.role == "worker" else node_files
+    except UpdateError as error:
+        raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
 
 
 class Relay:
@@ -157,7 +169,7 @@ class Relay:
         request.answer_json(answer)
 
     def _is_from(self, request: Request, name: str) -> bool:
-        return request.peer.user == f"system:node:{name}" or self._nodes.has_token(name, _token(request))
+        return request.peer.user == f"system:node:{name}" or self._nodes.has_token(name, bearer_token(request))
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._authenticate(request, name) is None:
@@ -169,7 +181,6 @@ class Relay:
         request.answer_blob(self._store, self._current.rollout.manifest)
 
     def _get_files(self, request: Request, name: str) -> None:
-        """Send a machine's node files. A worker has no key, so its files are decrypted here."""
         target = self._authenticate(request, name)
         if self._current is None or target is None:
             raise RequestError(
@@ -177,15 +188,7 @@ class Relay:
                 f"cannot send the certificates and settings (node files) of {name}:"
                 f" only {name} may read them, and only during an update",
             )
-        with self._store.path(self._current.manifest.node_files.digest).open("rb") as file:
-            file.seek(target.offset)
-            node_files = file.read(target.size)
-        if target.role == "worker":
-            try:
-                node_files = decrypt(node_files, self._workers_key)
-            except UpdateError as error:
-                raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
-        request.answer(HTTPStatus.OK, node_files)
+        request.answer(HTTPStatus.OK, read_node_files(self._store, self._current.manifest, target, self._workers_key))
 
     def _next_poll(self, name: str, target: Target | None, report: MachineReport) -> float:
         """Return the seconds until a machine's next report. The machines that a rollout waits for report sooner."""
@@ -215,4 +218,4 @@ class Relay:
             return None
         if target.role == "worker":
             return target if request.peer.user == f"system:node:{name}" else None
-        return target if hashlib.sha256(_token(request).encode()).hexdigest() == target.token_digest else None
+        return target if hashlib.sha256(bearer_token(request).encode()).hexdigest() == target.token_digest else None

@@ -42,7 +42,7 @@ def main(condition: str = "ready") -> None:
     elif condition == "subnet":
         _wait_for_kubelet_certificate()
         _wait(_SubnetAssigned())
-    elif not _has_valid_kubelet_certificate():
+    elif not has_valid_kubelet_certificate():
         _wait(_TokenAccepted())
         Path(paths.TOKEN_REJECTED).unlink(missing_ok=True)
 
@@ -103,7 +103,7 @@ class _TokenAccepted(_Condition):
     """
 
     def __init__(self) -> None:
-        config = _read_kubeconfig(paths.BOOTSTRAP_KUBECONFIG)
+        config = read_kubeconfig(paths.BOOTSTRAP_KUBECONFIG)
         super().__init__(config["server"], SIGNER_LEASE, Backoff(0.25, maximum=5.0, factor=1.2))
         self.headers["Authorization"] = f"Bearer {config['token']}"
         self._first_rejection: float | None = None  # of time.monotonic()
@@ -138,7 +138,7 @@ class _SubnetAssigned(_Condition):
     """
 
     def __init__(self) -> None:
-        server = _read_kubeconfig(paths.FLANNELD_KUBECONFIG)["server"]
+        server = read_kubeconfig(paths.FLANNELD_KUBECONFIG)["server"]
         super().__init__(server, f"/api/v1/nodes/{os.environ['NODE_NAME']}", Backoff(0.1, maximum=5.0, factor=1.1))
         self.context.load_cert_chain(Path(paths.KUBELET_CERTIFICATE))
 
@@ -184,7 +184,7 @@ def _why_unreachable(server: str, error: OSError) -> str:
     return "; ".join(problems) or "the API servers are ready, but this machine's load balancer has not noticed that yet"
 
 
-def _read_kubeconfig(path: str) -> dict[str, str]:
+def read_kubeconfig(path: str) -> dict[str, str]:
     """Return the fields `server` and `token` of a kubeconfig that Nodebake has written."""
     return dict(re.findall(r'^\s+(server|token): "([^"]*)"$', Path(path).read_text(), re.MULTILINE))
 
@@ -198,7 +198,7 @@ def _wait_for_kubelet_certificate() -> None:
         time.sleep(0.2)
 
 
-def _has_valid_kubelet_certificate() -> bool:
+def has_valid_kubelet_certificate() -> bool:
     """Return whether the kubelet has a certificate that has not expired, as it does after months without power."""
     if not Path(paths.KUBELET_CERTIFICATE).exists():
         return False

@@ -118,10 +118,12 @@ def set_link(link: str, generation: Artifact) -> None:
     files.fsync(generation.system.path(link).parent)
 
 
-def prepare(system: System, manifest: Manifest, packed_node_files: bytes) -> Artifact:
+def prepare(
+    system: System, manifest: Manifest, packed_node_files: bytes, folder: str = paths.PREPARED_ARTIFACT
+) -> Artifact:
     """Stage an update with a verified manifest, and keep its blobs. Raise InstallError for other node files."""
     verified = b"".join(read_part(io.BytesIO(packed_node_files), manifest.part(NODE_FILES)))
-    artifact = Artifact(system, system.path(paths.PREPARED_ARTIFACT), manifest)
+    artifact = Artifact(system, system.path(folder), manifest)
     _remove(artifact.folder)
     artifact.folder.mkdir(mode=0o700, parents=True)
     artifact.node_files.root.mkdir()

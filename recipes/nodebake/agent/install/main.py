@@ -49,8 +49,6 @@ from .progress_log import ProgressLog
 
 log = logging.getLogger(__name__)
 
-_STAGE = f"{paths.FIRST_BOOT_RUNTIME}/stage"
-
 
 def main(folder: Path | None, reason: str | None, *, check: bool, force: bool, result: Path | None) -> None:
     """Run the entry point that entry.py describes.
@@ -79,7 +77,7 @@ def main(folder: Path | None, reason: str | None, *, check: bool, force: bool, r
             else:
                 activate(system, Artifact.read(system, folder), Reason(reason))
         finally:
-            shutil.rmtree(system.path(_STAGE), ignore_errors=True)  # it has copies of keys
+            shutil.rmtree(system.path(paths.STAGED_ARTIFACT), ignore_errors=True)  # it has copies of keys
             if system.exists(paths.INSTALLED):  # a new machine would copy its blobs again every 20 seconds
                 media.release(system)
                 with suppress(OSError):
@@ -148,7 +146,7 @@ def _roll_back(system: System, *, force: bool) -> None:
     if pending is None:
         with suppress(InstallError):  # a damaged layer may be the reason for the rollback
             generation_store.refresh(newest)
-    artifact = rollback.stage(previous, newest, system.path(_STAGE))
+    artifact = rollback.stage(previous, newest, system.path(paths.STAGED_ARTIFACT))
     if not force:
         version_check.check(system, artifact)
     activate(system, artifact, Reason.ROLLBACK)
@@ -263,6 +261,8 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     files.sync(system)  # / and /var may be separate file systems
     if not system.exists(paths.ETCD_DATA_OWNER):
         etcd_space.reserve(system, artifact)
+        if not system.path(paths.HEALTHY_ARTIFACT).is_symlink():
+            files.write_atomic(system.path(paths.NEW_MACHINE), "")
     files.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.etcd_data_owner(identity(artifact.node_files)))
     # Before the files, because some may belong on a disk, and enabled units start after a power failure.
     services.mount(disks.add(system, artifact.node_files))

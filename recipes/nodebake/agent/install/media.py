@@ -59,7 +59,7 @@ def obtain(system: System, artifact: Artifact, parts: Sequence[Part], store: str
         try:
             if wanted and (source.is_file() or source.is_block_device()):
                 with open_archive(source, kind, artifact.node_files) as archive:
-                    _copy_wanted(system, archive, wanted, store)
+                    copy_wanted(system, archive, wanted, store)
         except (InstallError, OSError) as error:
             log.info("ignoring %s: %s", source, error)
             errors.append(error)
@@ -98,7 +98,7 @@ def _sources(system: System, artifact: Artifact) -> Iterator[tuple[Path, Manifes
         yield system.path(VOLUME_DEVICE), ManifestKind.VOLUME
 
 
-def _copy_wanted(system: System, archive: Archive, wanted: dict[str, Part], store: str) -> None:
+def copy_wanted(system: System, archive: Archive, wanted: dict[str, Part], store: str) -> None:
     """Copy the wanted parts that an archive has, and remove them from `wanted`."""
     for part in archive.carried:
         if part.digest not in wanted:

@@ -10,7 +10,7 @@ from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import ManifestKind
 
-from ..content.client import ContentError, local_client
+from ..content.client import Client, ContentError, local_client
 from ..content.store import VOLUME
 from ..host.system import System
 from . import media
@@ -45,22 +45,23 @@ def upload_from_iso(system: System) -> None:
         ) from error
 
 
-def _wait_for_content_service() -> None:
+def wait_for_content_service() -> Client:
+    """Give this machine's content service time to start, and return a client."""
     for _ in range(_SERVICE_START_S):
         try:
             local_client().send("GET", "/healthz")
         except ContentError:
             time.sleep(1)
         else:
-            return
+            break
+    return local_client()
 
 
 def _upload(archive: Archive) -> None:
     for part in archive.manifest.parts:
         archive.check(part)
     log.info("copying the software payloads to this control plane, where other machines download them")
-    _wait_for_content_service()
-    client = local_client()
+    client = wait_for_content_service()
     client.call("POST", "/room", {part.digest: part.size for part in archive.carried})
     for part in archive.carried:
         client.send("PUT", f"/blobs/{part.digest}", archive.read(part))

@@ -7,7 +7,8 @@ import logging
 import os
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import FIRST_BOOT_UNIT
@@ -34,7 +35,14 @@ class NotStartedError(AgentError):
     """The installation has not begun, so the machine is unchanged."""
 
 
-def run_in_unit(system: System, command: Sequence[str], title: str, *, seconds: int | None = None) -> int:
+def run_in_unit(
+    system: System,
+    command: Sequence[str],
+    title: str,
+    *,
+    seconds: int | None = None,
+    detach_if: Callable[[], bool] | None = None,
+) -> int:
     """Run an installation, and log the end of its output if it fails.
 
     The installation replaces an earlier one that nobody waits for, because the earlier one may never become healthy.
@@ -44,6 +52,7 @@ def run_in_unit(system: System, command: Sequence[str], title: str, *, seconds: 
         command: The program that installs, with its arguments.
         title: What the installation does, for the log.
         seconds: Time after which the program is killed. None for no limit.
+        detach_if: Once this function returns True, the call succeeds, and the program continues in its unit.
 
     Returns:
         The exit code of the program.
@@ -55,7 +64,7 @@ def run_in_unit(system: System, command: Sequence[str], title: str, *, seconds: 
     try:
         with os.fdopen(os.open(system.path(paths.APPLY_LOCK), os.O_WRONLY | os.O_CREAT, 0o600), "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return _run(command, title, seconds)
+            return _run(command, title, seconds, detach_if)
     except PermissionError:
         raise NotStartedError(
             "cannot change this machine: you are not root", "Run the same command with sudo"
@@ -69,7 +78,7 @@ def run_in_unit(system: System, command: Sequence[str], title: str, *, seconds: 
         raise NotStartedError(f"cannot start the installation in the unit {_UNIT}: {error}") from error
 
 
-def _run(command: Sequence[str], title: str, seconds: int | None) -> int:
+def _run(command: Sequence[str], title: str, seconds: int | None, detach_if: Callable[[], bool] | None) -> int:
     subprocess.run(["systemctl", "stop", _UNIT], check=False, stderr=subprocess.DEVNULL)  # this starts first boot
     subprocess.run(["systemctl", "stop", FIRST_BOOT_UNIT], check=False, stderr=subprocess.DEVNULL)
     log.info("%s. To see the log: journalctl --follow --unit %s", title, _UNIT)
@@ -77,10 +86,20 @@ def _run(command: Sequence[str], title: str, seconds: int | None) -> int:
     properties = [*_PROPERTIES, f"RuntimeMaxSec={seconds or 'infinity'}"]
     options = ["--quiet", "--collect", "--wait", f"--unit={_UNIT}"]
     options += [f"--property={setting}" for setting in properties]
-    code = subprocess.run(["systemd-run", *options, *command]).returncode
+    client = ["systemd-run", *options, *command]
+    code = _run_until(client, detach_if) if detach_if else subprocess.run(client).returncode
     if code != ExitCode.OK:
         _log_failure(code, started)
     return code
+
+
+def _run_until(client: Sequence[str], detach_if: Callable[[], bool]) -> int:
+    with subprocess.Popen(client) as process:
+        while not detach_if():
+            with suppress(subprocess.TimeoutExpired):
+                return process.wait(1)
+        process.kill()
+    return ExitCode.OK
 
 
 def _log_failure(code: int, started: float) -> None:

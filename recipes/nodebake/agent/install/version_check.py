@@ -51,7 +51,9 @@ def check(system: System, artifact: Artifact) -> None:
         effective = emulated_version(system) or installed["kubernetes"]
         if versions.distance(effective, wanted["kubernetes"]) < 0:
             raise _downgrade("Kubernetes", effective, wanted["kubernetes"])
-        if versions.distance(effective, wanted["kubernetes"]) > 1:
+        # Before the API server's first start, the change equals an installation from a newer ISO.
+        has_served = system.exists(paths.INSTALLED) or not system.exists(paths.NEW_MACHINE)
+        if has_served and versions.distance(effective, wanted["kubernetes"]) > 1:
             raise _skipped_version("Kubernetes", effective, wanted["kubernetes"])
 
 

@@ -37,7 +37,7 @@ class HealthMonitor:
         if self._console and is_installed:
             self._console.show(self.problems, is_installed=True)
         elif self._console:  # first boot's messages may be hours old when somebody looks at the console
-            problem = rejected_token.explain(self._system)
+            problem = rejected_token.explain(self._system) or self._system.text(paths.BEHIND)
             self._console.show([problem] if problem else [], is_installed=False)
         if not is_installed:
             return _INSTALLING_S

@@ -4,15 +4,19 @@ Such an API server would accept retired keys and denied machines, and would encr
 
 The check needs only a majority of etcd, which the API server needs too. And a generation is finished only after it
 is on the disks of the control planes. So the check cannot block a cluster that returns from a power cut.
+
+A newly installed worker holds back its kubelet in the same way, so that no pod starts on outdated software.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from nodebake.protocol import descent, paths, rotation
+from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
@@ -23,11 +27,13 @@ from ..etcd.finished import Finished
 from ..host import files, generations, identity
 from ..host.system import System
 from ..install import cluster_head
-from ..kube.backoff import RetryLoop
+from ..kube.backoff import Backoff, RetryLoop
+from . import offers
 
 log = logging.getLogger(__name__)
 
-_REFUSED_S = 10  # between two questions of a refused worker
+ADVICE = f"See {paths.RUNBOOK}/bring-a-machine-up-to-date.md"
+_REFUSED_S = 10  # the longest time between two questions of a waiting worker
 _MAX_RETRY_S = 0.5  # the API server of a new cluster must start soon after etcd
 
 
@@ -70,6 +76,11 @@ def refusal(system: System, cluster: Head | None) -> str:
     return f"this machine is out of service: {error}. {descent.REPAIR}" if error else ""
 
 
+def catching_up(generation: Generation) -> str:
+    """Return the problem of a new machine that is behind."""
+    return f"this machine is installing the cluster's {generation}, and may restart once"
+
+
 def report(system: System, problem: str) -> None:
     """Pass a problem to the machine's health check. "" ends the problem."""
     if not problem:
@@ -106,8 +117,32 @@ def wait_until_current() -> None:
 
 
 def _wait_until_accepted(system: System) -> None:
-    """Judge a new worker, which may have been installed while no control plane answered."""
-    while not system.exists(paths.KUBELET_CERTIFICATE) and (problem := refusal(system, cluster_head.find(system))):
-        report(system, problem)
-        time.sleep(_REFUSED_S)
+    """Hold back the kubelet of a new worker. The reported problem makes catch_up.py install what the worker lacks."""
+    from . import new_machine  # a starting API server must not wait for this import
+
+    machine = identity.identity(system)
+    generation = generations.running(system)
+    delays = Backoff(maximum=_REFUSED_S)
+    last_problem = ""
+    while system.exists(paths.NEW_MACHINE):
+        with ThreadPoolExecutor(1) as pool:  # each of the two questions waits for control planes that are off
+            head = pool.submit(cluster_head.find, system)
+            available = offers.find(system, machine)
+        if refused := refusal(system, head.result()):
+            problem = refused
+        elif available is None:
+            problem = f"cannot check for newer files: no control plane answers on port {CONTENT_PORT}. {ADVICE}"
+        elif offer := new_machine.choose(system, machine.node, available):
+            problem = catching_up(offer.manifest.generation)
+        elif new_machine.is_changing(system):
+            problem = ""
+        else:
+            new_machine.finish(system)
+            break
+        if problem != last_problem or not system.exists(paths.BEHIND):  # a failure from catch_up.py has to stay
+            report(system, problem)
+        last_problem = problem
+        time.sleep(delays.next_delay())
     report(system, "")
+    if generations.running(system) != generation:  # the next start imports the new container images first
+        raise UpdateError("cannot start the kubelet yet: this machine has new files", "systemd tries again")

@@ -40,11 +40,15 @@ class Bundle:
         rounds = {part.digest: parse(b"".join(self.archive.read(part))) for part in earlier}
         return rounds | {self.digest: self.manifest}
 
-    def node_files(self, round_manifest: UpdateRound, node: str) -> dict[str, bytes]:
-        """Return path -> content of this control plane's files in one round. Raise UpdateError for a wrong key."""
+    def packed_node_files(self, round_manifest: UpdateRound, node: str) -> bytes:
+        """Return this machine's files in one round, as tar.gz. Raise UpdateError for a wrong key."""
         target = round_manifest.machines[node]
         encrypted = b"".join(self.archive.read(round_manifest.node_files))
-        own_files = decrypt(encrypted[target.offset : target.offset + target.size], self._key)
+        return decrypt(encrypted[target.offset : target.offset + target.size], self._key)
+
+    def node_files(self, round_manifest: UpdateRound, node: str) -> dict[str, bytes]:
+        """Return path -> content of packed_node_files()."""
+        own_files = self.packed_node_files(round_manifest, node)
         with tarfile.open(fileobj=io.BytesIO(own_files), mode="r:gz") as packed:
             return {
                 f"/{item.name}": file.read() for item in packed if item.isfile() and (file := packed.extractfile(item))

@@ -1,46 +1,40 @@
-"""Bring a control plane that is behind to the cluster's generation, with a bundle from the other control planes.
+"""Bring a machine that is behind to the last finished generation, with a bundle from the control planes.
 
-The machine may have an ISO from years ago, with expired certificates of retired CAs. So TLS proves nothing here.
-Two keys that no rotation replaces do: the cluster's key has signed the manifest, and only this machine's key opens
-its node files.
+A control plane compares itself with etcd's record all the time. Other machines catch up only while they are new.
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
 import logging
-import ssl
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from nodebake.protocol import paths, rotation, versions
 from nodebake.protocol.descent import Head, Relation, relation
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.update_round import UpdateRound, report_token_digest
+from nodebake.protocol.update_round import UpdateRound
 
-from ..content.client import Client, ContentError, client_context, local_client
-from ..content.index import FINISHED, OFFERED, STARTED, parse_entries
+from ..content.client import ContentError, client_context, local_client
+from ..content.index import FINISHED, STARTED, parse_entries
 from ..etcd import client as etcd
 from ..etcd import finished
 from ..etcd.finished import Finished
 from ..host import files, generations
-from ..host.crypto import decrypt, verify_manifest
+from ..host.identity import Machine
 from ..host.system import System, run
 from ..install import cluster_head, generation_store
 from ..install.artifact import Reason
 from ..install.entry import activate
 from ..kube import api_servers
-from ..kube.client import loopback_context as unverified_context
-from . import activation, behind, prepare
+from . import activation, behind, new_machine, offers, prepare
+from .offers import Offer
 
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 10
 _RETRY_S = 60  # after a failure, because an attempt may copy a payload
 _INSTALL_S = 600  # afterwards first boot continues the installation
-_MAX_BLOB_BYTES = 256 << 20  # the node files of 5,000 machines are much smaller
 _API_SERVER = "kube-apiserver.service"
 _UNKNOWN_AUTHORITY = "CERTIFICATE_VERIFY_FAILED"  # in OpenSSL's message
 
@@ -90,22 +84,24 @@ def check_etcd_machine(system: System) -> float:
     A member with a fork keeps running, because the cluster may need its vote.
     """
     with suppress(etcd.EtcdError):  # nodebake-heal.service reports a missing majority
-        behind.report(system, behind.refusal(system, cluster_head.synchronize(system, etcd.Etcd(etcd.CLIENT))))
+        refusal = behind.refusal(system, cluster_head.synchronize(system, etcd.Etcd(etcd.CLIENT)))
+        if refusal or not system.exists(paths.NEW_MACHINE):  # CatchUp reports for a new machine
+            behind.report(system, refusal)
     return _INTERVAL_S
 
 
 class CatchUp:
-    """Compares a control plane with the last finished generation, and installs that generation if necessary.
+    """Compares a machine with the last finished generation, and installs that generation if necessary.
 
     Args:
         before_install: Called before the prepared generation is replaced.
 
     Attributes:
-        problem: Why the control plane is out of service, with the remedy. Empty if it is not known to be behind.
+        problem: Why the machine is out of service, with the remedy. Empty if it is not known to be behind.
     """
 
-    def __init__(self, system: System, name: str, before_install: Callable[[], None]) -> None:
-        self._name = name
+    def __init__(self, system: System, machine: Machine, before_install: Callable[[], None]) -> None:
+        self._machine = machine
         self._system = system
         self._before_install = before_install
         self._due = 0.0  # monotonic time of the next check
@@ -113,18 +109,44 @@ class CatchUp:
         self.problem = ""
 
     def reconcile(self) -> None:
-        """Check the control plane if a check is due. An installation blocks the caller until it ends."""
+        """Check the machine if a check is due. An installation blocks the caller until it ends."""
         try:
-            local = behind.installed(self._system)
+            local = behind.installed(self._system) if self._machine.role == "control-plane" else None
             is_due = time.monotonic() >= self._due or local != self._last_checked
             if is_due and not activation.load(self._system).is_running:
                 self._due = time.monotonic() + _INTERVAL_S
                 self._last_checked = local
-                self._check(local)
+                if local:
+                    self._check_control_plane(local)
+                else:
+                    self._check_new_machine()
         except (AgentError, OSError, ValueError) as error:  # the caller goes on, because an update may repair the files
-            log.debug("cannot compare this control plane with the finished generation: %s", error)
+            log.debug("cannot compare this machine with the finished generation: %s", error)
 
-    def _check(self, local: behind.Installed) -> None:
+    def _check_new_machine(self) -> None:
+        if not self._system.exists(paths.NEW_MACHINE):
+            if self.problem:
+                self._report("")
+            return
+        # behind.py judges a worker at the moment when it may join, which can be days after its first boot.
+        is_worker = self._machine.role == "worker"
+        if is_worker and not self._system.exists(paths.BEHIND):
+            return
+        available = offers.find(self._system, self._machine)
+        if available is None:
+            return
+        if offer := new_machine.choose(self._system, self._machine.node, available):
+            try:
+                self._install(offer)
+            except (AgentError, OSError) as error:
+                self._due = time.monotonic() + _RETRY_S
+                remedy = f"If this lasts, install the machine from a newer ISO. {behind.ADVICE}"
+                self._report(f"this machine cannot catch up with {offer.manifest.generation}: {error}. {remedy}")
+        elif not is_worker:
+            self._report("")
+            new_machine.finish(self._system)
+
+    def _check_control_plane(self, local: behind.Installed) -> None:
         try:
             member, cluster = cluster_head.ask_etcd(self._system)
             head = cluster_head.synchronize(self._system, member)
@@ -140,6 +162,7 @@ class CatchUp:
             self._catch_up(local, cluster, head, reason)
             return
         self._report("")
+        new_machine.finish(self._system)
         self._maintain_record(member, cluster)
 
     def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
@@ -157,44 +180,33 @@ class CatchUp:
         """Install a suitable bundle. Without one, report the reason why the machine is out of service, if any."""
         obstacle = "No other control plane has newer files for this machine"
         try:
-            offers = [offer for entry, offer in self._offers() if is_suitable(entry, offer, local, cluster, head)]
-            if offers:
-                self._install(max(offers, key=lambda offer: offer.generation.number))
+            available = offers.find(self._system, self._machine) or []
+            suitable = [offer for offer in available if is_suitable(offer.entry, offer.manifest, local, cluster, head)]
+            if suitable:
+                self._install(max(suitable, key=lambda offer: offer.manifest.generation.number))
                 return
         except (AgentError, OSError) as error:
             self._due = time.monotonic() + _RETRY_S
             reason = reason or "the cluster has finished a later generation than this control plane has"
             obstacle = f"The machine has failed to catch up ({error})"
         remedy = (
-            f"Copy the newest {self._name}.tar from the build host as node.tar into a folder DIR on this machine, and"
-            " run: sudo nodebake apply DIR. If the machine was removed from the cluster or denied, switch it off"
+            "Copy the newest update bundle to this machine, and run: sudo nodebake apply BUNDLE."
+            " If the machine was removed from the cluster or denied, switch it off"
         )
         self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
 
-    def _offers(self) -> Iterator[tuple[str, UpdateRound]]:
-        """Yield entry and verified manifest of each bundle that another control plane has for this machine."""
-        # The token itself must not go to an unverified peer.
-        token_digest = report_token_digest(self._system.path(paths.UPDATE_KEY).read_bytes())
-        manifests: dict[str, UpdateRound] = {}
-        for peer in self._peers(unverified_context()):
-            try:
-                entries = json.loads(_receive(peer, f"/update/bundles/{token_digest}"))
-                for entry in (FINISHED, STARTED, OFFERED):
-                    if (digest := entries.get(entry)) and digest not in manifests:
-                        manifests[digest] = verify_manifest(self._system, _download(digest, [peer]))
-                    if digest and self._name in manifests[digest].machines:
-                        yield entry, manifests[digest]
-            except (AgentError, ValueError, TypeError, AttributeError) as error:
-                log.debug("cannot list the update bundles of the control plane %s: %s", peer.address, error)
-
-    def _install(self, manifest: UpdateRound) -> None:
-        log.warning("this control plane is behind, and installs %s from the other control planes", manifest.generation)
-        target = manifest.machines[self._name]
-        peers = self._peers(unverified_context())
-        encrypted = _download(manifest.node_files.digest, peers)[target.offset : target.offset + target.size]
-        node_files = decrypt(encrypted, self._system.path(paths.UPDATE_KEY))
+    def _install(self, offer: Offer) -> None:
+        name = self._machine.node
+        manifest = offer.manifest
+        log.warning("this machine is behind, and installs %s from the control planes", manifest.generation)
+        peers = offers.control_planes(self._system, self._machine)
         self._before_install()
-        prepare.stage(self._system, manifest, self._name, node_files, peers)
+        if self._system.exists(paths.NEW_MACHINE):
+            self._report(behind.catching_up(manifest.generation))
+            new_machine.update_os(self._system, name, offer, peers)  # first, because the files may need its modules
+            if not new_machine.lacks_files(self._system, name, offer):
+                return
+        prepare.stage(self._system, manifest, name, offers.node_files(self._system, self._machine, offer), peers)
         self._report("")  # the installation waits until the machine has no problem
         activate(self._system, Reason.UPDATE, f"Installing {manifest.generation}", seconds=_INSTALL_S)
 
@@ -217,7 +229,7 @@ class CatchUp:
             finished.record(member, local)
         elif digest != activation.load(self._system).target_node_files_digest:
             finished.record_installation(
-                member, self._name, local, [server.name for server in _control_planes(self._system)]
+                member, self._machine.node, local, [server.name for server in _control_planes(self._system)]
             )
 
     def _stop_serving(self) -> None:
@@ -226,18 +238,13 @@ class CatchUp:
             run(["systemctl", "--no-block", "restart", _API_SERVER])
 
     def _has_unknown_peer(self) -> bool:
-        for peer in self._peers(client_context()):
+        for peer in offers.control_planes(self._system, self._machine, client_context()):
             try:
                 peer.send("GET", "/healthz")
             except ContentError as error:
                 if _UNKNOWN_AUTHORITY in str(error):
                     return True
         return False
-
-    def _peers(self, context: ssl.SSLContext) -> list[Client]:
-        return [
-            Client(server.host, context, 30) for server in _control_planes(self._system) if server.name != self._name
-        ]
 
     def _report(self, problem: str) -> None:
         behind.report(self._system, problem)
@@ -246,23 +253,3 @@ class CatchUp:
 
 def _control_planes(system: System) -> Sequence[api_servers.ApiServer]:
     return api_servers.listed(system.path(paths.API_SERVERS).read_text())
-
-
-def _download(digest: str, peers: Sequence[Client]) -> bytes:
-    """Return the blob with this SHA-256 from any control plane, or raise ContentError."""
-    for peer in peers:
-        with suppress(ContentError):
-            blob = _receive(peer, f"/payloads/{digest}")
-            if hashlib.sha256(blob).hexdigest() == digest:
-                return blob
-    raise ContentError("cannot download the update bundle: no other control plane has sent an intact copy")
-
-
-def _receive(peer: Client, path: str) -> bytes:
-    """Return an answer of limited size, because the peer is not verified."""
-    answer = bytearray()
-    for part in peer.stream("GET", path):
-        answer += part
-        if len(answer) > _MAX_BLOB_BYTES:
-            raise ContentError(f"cannot read the answer of the control plane {peer.address}: the answer is too large")
-    return bytes(answer)

@@ -120,17 +120,14 @@ class Follower:
         self._background = ThreadPoolExecutor(1)
         self._diagnoses = ThreadPoolExecutor(1)  # a preparation that hangs must not block its own diagnosis
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
-        self._catch_up = None
-        if machine.role == "control-plane":
-            self._catch_up = CatchUp(system, machine.node, self._end_preparation)
+        self._catch_up = CatchUp(system, machine, self._end_preparation)
 
     def reconcile(self) -> float:
         """Send the last report, act on the newest rollout, and return the seconds until the next call."""
         with suppress(UpdateError):  # act() reports a damaged file
             if activation.load(self._system).is_running:  # activation.begin() may have been interrupted
                 activation.start_unit(self._system)
-        if self._catch_up:  # in this thread, so that no activation begins meanwhile
-            self._catch_up.reconcile()
+        self._catch_up.reconcile()  # in this thread, so that no activation begins meanwhile
         if self._machine.role == "worker" and not self._system.path(paths.KUBELET_CERTIFICATE).exists():
             return self._interval
         control_planes = self._control_planes()
@@ -168,7 +165,7 @@ class Follower:
         last = activation.load(self._system)
         if last.is_running:  # the machine's files are being replaced
             return MachineReport(phase=Phase.ACTIVATING)
-        if self._catch_up and self._catch_up.problem:  # the machine installs the update without an assignment
+        if self._catch_up.problem:  # the machine installs the update without an assignment
             return MachineReport(phase=Phase.SKIPPED)
         local = replace(self._local_state(last), highest_generation=self._highest_number(manifest))
         report = assessment.assess(rollout, manifest, local)

@@ -16,7 +16,7 @@ from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import mount_point
 from nodebake.protocol.restarts import Impact
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import SlotTarget, Target, UpdateRound
 
 from ..content.client import Client, ContentError, NotFoundError
 from ..host import files, generations, identity, images
@@ -70,11 +70,8 @@ def prepare(system: System, manifest: UpdateRound, control_planes: Sequence[Clie
     machine = identity.identity(system)
     target = manifest.machines[machine.node]
     _check_target(system, machine, target, manifest)
-    new_os = manifest.new_os(machine.node, os_trial.running_version(system))
-    if new_os and (missing := os_trial.collect_local_files(system, new_os)):
-        with _downloading(system, manifest, missing, control_planes, paths.UPDATE_FOLDER) as urls:
-            for part in missing:
-                blobs.fetch_to(os_trial.download_path(system, part.digest), part, urls)
+    if new_os := manifest.new_os(machine.node, os_trial.running_version(system)):
+        fetch_os(system, manifest, new_os, control_planes)
     if generation_store.installed_digest(system) == target.node_files:
         return Impact()
     key = None if target.role == "worker" else system.path(paths.UPDATE_KEY)  # control planes decrypt for workers
@@ -83,6 +80,14 @@ def prepare(system: System, manifest: UpdateRound, control_planes: Sequence[Clie
     impact = entry.check(system, artifact)
     images.offer(system, system.path(mount_point(artifact.payload.layers[-1])))
     return impact
+
+
+def fetch_os(system: System, manifest: UpdateRound, target: SlotTarget, control_planes: Sequence[Client]) -> None:
+    """Put the files of a slot where os_trial.request() expects them. Raise like prepare()."""
+    if missing := os_trial.collect_local_files(system, target):
+        with _downloading(system, manifest, missing, control_planes, paths.UPDATE_FOLDER) as urls:
+            for part in missing:
+                blobs.fetch_to(os_trial.download_path(system, part.digest), part, urls)
 
 
 def stage(

@@ -70,7 +70,7 @@ def test_apply_shows_an_adoption_and_asks_for_the_id(
     monkeypatch.setattr(apply, "subprocess", Mock(run=run))
     monkeypatch.setattr(apply, "Path", machine.path)
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
-    apply.apply(tmp_path, dry_run=False)
+    apply.apply([tmp_path], dry_run=False)
     assert "may undo its changes\nreplaced credentials: admin.conf" in capsys.readouterr().out
     cluster = generations.of_cluster(machine.system)
     assert cluster and cluster.generation == generations.running(machine.system) == expected.generation

@@ -55,3 +55,8 @@ def test_a_control_plane_that_still_emulates_the_old_version_is_rolled_back(mach
     assert machine.install(artifact(machine, "b", "v1.37.0", "v3.6.4")) == 0
     machine.write(paths.EMULATION, "EMULATION=--emulated-version=1.36\n")
     assert cli.main(["install", "--reason=rollback"]) == 0
+
+
+def test_a_control_plane_that_has_never_served_may_skip_minor_versions(machine: Machine) -> None:
+    machine.path(paths.INSTALLED).unlink()
+    assert machine.install(artifact(machine, "b", "v1.38.0", "v3.6.5")) == 0

@@ -13,11 +13,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.content.client import NotFoundError
 from nodebake.agent.host import files, identity, slots
 from nodebake.agent.host.system import CommandResult
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.status import collect
-from nodebake.agent.update import activation, os_trial, progress
+from nodebake.agent.update import activation, new_machine, os_trial, progress
+from nodebake.agent.update.offers import Offer
 from nodebake.agent.update.probe import HealthProblem
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
@@ -384,3 +386,36 @@ def test_an_order_to_reboot_restarts_the_machine_once(server: Server, unhealthy_
 def test_an_old_order_to_reboot_does_not_run(server: Server) -> None:
     progress.store(server.system, replace(WAITING, sequence=6))
     assert server.node.follower.act_on_reboot(REBOOT).phase == Phase.READY
+
+
+def begin_to_catch_up(server: Server, monkeypatch: pytest.MonkeyPatch) -> Offer:
+    monkeypatch.setattr("nodebake.agent.update.prepare.blobs.fetch_to", Mock())  # the server has the downloads
+    monkeypatch.setattr(files, "check_space_for_update", Mock())
+    server.node.write(paths.NEW_MACHINE, "")
+    offer = Offer("", WITH_OS, Mock())
+    with pytest.raises(Restart):
+        new_machine.update_os(server.system, "worker-1", offer, [offer.source])
+    server.boot()
+    return offer
+
+
+def test_a_new_machine_commits_its_trial_before_it_joins(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    begin_to_catch_up(server, monkeypatch)
+    new_machine.finish(server.system)
+    server.boot()
+    server.assert_runs("new", "old")
+    assert (server.esp / SHIM).read_text() == "new"
+
+
+def test_a_new_machine_does_not_repeat_a_failed_trial(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    offer = begin_to_catch_up(server, monkeypatch)
+    server.boot()
+    with pytest.raises(UpdateError, match="has ended in a hang"):
+        new_machine.update_os(server.system, "worker-1", offer, [offer.source])
+    server.assert_runs("old", "old")
+
+
+def test_a_new_machine_keeps_its_system_if_the_cluster_has_no_image(server: Server) -> None:
+    source = Mock(send=Mock(side_effect=NotFoundError("")))
+    new_machine.update_os(server.system, "worker-1", Offer("", WITH_OS, source), [source])
+    assert server.variables == {"good": "a"}

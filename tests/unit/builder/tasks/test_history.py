@@ -264,3 +264,15 @@ def test_a_hundred_generations_of_5000_machines_stay_under_10_mb(host: Host) -> 
     path = host.root / "large.history"
     history_file.write(path, replace(first, records=first.records + (second,) * 99), build.secrets)
     assert path.stat().st_size < 10e6
+
+
+def test_the_summary_says_when_earlier_bundles_have_to_stay(host: Host) -> None:
+    def summary(build: Build, *, is_complete: bool = False) -> str:
+        return report.update(build, *build.paths.update(2, is_complete=is_complete))
+
+    host.build(host.file("ha.yaml"))
+    file = host.file("ha.yaml", FILE + POOL)
+    assert "update-2.iso, and an etcd backup.\nEarlier bundles are not needed" in summary(host.record(file))
+    later = host.record(file, since=2)
+    assert "Keep the earlier bundles too, unless all ISOs at the site are from generation 2" in summary(later)
+    assert "are not needed" in summary(later, is_complete=True)

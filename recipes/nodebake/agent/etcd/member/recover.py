@@ -83,7 +83,8 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
     if snapshot:
         print(
             "The backup may be older than the last update, and revoked credentials may work again. "
-            "Apply the newest update bundle, if there is one. Run on a control plane: sudo nodebake update FILE"
+            "Apply the newest update bundle, if there is one. Run on a control plane: sudo nodebake update FILE\n"
+            "If the API server is out of service, first run there: sudo nodebake apply FILE"
         )
 
 

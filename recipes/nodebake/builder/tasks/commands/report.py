@@ -20,6 +20,7 @@ from nodebake.builder.render import operator_objects
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.records import read_fetched, read_images
 from nodebake.builder.tasks.context import Build
+from nodebake.builder.tasks.history import bundle_scope
 from nodebake.builder.tasks.steps.boot_media import BootMedia
 from nodebake.builder.util.progress import abbreviate, amount
 from nodebake.protocol.rotation import CA
@@ -77,8 +78,25 @@ def update(build: Build, iso: Path, tar: Path) -> str:
         f"{security_status(build.host.choices)}\n"
         "Next, on any one control plane: sudo nodebake update BUNDLE\n"
         f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
-        f"{boot}"
+        f"{boot}\n{_media_to_keep(build, iso)}"
     )
+
+
+def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
+    """Name the files that restore the site without the build host."""
+    names = ["each machine's newest ISO"]
+    if any(node.media == "thin" for node in build.cluster.nodes):
+        names.append("the shared ISOs of the same build")
+    names.append(bundle.name if bundle else "all later update bundles")
+    line = f"To restore the site, keep there: {', '.join(names)}, and an etcd backup."
+    if bundle is None:
+        return line
+    recorded = build.ownership.history()
+    is_complete = bundle in build.paths.update(recorded.records[-1].generation.number, is_complete=True)
+    base = bundle_scope(recorded, is_complete=is_complete).base
+    if is_complete or base == 1:
+        return f"{line}\nEarlier bundles are not needed once this update has finished."
+    return f"{line}\nKeep the earlier bundles too, unless all ISOs at the site are from generation {base} or later."
 
 
 def generation(build: Build) -> str:
@@ -428,6 +446,7 @@ def _next_steps(build: Build) -> list[str]:
         "Next:",
         *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
         f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
+        _media_to_keep(build),
         f"Keep {_short(build.host.choices.path)} with the cluster file: it pins the versions, and has no secret.",
     ]
 

@@ -1,0 +1,91 @@
+"""Give a newly installed worker its files of the last finished update, before its kubelet has a certificate.
+
+The worker presents its bootstrap token. The API server decides whether the token is valid now, so only a machine that
+may join the cluster gets anything.
+"""
+
+from __future__ import annotations
+
+import hmac
+import io
+import json
+import re
+import ssl
+import tarfile
+from contextlib import closing
+from http import HTTPStatus
+from pathlib import Path
+
+from nodebake.protocol import paths, update_round
+from nodebake.protocol.daemons import API_PORT
+
+from ..kube.client import ApiError, Connection
+from .index import FINISHED
+from .relay import bearer_token, read_node_files
+from .request import AccessLevel, Request, Route
+from .store import RequestError, Store
+
+_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
+_REVIEW = b'{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}'
+_TOKEN = re.compile(r"[a-z0-9]{6}\.[a-z0-9]{16}")
+_TIMEOUT_S = 5.0
+
+
+class NewWorkers:
+    """The routes with which a worker catches up.
+
+    Args:
+        store: Holds the update bundle.
+        workers_key: File with the key that decrypts the workers' node files.
+        api_context: TLS context for the API server. A client certificate would take precedence over the token.
+    """
+
+    def __init__(self, store: Store, workers_key: Path, api_context: ssl.SSLContext) -> None:
+        self._store = store
+        self._workers_key = workers_key
+        self._api_context = api_context
+        self.routes = [
+            Route("GET /update/finished", AccessLevel.ANYBODY, self._get_entry),
+            Route(r"GET /update/finished/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
+        ]
+
+    def _get_entry(self, request: Request) -> None:
+        entry = self._store.entries.get(FINISHED)
+        if entry:
+            self._authenticate(request)
+        request.answer_json({FINISHED: entry.top} if entry else {})
+
+    def _get_files(self, request: Request, name: str) -> None:
+        self._authenticate(request)
+        entry = self._store.entries.get(FINISHED)
+        manifest = update_round.parse(b"".join(self._store.read(entry.top))) if entry else None
+        if manifest and (target := manifest.machines.get(name)) and target.role == "worker":
+            node_files = read_node_files(self._store, manifest, target, self._workers_key)
+            if request.peer.user == f"system:node:{name}" or _has_token(node_files, bearer_token(request)):
+                request.answer(HTTPStatus.OK, node_files)
+                return
+        problem = f"cannot send the node files of {name}: the last update has no such worker with this bootstrap token"
+        raise RequestError(HTTPStatus.FORBIDDEN, problem)
+
+    def _authenticate(self, request: Request) -> None:
+        if request.peer.access != AccessLevel.NODE and not self._is_valid(bearer_token(request)):
+            problem = "cannot send the last update: the API server does not confirm the machine's bootstrap token"
+            raise RequestError(HTTPStatus.FORBIDDEN, problem)
+
+    def _is_valid(self, token: str) -> bool:
+        if not _TOKEN.fullmatch(token):
+            return False
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+        try:
+            with closing(Connection(f"https://127.0.0.1:{API_PORT}", self._api_context, _TIMEOUT_S)) as connection:
+                review = json.loads(connection.exchange("POST", _REVIEWS, _REVIEW, headers).checked())
+        except (ApiError, OSError):
+            return False
+        return "system:bootstrappers" in review["status"]["userInfo"]["groups"]
+
+
+def _has_token(node_files: bytes, token: str) -> bool:
+    with tarfile.open(fileobj=io.BytesIO(node_files), mode="r:gz") as packed:
+        kubeconfig = packed.extractfile(paths.BOOTSTRAP_KUBECONFIG.lstrip("/"))
+        match = re.search(rb'token: "(.+)"', kubeconfig.read()) if kubeconfig else None
+    return match is not None and hmac.compare_digest(match[1], token.encode())

@@ -1,0 +1,107 @@
+"""Repair an updated cluster with the media at its site: old ISOs, an update bundle and a backup."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.machine import Machine
+from tests.lab import admission, checks
+from tests.lab.operators import Operator
+from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_console, wait_healthy
+from tests.lab.updates import WHOLE, build, built_releases, carry, change_payloads, releases
+from tests.lab.virtual import USER, access
+from tests.support.doit_runs import last_bundle
+
+PLANE = "control-1"
+WORKER = "worker-1"
+LEAVER = "mallory"
+
+
+@pytest.mark.timeout(1800)
+def test_a_site_is_repaired_without_the_build_host(bake: Baker) -> None:
+    second_account = access().splitlines()[-1].replace(f"name: {USER}", f"name: {LEAVER}")
+    bake.write("worker", access() + second_account)
+    bake.run("worker")
+    with switched_on(bake, "worker") as lab:
+        run_steps(
+            Operator(lab, bake.project),
+            install_and_update,
+            back_up,
+            recover_before_applying_the_bundle,
+            restore_the_site,
+            replace_the_worker,
+        )
+        checks.check_nothing_was_sent_outside(lab)
+
+
+def install_and_update(operator: Operator) -> None:
+    """Keep the old ISOs. Then remove an account, and change the payloads and a setting."""
+    lab = operator.lab
+    shutil.copyfile(lab.build / f"seeds/{PLANE}.iso", lab.folder / "plane.iso")
+    install(lab)
+    assert has_root(lab.machine(WORKER))
+    admission.build_expired_iso(operator, WORKER).rename(lab.folder / "worker.iso")
+    change_payloads(operator.project)
+    plane = lab.machine(PLANE)
+    bundle = carry(plane, build(lab, operator.project, access(), "kubelet: {maxPods: 90}"))
+    plane.run(f"nodebake update {bundle} --yes --canary=10", timeout=WHOLE)
+
+
+def back_up(operator: Operator) -> None:
+    lab = operator.lab
+    lab.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
+    [backup] = set(re.findall(r"/\S+\.age", lab.machine(PLANE).run("nodebake backup", timeout=BOOT).stdout))
+    shutil.copyfile(f"/proc/{lab.machine(PLANE).pid}/root{backup}", lab.folder / "backup.age")
+
+
+def recover_before_applying_the_bundle(operator: Operator) -> None:
+    plane, bundle, backup = replace_the_control_plane(operator.lab)
+    plane.run("nodebake", "recover", backup, "--yes", timeout=BOOT)
+    wait_console(plane, "sudo nodebake apply BUNDLE")
+    plane.run("nodebake", "apply", bundle, timeout=BOOT)
+    assert_is_current(operator.lab, plane)
+
+
+def restore_the_site(operator: Operator) -> None:
+    lab = operator.lab
+    plane, bundle, backup = replace_the_control_plane(lab)
+    by_hand = {1: None, 2: None, 5: lambda: wait_healthy(plane), 7: None}
+    operator.follow("restore-a-site", PLANE, by_hand, BUNDLES=bundle, BACKUP=backup, FILE=bundle)
+    assert_is_current(lab, plane)
+    assert checks.get(lab, "secret/kept")["data"] == {"key": "dmFsdWU="}
+    checks.wait_ready(lab, BOOT)
+
+
+def replace_the_worker(operator: Operator) -> None:
+    """The restored control plane serves the update. The worker must be current when its Node first appears."""
+    lab = operator.lab
+    lab.machine(PLANE).run("nodebake update abort")  # otherwise the finished rollout could update the worker
+    admission.replace_worker(operator, WORKER, lab.folder / "worker.iso")
+    node = lab.wait(lambda: checks.get(lab, "node", WORKER), BOOT, "the worker has joined")
+    assert node["status"]["capacity"]["pods"] == "90" and not has_root(lab.machine(WORKER))
+    assert_is_current(lab, lab.machine(WORKER))
+    checks.wait_ready(lab, BOOT)
+
+
+def replace_the_control_plane(lab: Lab) -> tuple[Machine, str, str]:
+    """Install an empty disk from the first ISO. Return the machine, and the paths of bundle and backup there."""
+    lab.machine(PLANE).crash()
+    plane = lab.reinstall(PLANE)
+    plane.insert(lab.folder / "plane.iso")
+    plane.power_on()
+    wait_console(plane, "no member has data")
+    return plane, carry(plane, last_bundle(lab.build)), carry(plane, lab.folder / "backup.age")
+
+
+def assert_is_current(lab: Lab, machine: Machine) -> None:
+    wait_healthy(machine)
+    assert releases(lab) == built_releases(lab)
+    assert not has_root(machine)
+
+
+def has_root(machine: Machine) -> bool:
+    return LEAVER in machine.run("cat /etc/sudoers.d/* | grep -v '^#'").stdout
