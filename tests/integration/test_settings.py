@@ -15,12 +15,14 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.kube.client import ApiError
 from nodebake.builder.checks import settings
+from nodebake.builder.render import objects
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from tests.conftest import Project, copy_project
 from tests.support import oidc, plane, samples
 from tests.support.cluster_files import cluster, load
-from tests.support.layout import on_loopback, reserve_network
+from tests.support.layout import IMAGES, on_loopback, reserve_network
 
 VALID = """\
 kubernetes:
@@ -119,6 +121,25 @@ def test_a_mistake_has_its_place(binaries: Path, tmp_path: Path, old: str, new: 
     assert text_at(error).startswith(place), error
 
 
+@pytest.mark.parametrize(
+    ("setting", "place", "expected"),
+    [
+        ("auditPolicy: {rules: [{level: None}, {level: All}]}", "All", "policy: rules[1].level: Unsupported value"),
+        ("auditPolicy: {rules: [{level: None, userGrops: [a]}]}", "userGrops", "Did you mean userGroups?"),
+        ("auditPolicy: {rules: [{level: None, verbs: get}]}", "{rules", "cannot unmarshal string"),
+        ("auditPolicy: {omitStages: [Panic]}", "{omit", "0 rules"),
+        ("podSecurity: {defaults: {enforce: strict}}", "strict", "privileged, baseline, restricted"),
+        ("podSecurity: {defaults: {warn-version: newest}}", "newest", "defaults.warn-version"),
+        ("podSecurity: {exemptions: {namespaces: [a, B]}}", "[a, B]", "RFC 1123"),
+        ("podSecurity: {exemptions: {namespace: [a]}}", "namespace:", "Did you mean namespaces?"),
+    ],
+)
+def test_a_wrong_policy_has_its_place(binaries: Path, tmp_path: Path, setting: str, place: str, expected: str) -> None:
+    [error] = check(binaries, tmp_path, cluster(f"kubernetes: {{apiServer: {{{setting}}}}}"))
+    assert expected in str(error)
+    assert text_at(error).startswith(place), error
+
+
 def test_all_mistakes_are_reported_once_where_they_are_written(binaries: Path, tmp_path: Path) -> None:
     lines = [
         "- {name: x, role: worker, address: 192.168.10.99, kubelet: {config: {eventBurst: -1}}}",
@@ -211,3 +232,27 @@ def test_a_user_logs_in_with_a_token_of_an_issuer_with_a_private_ca(binaries: Pa
             stand.as_machine("GET", "/version", None, None, None)
         with urllib.request.urlopen(f"http://{stand.machine.localhost}:2381/metrics") as metrics:
             assert b"etcd_server_quota_backend_bytes 1.23456789e+08" in metrics.read()
+
+
+def test_the_api_server_follows_the_operators_policies(binaries: Path, tmp_path: Path) -> None:
+    api_server = {
+        "auditPolicy": {"rules": [{"level": "Request", "verbs": ["create"], "resources": [{"resources": ["pods"]}]}]},
+        "podSecurity": {"defaults": {"enforce": "restricted"}, "exemptions": {"namespaces": ["drivers"]}},
+    }
+    text = cluster(f"kubernetes: {{apiServer: {json.dumps(api_server)}}}")
+    assert check(binaries, tmp_path, text) == []
+    machines = on_loopback(replace(samples.single(), settings=load(tmp_path, text).settings))
+    pod = {"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
+    with plane.begun(tmp_path, binaries, machines, "--disable-admission-plugins=ServiceAccount") as (stand, _):
+        plane.eventually(lambda: plane.is_ready(stand.admin), "the API server is ready")
+        plane.eventually(lambda: bool(stand.found("/api/v1/namespaces/default")), "the namespaces exist")
+        [default] = [item for item in objects.other_objects(machines, IMAGES) if item["metadata"]["name"] == "default"]
+        stand.admin.call("PUT", "/api/v1/namespaces/default", default)
+        stand.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "drivers"}})
+        for exempt in ("drivers", "kube-system"):
+            stand.admin.call("POST", f"/api/v1/namespaces/{exempt}/pods", pod)
+        with pytest.raises(ApiError, match="restricted:latest"):
+            stand.admin.call("POST", "/api/v1/namespaces/default/pods", pod)
+        log = stand.machine.path("/var/log/kubernetes/audit.log")
+        plane.eventually(lambda: log.read_text().count("\n") == 6, "two stages of three requests are logged")
+        assert {json.loads(line)["level"] for line in log.read_text().splitlines()} == {"Request"}

@@ -15,6 +15,8 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
     issuer = oidc.Issuer(ADDRESS)
     api_server = {
         "authentication": {"jwt": [issuer.authenticator()]},
+        "auditPolicy": {"rules": [{"level": "Metadata", "users": ["oidc:alice"]}]},
+        "podSecurity": {"defaults": {"enforce": "restricted"}},
         "extraArgs": {"cors-allowed-origins": r"//a\.test$,//100% b$"},  # systemd would expand or split this
     }
     bake.write(
@@ -56,6 +58,11 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
         assert "Forbidden" in machine.run(f"{kubectl} get pods", check=False).stderr
         lab.kubectl("create", "clusterrolebinding", "developers", "--clusterrole=view", "--group=oidc:developers")
         machine.wait(lambda: machine.run(f"{kubectl} get pods"), 60, "alice's group can list pods")
+
+        events = machine.run("cat /var/log/kubernetes/audit.log").stdout.splitlines()
+        assert {json.loads(event)["user"]["username"] for event in events} == {"oidc:alice"}
+        lab.wait(lambda: lab.kubectl("get", "serviceaccount", "default"), BOOT, "pods can be created")
+        assert 'violates PodSecurity "restricted' in lab.kubectl("run", "a", "--image=a", check=False).stderr
 
         daemons = invocations(lab)
         iso = build(lab, bake.project, "kubernetes: {scheduler: {extraArgs: {v: 2}}}")

@@ -40,7 +40,9 @@ _FAILURE = re.compile(
 )
 _WRAPPER = re.compile(
     r"^(failed to (validate kubelet configuration, error|merge kubelet configs: [^:]*|load authentication [^:]*)"
-    r"|failed validate|failed complete|invalid authentication configuration): |, path: &TypeMeta.*"
+    r"|failed validate|failed complete|invalid authentication configuration|loading audit policy file"
+    r"|failed to apply admission: .*? PodSecurity (configuration error|invalid)): "
+    r"|, path: &TypeMeta.*|: from file audit.json"
 )
 UNKNOWN_FIELD = re.compile(r'unknown field \\?"([^"\\]*)')
 
@@ -57,11 +59,13 @@ class DryRun(ABC):
         name: The name of the program.
         role: A role whose machines run the program.
         ending: A part of the output that shows that the program has validated everything.
+        subject: What the settings are called in errors, if the program's errors begin with the path of a field.
     """
 
     name: ClassVar[str]
     role: ClassVar[Role] = "control-plane"
     ending: ClassVar[str]
+    subject: ClassVar[str] = ""
 
     def __init__(self, cluster: Cluster, source: Path, folder: Path) -> None:
         self.source = source
@@ -146,10 +150,10 @@ class ApiServer(DryRun):
 
     def _start(self, flags: Fields, authentication: Fields) -> str:
         configuration = {
-            **authentication,
             "apiVersion": "apiserver.config.k8s.io/v1",
             "kind": "AuthenticationConfiguration",
             "anonymous": {"enabled": False, "conditions": [{"path": "/livez"}]},
+            **authentication,
         }
         key = ec.generate_private_key(ec.SECP256R1())
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
@@ -176,8 +180,42 @@ class ApiServer(DryRun):
 class Authentication(ApiServer):
     """Validates an AuthenticationConfiguration. The API server contacts no issuer."""
 
+    subject = "the authentication"
+
     def _output(self, fields: Fields) -> str:
         return self._start({}, fields)
+
+
+class _UntilAdmission(ApiServer):
+    """Ends because the admission plugin EventRateLimit has no limits. It starts after auditing and Pod Security."""
+
+    ending = '"EventRateLimit'
+
+    def _start_admission(self, flags: Fields) -> str:
+        gates = {"feature-gates": "UnknownVersionInteroperabilityProxy=false"}  # this feature would wait for etcd
+        return self._start({**flags, **gates}, {"anonymous": {"enabled": False}})
+
+
+class AuditPolicy(_UntilAdmission):
+    """Validates an audit Policy."""
+
+    subject = "the audit policy"
+
+    def _output(self, fields: Fields) -> str:
+        policy = json.dumps({**fields, "apiVersion": "audit.k8s.io/v1", "kind": "Policy"})
+        flags = {"audit-policy-file": self._write("audit.json", policy)} if fields else {}
+        return self._start_admission(flags)
+
+
+class PodSecurity(_UntilAdmission):
+    """Validates a PodSecurityConfiguration."""
+
+    def _output(self, fields: Fields) -> str:
+        header = {"apiVersion": "pod-security.admission.config.k8s.io/v1", "kind": "PodSecurityConfiguration"}
+        plugin = {"name": "PodSecurity", "configuration": {**fields, **header}}
+        admission = {"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration", "plugins": [plugin]}
+        flags = {"admission-control-config-file": self._write("admission.json", json.dumps(admission))}
+        return self._start_admission(flags)
 
 
 class ControllerManager(DryRun):

@@ -66,6 +66,9 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
     namespace_labels = {
         item["metadata"]["name"]: item["metadata"].get("labels") or {} for item in _of_kind(contents, "Namespace")
     }
+    security = cluster.settings.effective_pod_security
+    default_labels = {f"pod-security.kubernetes.io/{key}": value for key, value in security["defaults"].items()}
+    exemptions = security["exemptions"]
     classes = _storage_classes(cluster, contents)
     enforcers = accounts_that_may(contents, "networkpolicies", "watch")
     enforcing = [
@@ -81,9 +84,10 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
         kind = manifest.content["kind"]
         namespace = _namespace(manifest.content)
         spec = item.get("spec") or {}
-        labels = namespace_labels.get(namespace, {})
-        level = labels.get(_ENFORCE, "baseline")
-        if namespace != "kube-system" and level != "privileged":
+        labels = default_labels | namespace_labels.get(namespace, {})
+        level = labels[_ENFORCE]
+        has_exempt_class = _pod(item)[1].get("runtimeClassName") in exemptions.get("runtimeClasses", ())
+        if namespace not in exemptions["namespaces"] and not has_exempt_class and level != "privileged":
             fields = pod_security.forbidden(*_pod(item), level)
             if labels.get(f"{_ENFORCE}-version", "latest") != "latest":  # before 1.34 these were permitted
                 fields = [field for field in fields if ".host: " not in field]

@@ -48,6 +48,7 @@ _SANDBOX = re.compile(r"""^\s*sandbox(?:_image)?\s*=\s*['"]([^'"]+)['"]""", re.M
 _LINE_COMMENT = re.compile(r"#(?<!\S#).*")  # "#" at the start of a word; a leading lookbehind would be far slower
 _CONDITION = re.compile(r"\s*(Condition|Assert)\w+=")
 _NOT_SEARCHED = (
+    "/etc/kubernetes/audit-policy.yaml",  # its paths are those of URLs
     "/etc/nodebake/objects",
     "/etc/nodebake/charts",
     "/etc/nodebake/facts.json",

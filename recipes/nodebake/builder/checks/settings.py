@@ -22,7 +22,7 @@ from nodebake.builder.util.errors import BakeError
 
 _UNKNOWN_FLAG = re.compile("unknown flag|flag provided but not defined")
 _REMOVE_FLAG = "Remove it: this version does not have the flag."
-_JWT_FIELD = r"jwt\[\d+\][\w.\[\]]*"
+_FIELD_PATH = r"\w+\[\d+\][\w.\[\]]*"
 _WORD = re.compile(r"[A-Za-z][\w-]*")
 
 
@@ -97,6 +97,8 @@ def _sections(cluster: Cluster) -> list[_Section]:
     programs: list[tuple[type[DryRun], Loc, Fields]] = [
         (dry_runs.ApiServer, ("apiServer", "extraArgs"), dict(settings.api_server)),
         (dry_runs.Authentication, ("apiServer", "authentication"), json.loads(settings.authentication or "{}")),
+        (dry_runs.AuditPolicy, ("apiServer", "auditPolicy"), json.loads(settings.audit_policy or "{}")),
+        (dry_runs.PodSecurity, ("apiServer", "podSecurity"), json.loads(settings.pod_security or "{}")),
         (dry_runs.ControllerManager, ("controllerManager", "extraArgs"), dict(settings.controller_manager)),
         (dry_runs.Scheduler, ("scheduler", "extraArgs"), dict(settings.scheduler)),
         (dry_runs.Etcd, ("etcd", "extraArgs"), dict(settings.etcd)),
@@ -131,9 +133,9 @@ def _mistakes(run: DryRun, fields: Fields) -> Iterator[_Mistake]:
         if unknown := [path for name in UNKNOWN_FIELD.findall(message) if (path := _find(fields, name))]:
             mistake = _unknown_field(run, fields, unknown[0])
             yield mistake
-        elif isinstance(run, dry_runs.Authentication):
+        elif run.subject:
             if not removed:
-                yield from _invalid_authentication(run, message)
+                yield from _invalid_fields(run, message)
             return
         else:
             path, message = _cause(run, fields, objections)
@@ -178,13 +180,13 @@ def _invalid_setting(run: DryRun, fields: Fields, path: Loc, message: str) -> _M
     return _Mistake(path, f"{run.name} rejects {name}: {message}", remedy)
 
 
-def _invalid_authentication(run: DryRun, message: str) -> Iterator[_Mistake]:
-    """Yield the errors of an AuthenticationConfiguration. Each one begins with the path of its field."""
-    for text in re.split(f", (?={_JWT_FIELD}: )", message):
-        field = re.match(_JWT_FIELD, text)
-        steps = re.findall(r"\w+", field[0]) if field else ["jwt"]
+def _invalid_fields(run: DryRun, message: str) -> Iterator[_Mistake]:
+    """Yield the errors in a configuration file of the API server. Most begin with the path of their field."""
+    for text in re.split(f", (?={_FIELD_PATH}: )", message):
+        field = re.match(_FIELD_PATH, text)
+        steps = re.findall(r"\w+", field[0]) if field else []
         path = tuple(int(step) if step.isdigit() else step for step in steps)
-        yield _Mistake(path, f"{run.name} rejects the authentication: {text}", "Correct this field.")
+        yield _Mistake(path, f"{run.name} rejects {run.subject}: {text}", "Correct this field.")
 
 
 def _unknown_field(run: DryRun, fields: Fields, path: Loc) -> _Mistake:

@@ -226,11 +226,18 @@ def _expand_kube_proxy(value: object) -> object:
     return value
 
 
+class PodSecurity(Section):
+    defaults: dict[str, Text] = Field({}, description="Levels and versions for namespaces without their own labels")
+    exemptions: dict[str, list[Text]] = Field({}, description="Exempt namespaces, runtimeClasses and usernames")
+
+
 class ApiServer(Daemon):
     cert_sans: list[SubjectName] = Field(
         [], alias="certSANs", description="More names for the API servers' certificates"
     )
     authentication: dict[str, Any] = Field({}, description="Fields of upstream's AuthenticationConfiguration: jwt")
+    audit_policy: dict[str, Any] = Field({}, description="Fields of upstream's audit Policy. It replaces Nodebake's")
+    pod_security: PodSecurity = _group(PodSecurity, "Fields of upstream's PodSecurityConfiguration")
 
 
 class Volume(Section):

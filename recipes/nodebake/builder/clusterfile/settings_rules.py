@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
+from nodebake.builder.clusterfile import audit_rules
 from nodebake.builder.clusterfile import settings_tables as tables
 from nodebake.builder.clusterfile.fields import Malformed, host_of_url
 from nodebake.builder.clusterfile.schema import ClusterFile, Kubernetes, MachineEntry
@@ -34,6 +35,8 @@ def settings(kubernetes: Kubernetes) -> Settings:
         scheduler=tuple(sorted(kubernetes.scheduler.extra_args.items())),
         etcd=tuple(sorted(kubernetes.etcd.extra_args.items())),
         authentication=_as_json(kubernetes.api_server.authentication),
+        audit_policy=_as_json(kubernetes.api_server.audit_policy),
+        pod_security=_as_json({name: value for name, value in kubernetes.api_server.pod_security if value}),
         kube_proxy=_as_json(kubernetes.kube_proxy.config if kubernetes.kube_proxy else {}),
     )
 
@@ -62,9 +65,13 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
         ("etcd", kubernetes.etcd),
     ):
         yield from _section(component, section.extra_args, ("kubernetes", component, "extraArgs"))
-    yield from _section(
-        "authentication", kubernetes.api_server.authentication, ("kubernetes", "apiServer", "authentication")
-    )
+    for component, fields in (
+        ("authentication", kubernetes.api_server.authentication),
+        ("auditPolicy", kubernetes.api_server.audit_policy),
+        ("podSecurity", dict(kubernetes.api_server.pod_security)),
+    ):
+        yield from _section(component, fields, ("kubernetes", "apiServer", component))
+    yield from audit_rules.findings(kubernetes.api_server.audit_policy)
     yield from _section("kubelet", spec.kubelet.config, ("kubelet", "config"))
     yield from _cluster_dns(spec, spec.kubelet.config, ("kubelet", "config"))
     for key, entries in (("nodes", spec.nodes), ("pools", spec.pools)):

@@ -31,12 +31,11 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
             "authorization-mode authorization-config"
         ),
         "Remove it: only /livez, /readyz and /healthz answer without a credential.": "anonymous-auth",
-        "Remove it: Nodebake has its own audit policy, and logs to /var/log/kubernetes/audit.log.": (
-            "audit-log-format audit-log-path audit-policy-file"
+        "Use kubernetes.apiServer.auditPolicy.": "audit-policy-file",
+        "Remove it: the log is /var/log/kubernetes/audit.log. See recipes/docs/reference/settings.md#audit-policy.": (
+            "audit-log-format audit-log-path"
         ),
-        "Remove it. For Pod Security, give each Namespace the label pod-security.kubernetes.io/enforce.": (
-            "admission-control-config-file"
-        ),
+        "Remove it. For Pod Security, use kubernetes.apiServer.podSecurity.": "admission-control-config-file",
         "Use enable-admission-plugins.": "admission-control",
         _CREDENTIALS: "client-ca-file enable-bootstrap-token-auth encryption-provider-config* etcd-*file"
         " kubelet-certificate-authority kubelet-client-* proxy-client-* requestheader-* service-account-*-file",
@@ -79,6 +78,8 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         _HEADER: "apiVersion kind",
         "Remove it: load balancers need /livez, /readyz and /healthz without a credential.": "anonymous",
     },
+    "auditPolicy": {_HEADER: "apiVersion kind"},
+    "podSecurity": {},
     "kubelet": {
         _HEADER: "apiVersion kind",
         "Use kubelet.maxPods of the cluster.": "maxPods",
@@ -277,6 +278,14 @@ WEAKENING: Final = (
     Rule("apiServer", "service-account-lookup", _FALSE, _cis("1.2.21")),
     Rule("apiServer", "tls-cipher-suites", f"|{_WEAK_CIPHER}", _cis("1.2.29")),
     Rule("apiServer", "service-account-extend-token-expiration", _TRUE, _cis("1.2.30")),
+    Rule("podSecurity", "defaults.enforce", "privileged", _cis("5.2.1")),
+    Rule("podSecurity", "exemptions.runtimeClasses", ".*", "exempts every user who chooses this class for a pod"),
+    Rule(
+        "podSecurity",
+        "exemptions.usernames",
+        "system:serviceaccount:kube-system:.*-controller",
+        "exempts every user for whom this controller creates pods",
+    ),
     Rule("controllerManager", "profiling", _TRUE, _cis("1.3.2")),
     Rule("controllerManager", "bind-address", r"0\.0\.0\.0", _cis("1.3.7")),
     Rule("scheduler", "bind-address", r"0\.0\.0\.0", _cis("1.4.2")),

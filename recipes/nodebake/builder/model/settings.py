@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 Flags = tuple[tuple[str, str], ...]  # name without dashes and value, sorted by name
+_POD_SECURITY_DEFAULTS = {"enforce": "baseline", "audit": "restricted", "warn": "restricted"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +21,8 @@ class Settings:
         scheduler: Flags of kube-scheduler.
         etcd: Flags of etcd.
         authentication: Fields of an AuthenticationConfiguration as JSON, or "".
+        audit_policy: Fields of an audit Policy as JSON, or "" for Nodebake's policy.
+        pod_security: Fields of a PodSecurityConfiguration as JSON, or "".
         kube_proxy: Fields of a KubeProxyConfiguration as JSON, or "".
     """
 
@@ -27,7 +31,18 @@ class Settings:
     scheduler: Flags = ()
     etcd: Flags = ()
     authentication: str = ""
+    audit_policy: str = ""
+    pod_security: str = ""
     kube_proxy: str = ""
+
+    @property
+    def effective_pod_security(self) -> dict[str, Any]:
+        """The defaults and exemptions that the API servers get. The cluster needs the exemption of kube-system."""
+        fields = merge({"defaults": _POD_SECURITY_DEFAULTS, "exemptions": {}}, json.loads(self.pod_security or "{}"))
+        namespaces = fields["exemptions"].setdefault("namespaces", [])
+        if "kube-system" not in namespaces:
+            namespaces.append("kube-system")
+        return fields
 
 
 def merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

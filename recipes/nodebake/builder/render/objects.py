@@ -140,18 +140,13 @@ _QUIET = ("kube-node-lease", "kube-public")  # namespaces without pods
 def _namespaces() -> list[Object]:
     """Return Kubernetes' own namespaces with their Pod Security levels as labels.
 
-    Other namespaces get the API server's default level, baseline.
+    The namespace "default" has no such label, because a label would override the defaults of podSecurity.
     """
     level = "pod-security.kubernetes.io/"
     return [
         resource("v1", "Namespace", "kube-system", labels={f"{level}enforce": "privileged"}),
         *(resource("v1", "Namespace", name, labels={f"{level}enforce": "restricted"}) for name in _QUIET),
-        resource(
-            "v1",
-            "Namespace",
-            "default",
-            labels={f"{level}enforce": "baseline", f"{level}audit": "restricted", f"{level}warn": "restricted"},
-        ),
+        resource("v1", "Namespace", "default"),
     ]
 
 

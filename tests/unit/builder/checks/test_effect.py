@@ -10,6 +10,7 @@ import pytest
 
 from nodebake.builder.checks import effect
 from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.model.settings import Settings
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
@@ -265,3 +266,23 @@ def test_each_build_warns_but_checks_only_after_a_change(
     monkeypatch.delattr(effect, "warnings")
     host.build(file)
     assert "[unenforced-policy:NetworkPolicy/shop/x]" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("exemptions", "labels", "is_refused"),
+    [
+        ({}, {}, True),
+        ({}, {"enforce": "baseline"}, False),
+        ({"namespaces": ["shop"]}, {"enforce": "restricted"}, False),
+        ({"runtimeClasses": ["kata"]}, {}, False),
+    ],
+)
+def test_pods_are_checked_with_the_operators_pod_security(
+    tmp_path: Path, exemptions: dict[str, list[str]], labels: dict[str, str], is_refused: bool
+) -> None:
+    listed = [labelled(**labels), workload("Deployment", runtimeClassName="kata"), workload("DaemonSet", "kube-system")]
+    file = tmp_path / "extra.yaml"
+    file.write_text("\n---\n".join(map(json.dumps, listed)))
+    settings = Settings(pod_security=json.dumps({"defaults": {"enforce": "restricted"}, "exemptions": exemptions}))
+    warnings = effect.warnings(samples.ha(settings=settings, extra_objects=(ManifestFile(file),)))
+    assert [warning.name for warning in warnings] == (["pod-security:Deployment/shop/x"] if is_refused else [])

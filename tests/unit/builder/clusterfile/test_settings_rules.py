@@ -37,8 +37,9 @@ MISTAKES = [
     (flag("apiServer", "service_cluster_ip_range: x"), "service_", "not the name of a flag", "event-ttl"),
     (flag("apiServer", "anonymous-auth: false"), "anonymous", "Nodebake manages", "only /livez"),
     (flag("apiServer", "authorization-mode: 'RBAC,Node'"), "authorization", "Nodebake manages", "RBAC are on"),
-    (flag("apiServer", "audit-policy-file: a"), "audit", "Nodebake manages", "/var/log/kubernetes/audit.log"),
-    (flag("apiServer", "admission-control-config-file: a"), "admission", "Nodebake manages", "pod-security."),
+    (flag("apiServer", "audit-policy-file: a"), "audit", "Nodebake manages", "apiServer.auditPolicy"),
+    (flag("apiServer", "audit-log-path: a"), "audit", "Nodebake manages", "/var/log/kubernetes/audit.log"),
+    (flag("apiServer", "admission-control-config-file: a"), "admission", "Nodebake manages", "podSecurity"),
     (field("kubelet", "tlsCipherSuites: []"), "tls", "Nodebake manages", "AES-GCM"),
     (field("kubeProxy", "metricsBindAddress: '0.0.0.0:1'"), "'", "cannot set", "0.0.0.0:10249"),
     (flag("apiServer", "--v: 2"), "--v", "not the name of a flag", "without dashes"),
@@ -226,3 +227,24 @@ def test_a_dns_server_that_the_operator_must_install_gives_one_warning(
     tmp_path: Path, lines: list[str], expected: set[str]
 ) -> None:
     assert {name for name, _ in load(tmp_path, cluster(*lines)).warnings if "dns" in name} == expected
+
+
+@pytest.mark.parametrize(
+    ("rules", "logged"),
+    [
+        ("{level: Metadata}, {level: RequestResponse}", ""),
+        ("{level: RequestResponse}", "secrets token tokenreviews"),
+        ("{level: Request, resources: [{group: ''}]}", "secrets"),
+        ("{level: Request, resources: [{group: apps}]}, {level: Request, nonResourceURLs: ['*']}", ""),
+        ("{level: RequestResponse, resources: [{group: '*', resources: ['*/token']}]}", "token"),
+        ("{level: None, resources: [{resources: [secrets]}]}, {level: Request}", "tokenreviews"),
+        ("{level: None, verbs: [get]}, {level: Request}", "secrets tokenreviews"),
+        ("{resources: [{resources: [secrets], resourceNames: [a]}]}, {level: Request}", "secrets tokenreviews"),
+        ("malformed", ""),
+        ("{resources: 1}", ""),
+    ],
+)
+def test_an_audit_policy_that_logs_credentials_gives_a_warning(tmp_path: Path, rules: str, logged: str) -> None:
+    loaded = load(tmp_path, cluster(f"kubernetes: {{apiServer: {{auditPolicy: {{rules: [{rules}]}}}}}}"))
+    names = [warning.name for warning in loaded.warnings if "auditPolicy" in warning.name]
+    assert [name.rpartition("/")[2] for name in names] == logged.split()

@@ -365,6 +365,6 @@ def _labels(item: Mapping[str, Any]) -> Mapping[str, str]:
 def test_kube_system_allows_privileged_pods() -> None:
     items = named(samples.ha())
     assert _labels(items["Namespace", "kube-system"])["pod-security.kubernetes.io/enforce"] == "privileged"
-    assert _labels(items["Namespace", "default"])["pod-security.kubernetes.io/enforce"] == "baseline"
+    assert "pod-security" not in str(items["Namespace", "default"]), "a label would override podSecurity.defaults"
     for quiet in ("kube-public", "kube-node-lease"):
         assert _labels(items["Namespace", quiet])["pod-security.kubernetes.io/enforce"] == "restricted"
