@@ -18,7 +18,7 @@ from nodebake.builder.tasks import facts
 from nodebake.builder.tasks.commands import diff
 from nodebake.builder.tasks.last_build import LastBuild
 from nodebake.builder.util.errors import BakeErrors
-from tests.support import charts, samples
+from tests.support import charts, company_ca, samples
 from tests.support.build_host import NOW, Host
 from tests.support.certificates import private_ca
 
@@ -134,6 +134,7 @@ VALUES: dict[str, Any] = {
     "podSubnet": "10.245.0.0/16",
     "pools.media.type": "full",
     "removed": ["pool-1"],
+    "publicCertificate.names": ["other.example.internal"],
     "repo": "https://b.example.internal",
     "restart": ["cron"],
     "role": "control-plane",
@@ -175,6 +176,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
         }
         for key in ("url", "region", "username", "passwordFile")
     },
+    "kubernetes.apiServer.publicCertificate.names": {"kubernetes.apiServer.publicCertificate": company_ca.ENTRY},
     "kubernetes.loadBalancer": {"kubernetes.controlPlaneEndpoint": "192.168.10.9"},
     "pools.removed": {"pools.count": 2},
     **{
@@ -198,6 +200,10 @@ EXEMPT = {
     **{
         f"downloads.hosts.{key}": "only concerns the build host: see test_company_network.py"
         for key in ("host", "mirror", "ca", "username", "passwordFile")
+    },
+    **{
+        f"kubernetes.apiServer.publicCertificate.{key}": "changes with the other files: see test_public_certificate.py"
+        for key in ("certFile", "keyFile", "ca")
     },
     "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
     "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
@@ -266,6 +272,7 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
         charts.package(tmp_path / f"{version}.tgz", version=version)
     host.file("logs.pem", private_ca(tmp_path, "192.168.10.6")[0].read_text())
     host.file("ca.pem", private_ca(tmp_path, "corp.example.internal")[0].read_text())
+    company_ca.write(tmp_path)
     base = load(host, {})
     host.build(base.file)
     build = host.create_build(base.file)

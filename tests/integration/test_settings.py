@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import ssl
 import subprocess
 import sys
 import urllib.error
@@ -14,13 +15,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
 
 from nodebake.agent.kube.client import ApiError
 from nodebake.builder.checks import settings
+from nodebake.builder.credentials.certificates import admin_conf
+from nodebake.builder.model.cluster import Endpoint
 from nodebake.builder.render import objects
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from tests.conftest import Project, copy_project
-from tests.support import oidc, plane, samples
+from tests.support import company_ca, oidc, plane, samples
 from tests.support.cluster_files import cluster, load
 from tests.support.layout import IMAGES, on_loopback, reserve_network
 
@@ -176,7 +180,9 @@ def test_a_build_puts_settings_into_node_files_and_stops_at_a_mistake(rebaking: 
     assert "Did you mean service-node-port-range?" in rebaking.doit(fails=True).stdout
     assert {path: path.stat().st_mtime_ns for path in built} == built
     authenticator = json.dumps(oidc.Issuer("192.168.10.2").authenticator())
-    file.write_text(original + VALID.replace("    jwt:\n", f"    jwt:\n        - {authenticator}\n"))
+    company_ca.write(rebaking.clusters)
+    valid = VALID.replace("  apiServer:\n", f"  apiServer:\n    publicCertificate: {json.dumps(company_ca.ENTRY)}\n")
+    file.write_text(original + valid.replace("    jwt:\n", f"    jwt:\n        - {authenticator}\n"))
     rebaking.doit()
     assert [path for path, time in built.items() if path.stat().st_mtime_ns != time] == [seed]
 
@@ -256,3 +262,39 @@ def test_the_api_server_follows_the_operators_policies(binaries: Path, tmp_path:
         log = stand.machine.path("/var/log/kubernetes/audit.log")
         plane.eventually(lambda: log.read_text().count("\n") == 6, "two stages of three requests are logged")
         assert {json.loads(line)["level"] for line in log.read_text().splitlines()} == {"Request"}
+
+
+def test_the_companys_ca_vouches_only_for_the_public_name(binaries: Path, tmp_path: Path) -> None:
+    company_ca.write(tmp_path)
+    loaded = load(
+        tmp_path, cluster(f"kubernetes: {{apiServer: {{publicCertificate: {json.dumps(company_ca.ENTRY)}}}}}")
+    )
+    machines = replace(
+        on_loopback(samples.single()),
+        public_certificate=loaded.public_certificate,
+        control_plane_endpoint=Endpoint(company_ca.NAME),
+    )
+    with plane.begun(tmp_path, binaries, machines) as (stand, _):
+        plane.eventually(lambda: plane.is_ready(stand.admin), "the agent's client connects to the address")
+        config = yaml.safe_load(admin_conf(machines, stand.secrets, "admin"))
+        endpoint = config["clusters"][0]["cluster"]
+        # This stands in for DNS: kubectl connects to the address, and asks for the name that it would ask for.
+        endpoint.setdefault("tls-server-name", company_ca.NAME)
+        endpoint["server"] = stand.server
+        (tmp_path / "admin.conf").write_text(json.dumps(config))
+
+        def whoami(*flags: str) -> str:
+            command = [str(binaries / "kubectl"), "auth", "whoami", "--kubeconfig=admin.conf", *flags]
+            result = subprocess.run(command, cwd=tmp_path, env={}, capture_output=True, text=True, check=False)
+            return result.stdout + result.stderr
+
+        public = (f"--tls-server-name={company_ca.NAME}", "--certificate-authority=root.crt")
+        assert "nodebake:admin:admin" in whoami()
+        assert "nodebake:admin:admin" in whoami("--tls-server-name=kubernetes.default.svc")
+        assert "nodebake:admin:admin" in whoami(*public)
+        assert "unknown authority" in whoami(public[0])
+        # kubectl would not even send a certificate of a CA that the server has not asked for.
+        context = ssl.create_default_context(cafile=stand.authority.certificate)
+        context.load_cert_chain(tmp_path / "api.crt", tmp_path / "api.key")
+        with pytest.raises(urllib.error.HTTPError, match="401"):
+            urllib.request.urlopen(f"https://{stand.machine.localhost}:6443/version", context=context)

@@ -6,14 +6,16 @@ import json
 
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry, invocations, restarted_since
-from tests.support import oidc
+from tests.support import company_ca, oidc
 
 ADDRESS = "192.168.10.11"  # of the only machine, on which the issuer runs too
 
 
 def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker) -> None:
     issuer = oidc.Issuer(ADDRESS)
+    company_ca.write(bake.project.clusters)
     api_server = {
+        "publicCertificate": company_ca.ENTRY,
         "authentication": {"jwt": [issuer.authenticator()]},
         "auditPolicy": {"rules": [{"level": "Metadata", "users": ["oidc:alice"]}]},
         "podSecurity": {"defaults": {"enforce": "restricted"}},
@@ -49,9 +51,11 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
         for name, text in {**issuer.files(), "issuer.py": oidc.PROGRAM.read_text()}.items():
             machine.run(f"cat >/root/issuer/{name}", stdin=text)
         machine.run(f"systemd-run --unit=issuer python3 /root/issuer/issuer.py /root/issuer {ADDRESS} {oidc.PORT}")
+        machine.run("cat >/root/company.crt", stdin=(bake.project.clusters / "root.crt").read_text())
         kubectl = (
             f"/opt/nodebake/current/bin/kubectl --kubeconfig=/dev/null --server=https://{ADDRESS}:6443"
-            f" --certificate-authority=/etc/kubernetes/pki/kubernetes-ca.crt --token={issuer.token('alice')}"
+            f" --tls-server-name={company_ca.NAME} --certificate-authority=/root/company.crt"
+            f" --token={issuer.token('alice')}"
         )
         # The API server asks an issuer that was down again every 10 seconds.
         machine.wait(lambda: "oidc:alice" in machine.run(f"{kubectl} auth whoami").stdout, BOOT, "alice can log in")

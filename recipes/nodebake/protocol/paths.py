@@ -36,6 +36,7 @@ INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has
 # Kubernetes
 
 KUBERNETES_PKI = "/etc/kubernetes/pki"
+API_SNI = "/etc/kubernetes/pki/kube-apiserver-sni"  # the operator's certificate: .crt, .key and -issuer-N.crt
 KUBERNETES_CA = "/etc/kubernetes/pki/kubernetes-ca.crt"  # only on machines that run an API server or connect to one
 KUBERNETES_CA_KEY = "/etc/kubernetes/pki/kubernetes-ca.key"  # only on control planes
 BOOTSTRAP_KUBECONFIG = "/etc/kubernetes/bootstrap-kubelet.conf"

@@ -36,7 +36,7 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol.administrators import ADMIN_USER
-from nodebake.protocol.paths import BACKUP_TARGET
+from nodebake.protocol.paths import API_SNI, BACKUP_TARGET
 
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
@@ -138,6 +138,8 @@ _BACKUP_TARGET = Kind(
     "password of the backup target",
     (*(SecretLocation(holder, BACKUP_TARGET) for holder in _HOLDERS_OF_KEYS), _OPERATOR_OBJECTS, _VALUES),
 )
+# The operator's Ingresses may use the same wildcard certificate.
+_SNI = Kind("key of publicCertificate", (SecretLocation("control-plane", f"{API_SNI}.key"), _OPERATOR_OBJECTS, _VALUES))
 _SSH = Kind("baked SSH host key", tuple(SecretLocation(role, node.HOST_KEY) for role in ROLES), per_machine=True)
 _OPERATOR_SECRETS = Kind("secrets in the operator's objects", (_OPERATOR_OBJECTS, _VALUES))
 _MANIFESTS = Kind("signing key of manifests")
@@ -154,6 +156,7 @@ TABLE: tuple[Kind, ...] = (
     _UPDATE,
     _WORKERS,
     *_LEAF.values(),
+    _SNI,
     _TOKEN,
     _REGISTRY,
     _BACKUP_TARGET,
@@ -266,6 +269,8 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[S
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
+    if cluster.public_certificate:
+        keys[cluster.public_certificate.key] = Secret(_SNI)
     texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
     texts |= dict.fromkeys(secrets.recovery_identity.split(), Secret(_RECOVERY))
     texts |= {passphrase: Secret(_PASSPHRASE, machine) for machine, passphrase in secrets.iso_passphrases.items()}

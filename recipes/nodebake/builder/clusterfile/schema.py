@@ -231,9 +231,19 @@ class PodSecurity(Section):
     exemptions: dict[str, list[Text]] = Field({}, description="Exempt namespaces, runtimeClasses and usernames")
 
 
+class PublicCertificateEntry(Section):
+    names: list[DnsName] = Field(min_length=1, description="DNS names for which clients get this certificate")
+    cert_file: Text = Field(description="PEM file with the certificate, followed by its intermediate CAs")
+    key_file: Text = Field(description="PEM file with the private key. Only control planes get it")
+    ca: Text = Field(description="PEM file with the root CA that clients trust, to check the chain")
+
+
 class ApiServer(Daemon):
     cert_sans: list[SubjectName] = Field(
         [], alias="certSANs", description="More names for the API servers' certificates"
+    )
+    public_certificate: PublicCertificateEntry | None = Field(
+        None, description="Your own certificate for the API's public names"
     )
     authentication: dict[str, Any] = Field({}, description="Fields of upstream's AuthenticationConfiguration: jwt")
     audit_policy: dict[str, Any] = Field({}, description="Fields of upstream's audit Policy. It replaces Nodebake's")

@@ -25,7 +25,9 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         "Use networking.dnsDomain, which is part of the issuer's name.": "service-account-issuer",
         "Use the address of the node.": "advertise-address",
         "Use kubernetes.controlPlaneEndpoint for another external address or port.": "bind-address secure-port",
-        "Use kubernetes.apiServer.certSANs for more names in the certificate.": "cert-dir tls-*-file tls-sni-cert-key",
+        "Use kubernetes.apiServer.certSANs for more names, or publicCertificate beside it for your own certificate.": (
+            "cert-dir tls-*-file tls-sni-cert-key"
+        ),
         "Use kubernetes.etcd.topology, and machines with the role etcd.": "etcd-servers* etcd-prefix",
         "Remove it: Node and RBAC are on. Use RBAC objects in extraObjects, or access.denied for machines.": (
             "authorization-mode authorization-config"

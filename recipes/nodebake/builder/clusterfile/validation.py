@@ -26,6 +26,7 @@ from nodebake.builder.clusterfile import (
     local_packages,
     netplan_rules,
     network_rules,
+    public_certificate,
     reachability,
     schema,
     settings_rules,
@@ -157,6 +158,8 @@ class _Rules:
         images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
         image_pools = tuple(self._image_pools(images))
         manifests = tuple(self._manifests())
+        certificate, findings = public_certificate.read(spec.kubernetes, self._file, self.now)
+        self._report(findings)
         self._check_operating_system()
         local = self._local_packages({machine.node.arch for machine in machines} or {spec.arch})
         charts = tuple(self._charts())
@@ -187,6 +190,7 @@ class _Rules:
             "settings": settings_rules.settings(spec.kubernetes),
             "vip": spec.kubernetes.virtual_ip,
             "cert_sans": tuple(dict.fromkeys(spec.kubernetes.api_server.cert_sans)),
+            "public_certificate": certificate,
             "validity": Lifetimes(**dict(spec.certificates.validity)),
             "bake_ssh_host_keys": spec.access.ssh_host_keys == "baked",
             "users": tuple(self._users()),

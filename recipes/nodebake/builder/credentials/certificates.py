@@ -25,7 +25,7 @@ from nodebake.builder.credentials.profiles import (
     profiles_of,
 )
 from nodebake.builder.credentials.store import Secrets
-from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.cluster import Cluster, Node, PublicCertificate
 from nodebake.builder.model.files import File, Origin
 from nodebake.protocol import paths
 from nodebake.protocol.rotation import SERVICE_ACCOUNT
@@ -73,6 +73,8 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
             _file(secrets, f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
             _file(secrets, WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
+        if cluster.public_certificate:
+            files += _public_files(cluster.public_certificate, secrets)
     if node.role == "etcd" and cluster.monitoring_namespace:
         files.append(_file(secrets, paths.METRICS_API_CA, secrets.trusted["kubernetes"]))
     if node.role != "worker":
@@ -82,12 +84,23 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
     return sorted(files, key=lambda file: file.path)
 
 
+def _public_files(public: PublicCertificate, secrets: Secrets) -> list[File]:
+    leaf, *issuers = public.chain
+    return [
+        _file(secrets, f"{paths.API_SNI}.crt", b"".join([leaf, *issuers[:-1]])),
+        _file(secrets, f"{paths.API_SNI}.key", public.key, secret=True),
+        # Nothing trusts these files. Status and alerts watch only the first certificate of each file.
+        *(_file(secrets, f"{paths.API_SNI}-issuer-{number}.crt", pem) for number, pem in enumerate(issuers, 1)),
+    ]
+
+
 def admin_conf(cluster: Cluster, secrets: Secrets, name: str) -> bytes:
     """Return an administrator's kubeconfig: first the shared endpoint, if there is one, then each control plane."""
     owner = admin_owner(name)
     servers: dict[str, str] = {}
-    if cluster.control_plane_endpoint is not None:
-        servers[cluster.name] = f"https://{cluster.control_plane_endpoint}"
+    public = cluster.public_certificate
+    if endpoint := cluster.control_plane_endpoint:
+        servers[cluster.name] = f"https://{endpoint}"
     elif cluster.vip is not None:
         servers[cluster.name] = f"https://{cluster.vip}:6443"
     for node in cluster.control_planes:
@@ -100,6 +113,8 @@ def admin_conf(cluster: Cluster, secrets: Secrets, name: str) -> bytes:
             _issue(cluster, owner, replace(_ADMIN, common_name=secrets.admin_user(name)), secrets),
             secrets.leaf_keys[owner, _ADMIN.name],
         ),
+        # Administrators ask for the cluster's own certificate, so that they do not depend on the operator's CA.
+        server_name="kubernetes" if public and endpoint and endpoint.host in public.names else None,
     )
 
 

@@ -19,13 +19,16 @@ class Credential:
     token: str | None = field(default=None, repr=False)
 
 
-def kubeconfig(servers: Mapping[str, str], *, authority: bytes, credential: Credential) -> bytes:
+def kubeconfig(
+    servers: Mapping[str, str], *, authority: bytes, credential: Credential, server_name: str | None = None
+) -> bytes:
     """Return a kubeconfig with a context for each server. The first context is the current one.
 
     Args:
         servers: Context name -> https URL. There must be at least one.
         authority: The CA's certificate in PEM.
         credential: The user of all contexts.
+        server_name: The name to ask for and to verify in TLS, instead of the host in the URL.
 
     Raises:
         ValueError: A name, URL or token contains a control character.
@@ -41,6 +44,8 @@ def kubeconfig(servers: Mapping[str, str], *, authority: bytes, credential: Cred
             f"    server: {quoted(server)}",
             f"    certificate-authority-data: {ca}",
         ]
+        if server_name:
+            lines.append(f"    tls-server-name: {quoted(server_name)}")
     lines.append("contexts:")
     for name in map(quoted, servers):
         lines += [f"- name: {name}", "  context:", f"    cluster: {name}", f"    user: {user}"]

@@ -97,7 +97,7 @@ def private_number(key_pem: bytes) -> bytes:
     """
     key = load_key(key_pem)
     if isinstance(key, rsa.RSAPrivateKey):
-        return key.private_numbers().p.to_bytes(key.key_size // 16, "big")
+        return key.private_numbers().p.to_bytes(key.key_size // 8, "big").lstrip(b"\0")
     return key.private_numbers().private_value.to_bytes((key.key_size + 7) // 8, "big").lstrip(b"\0")
 
 

@@ -310,6 +310,16 @@ class LogCollector:
     ca: str  # PEM
 
 
+@dataclass(frozen=True, slots=True)
+class PublicCertificate:
+    """The operator's certificate, which API servers present to clients that ask for one of its names (SNI)."""
+
+    names: tuple[str, ...]
+    chain: tuple[bytes, ...] = ()  # PEM, from the server's certificate to that of the trusted CA
+    key: bytes = field(default=b"", repr=False)  # PEM
+    key_file: Path | None = None  # on the build host
+
+
 class LocalPackage(NamedTuple):
     """A .deb file of the operator, with the fields of its control file and its digest (hex)."""
 
@@ -383,6 +393,7 @@ class Cluster:
     log_collector: LogCollector | None = None
     download_hosts: tuple[DownloadHost, ...] = ()
     backup_target: BackupTarget | None = None
+    public_certificate: PublicCertificate | None = None
     disk_encryption: bool = False
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
@@ -508,6 +519,7 @@ class Cluster:
             extra_objects=(),
             helm_charts=(),
             local_packages=(),
+            public_certificate=self.public_certificate and PublicCertificate(self.public_certificate.names),
             storage_classes=(),
             warnings=(),
             acknowledged_warnings=(),

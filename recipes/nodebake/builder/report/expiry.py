@@ -58,8 +58,18 @@ def lifetimes(cluster: Cluster, secrets: Secrets) -> list[Lifetime]:
             rows += _certificates(cluster, secrets, node.name, node)
     for name in cluster.admins:
         rows += _certificates(cluster, secrets, admin_owner(name), None)
+    rows += public_chain(cluster)
     rows += _operator_authorities(cluster)
     return sorted(set(rows), key=lambda row: (row.end, row))
+
+
+def public_chain(cluster: Cluster) -> Iterator[Lifetime]:
+    """Yield the operator's certificate for the API, and then its CAs."""
+    if public := cluster.public_certificate:
+        for at, certificate in enumerate(map(x509.load_pem_x509_certificate, public.chain)):
+            title = f"Your {'CA' if at else 'certificate'} for {', '.join(public.names)}"
+            detail = f"{certificate.subject.rfc4514_string()}, issued by {certificate.issuer.rfc4514_string()}"
+            yield Lifetime(title, detail, certificate.not_valid_before_utc, certificate.not_valid_after_utc)
 
 
 def _certificates(cluster: Cluster, secrets: Secrets, owner: str, node: Node | None) -> Iterator[Lifetime]:

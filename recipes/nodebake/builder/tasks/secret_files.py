@@ -1,4 +1,4 @@
-"""Warn about the operator's secret files that git would commit: the store's key, and passwords."""
+"""Warn about the operator's secret files that git would commit: keys and passwords."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ def warnings(build: Build) -> list[BakeWarning]:
     if target := build.cluster.backup_target:
         files[target.password_file] = f"the password for {target.host}"
     files[build.key.file] = "the key of the secret store"
+    if build.cluster.public_certificate:
+        files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"
     site = build.cluster.file.resolve().parent
     return [
         BakeWarning(

@@ -15,7 +15,7 @@ from nodebake.builder.artifacts import payload
 from nodebake.builder.clusterfile import schema, validation
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import overlays
-from tests.support import artifacts, samples
+from tests.support import artifacts, company_ca, samples
 from tests.support.certificates import private_ca
 
 # Keys that choose programs or images, or only concern the build host
@@ -102,6 +102,7 @@ VALUES: dict[str, Any] = {
     "payloadServer": "http://192.168.10.2:8080",
     "podSubnet": "10.200.0.0/16",
     "pools.extraNetworks": [{"subnet": "10.30.0.0/24", "firstAddress": "10.30.0.1", "interface": "storage0"}],
+    "publicCertificate": company_ca.ENTRY,
     "registries": [{"host": "registry.example.internal", "mirrors": ["https://mirror.example.internal"]}],
     "removed": ["pool-1"],
     "routes": [{"to": "10.50.0.0/16", "via": "192.168.10.1"}],
@@ -132,7 +133,7 @@ def keys(section: dict[str, Any], definitions: dict[str, Any]) -> Iterator[str]:
     """Yield the paths of all keys of the schema, including those of nodes and pools."""
     for key, entry in section["properties"].items():
         reference = entry["items"]["$ref"] if key in ("nodes", "pools") else entry.get("$ref")
-        if reference is None or key in CHOICES.split():
+        if reference is None or key in (*CHOICES.split(), "publicCertificate"):  # valid only as a whole
             yield key
         else:
             yield from (f"{key}.{name}" for name in keys(definitions[reference.rpartition("/")[2]], definitions))
@@ -181,6 +182,7 @@ def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.Monkey
     parts = artifacts.Parts(tmp_path / "cache", addons=True)
     private_ca(tmp_path, "192.168.10.6")[0].rename(tmp_path / "logs.pem")
     private_ca(tmp_path, "corp.example.internal")[0].rename(tmp_path / "ca.pem")
+    company_ca.write(tmp_path)
     base = load(BASE, tmp_path)
     before = ingredients(base, parts)
     document = schema.json_schema()

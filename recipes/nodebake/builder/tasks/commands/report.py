@@ -17,6 +17,7 @@ from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_w
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
 from nodebake.builder.render import operator_objects
+from nodebake.builder.report.expiry import public_chain
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.records import read_fetched, read_images
 from nodebake.builder.tasks.context import Build
@@ -475,6 +476,8 @@ def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
             if not name.endswith("-ca"):
                 owners.setdefault((name, day), []).append(node.name)
     yield from ((name, abbreviate(names), day) for (name, day), names in owners.items())
+    if ends := [lifetime.end for lifetime in public_chain(build.cluster)]:
+        yield "publicCertificate", "the cluster", _day(min(ends))
 
 
 def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
