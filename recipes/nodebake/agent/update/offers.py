@@ -16,6 +16,7 @@ import ssl
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from enum import Enum, auto
 from typing import NamedTuple
 
 from nodebake.protocol import paths
@@ -50,6 +51,11 @@ class Offer(NamedTuple):
     source: Client
 
 
+class _Failure(Enum):
+    UNREACHABLE = auto()
+    REFUSED = auto()  # for example, the control plane has too many downloads, or its API server is down
+
+
 def control_planes(system: System, machine: Machine, context: ssl.SSLContext | None = None) -> list[Client]:
     """Return clients for the other control planes."""
     token = ""
@@ -63,16 +69,19 @@ def control_planes(system: System, machine: Machine, context: ssl.SSLContext | N
 
 
 def find(system: System, machine: Machine) -> list[Offer] | None:
-    """Return the offers of all control planes that answer, or None if none of them does."""
+    """Return the offers of all control planes that answer, or None if the machine has to ask again."""
     if machine.role == "worker":
         path = "/update/finished"
     else:  # the token itself must not go to an unverified peer
         path = f"/update/bundles/{report_token_digest(system.path(paths.UPDATE_KEY).read_bytes())}"
     with ThreadPoolExecutor(16) as pool:
         answers = list(pool.map(lambda source: _ask(system, source, path), control_planes(system, machine)))
-    if all(answer is None for answer in answers):
+    found = [offer for answer in answers if isinstance(answer, list) for offer in answer]
+    # A reinstalled control plane has no bundles at first. That proves nothing while another one withholds its own.
+    is_withheld = _Failure.REFUSED in answers and not found
+    if is_withheld or all(answer == _Failure.UNREACHABLE for answer in answers):
         return None
-    return [offer for answer in answers for offer in answer or () if machine.node in offer.manifest.machines]
+    return [offer for offer in found if machine.node in offer.manifest.machines]
 
 
 def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
@@ -84,14 +93,14 @@ def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
     return decrypt(encrypted[target.offset : target.offset + target.size], system.path(paths.UPDATE_KEY))
 
 
-def _ask(system: System, source: Client, path: str) -> list[Offer] | None:
+def _ask(system: System, source: Client, path: str) -> list[Offer] | _Failure:
     try:
         entries = json.loads(_receive(source, path))
         digests = {entry: entries[entry] for entry in (FINISHED, STARTED, OFFERED) if entry in entries}
         manifests = {digest: verify_manifest(system, _download(digest, [source])) for digest in set(digests.values())}
     except (AgentError, ValueError, TypeError) as error:
         log.debug("cannot list the update bundles of the control plane %s: %s", source.address, error)
-        return None
+        return _Failure.UNREACHABLE if isinstance(error.__cause__, OSError) else _Failure.REFUSED
     return [Offer(entry, manifests[digest], source) for entry, digest in digests.items()]
 
 

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, STARTED
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.install import cluster_head, generation_store
@@ -58,6 +59,17 @@ def test_only_a_finished_descendant_is_chosen(
     monkeypatch.setattr(cluster_head, "find", lambda system: cluster)
     chosen = new_machine.choose(worker.system, "worker-1", available)
     assert (chosen and chosen.manifest.lineage) == (expected and expected.lineage)
+
+
+@pytest.mark.parametrize(("cause", "expected"), [(ConnectionRefusedError(), []), (None, None)])
+def test_an_empty_control_plane_does_not_outvote_one_that_refuses(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, cause: OSError | None, expected: list[Offer] | None
+) -> None:
+    error = ContentError("no bundle")
+    error.__cause__ = cause
+    planes = [Mock(stream=Mock(return_value=[b"{}"])), Mock(stream=Mock(side_effect=error))]
+    monkeypatch.setattr(offers, "control_planes", lambda system, machine: planes)
+    assert offers.find(worker.system, Machine(node="worker-1", role="worker")) == expected
 
 
 def test_the_kubelet_waits_for_an_answer_for_the_files_and_for_the_accounts(
