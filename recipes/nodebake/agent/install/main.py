@@ -146,6 +146,7 @@ def _roll_back(system: System, *, force: bool) -> None:
     if pending is None:
         with suppress(InstallError):  # a damaged layer may be the reason for the rollback
             generation_store.refresh(newest)
+    rollback.check_public_certificate(previous, newest)
     artifact = rollback.stage(previous, newest, system.path(paths.STAGED_ARTIFACT))
     if not force:
         version_check.check(system, artifact)

@@ -13,6 +13,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from nodebake.protocol import paths, restarts
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files, identity
 from ..host.system import System
@@ -64,6 +66,18 @@ def remove_credentials(generation: Artifact) -> None:
             text = _replace_lines(file.read_text(), "\n".join(prefixes) + "\n", prefixes)
             if text != file.read_text():
                 files.write_atomic(file, text, mode=file.stat().st_mode & 0o777)
+
+
+def check_public_certificate(previous: Artifact, newest: Artifact) -> None:
+    """Raise InstallError if the previous API server needs the operator's key, and an update has removed that key."""
+    key = f"{paths.API_SNI}.key"
+    unit = previous.node_files.text("/etc/systemd/system/kube-apiserver.service") or ""
+    if key in unit and not newest.node_files.exists(key):
+        raise InstallError(
+            ExitCode.NO_MEDIA,
+            "cannot roll back: the previous API server needs the key of publicCertificate, which an update has removed",
+            "write the previous settings into the cluster file again, and update the cluster",
+        )
 
 
 def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:

@@ -20,7 +20,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.daemons import BALANCER
 from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PENDING_ARTIFACT
 from nodebake.protocol.payload import mount_point
-from tests.support.machine import UNITS, WANTS, Killed, Machine
+from tests.support.machine import UNITS, WANTS, Files, Killed, Machine
 
 CONFIG = "/etc/containerd/config.toml"
 KEY = "/etc/kubernetes/pki/node.key"
@@ -227,6 +227,19 @@ def test_a_setting_can_be_rolled_back_without_a_new_payload(machine: Machine, se
     assert cli.main(["install", "--reason=rollback"]) == 0
     assert (machine.path(PROXY_CONFIG).read_text(), machine.path(KEY).read_text()) == ("old", "renewed key")
     assert restarted(services) == [PROXY] and rollback.installed_version(machine.system) == old_version
+
+
+@pytest.mark.parametrize("keeps_key", [True, False])
+def test_a_rollback_needs_the_key_of_the_previous_api_server(
+    machine: Machine, capsys: pytest.CaptureFixture[str], keeps_key: bool
+) -> None:
+    key = f"{paths.API_SNI}.key"
+    public: Files = {f"{UNITS}/kube-apiserver.service": f"LoadCredential=sni.key:{key}\n", key: "secret"}
+    assert machine.install(machine.artifact("a", public)) == 0
+    assert machine.install(machine.artifact("b", public if keeps_key else {})) == 0
+    cli.main(["install", "--reason=rollback"])
+    assert machine.release == ("a" if keeps_key else "b")
+    assert ("publicCertificate" in capsys.readouterr().err) != keeps_key
 
 
 def test_an_unchanged_machine_is_left_alone(machine: Machine, services: Mock) -> None:
