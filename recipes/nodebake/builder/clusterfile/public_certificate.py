@@ -134,4 +134,5 @@ def _expiry(chain: Sequence[x509.Certificate], now: datetime) -> Iterator[Findin
         verb = "expired" if end < now else "expires"
         problem = f"the certificate {first.subject.rfc4514_string()!r} {verb} on {end:%Y-%m-%d}"
         remedy = "Renew it: see recipes/docs/runbook/renew-certificates.md."
-        yield Finding(problem, remedy, (*_LOC, "certFile"), warning=f"public-certificate-{verb}:{end:%Y-%m-%d}")
+        kind = "public-certificate-expired" if end < now else "public-certificate-expires"
+        yield Finding(problem, remedy, (*_LOC, "certFile"), warning=f"{kind}:{end:%Y-%m-%d}")
