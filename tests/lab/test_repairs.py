@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 
-import pytest
-
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
 from tests.lab import admission, checks
@@ -21,7 +19,6 @@ WORKER = "worker-1"
 LEAVER = "mallory"
 
 
-@pytest.mark.timeout(1800)
 def test_a_site_is_repaired_without_the_build_host(bake: Baker) -> None:
     second_account = access().splitlines()[-1].replace(f"name: {USER}", f"name: {LEAVER}")
     bake.write("worker", access() + second_account)

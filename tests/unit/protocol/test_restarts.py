@@ -287,6 +287,8 @@ STATELESS = (
     "install.",
     "host.identity",
     "kube.as_node",
+    "update.offers",
+    "update.new_machine",
     "update.prepare",
     "update.activation",
 )
@@ -320,6 +322,8 @@ def read_module(name: str) -> Module:
                 module.paths.add(text)
     if name.endswith(".wait_for_api"):
         module.paths.difference_update(READ_WHILE_WAITING)
+    if name.endswith(".new_workers"):  # reads this file from a worker's archive, not from the machine
+        module.paths.discard(paths.BOOTSTRAP_KUBECONFIG)
     return module
 
 
