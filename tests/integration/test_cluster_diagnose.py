@@ -39,10 +39,10 @@ def test_the_archive_has_each_machine_or_a_reason(
     content = os.urandom(100_000)
     follower = Worker(tmp_path).follower
     rows = [
-        MachineRow("fine", "worker", ReportedHealth.HEALTHY, "", [], None),
+        MachineRow("fine", "etcd", ReportedHealth.HEALTHY, "", [], None),
         MachineRow("off", "worker", ReportedHealth.NO_REPORT, "", [], None),
         MachineRow("worker-1", "worker", ReportedHealth.NOT_HEALTHY, "password=hunter2", [], None),
-        MachineRow("silent", "etcd", ReportedHealth.HEALTHY, "", [], None),
+        MachineRow("silent", "etcd", ReportedHealth.NOT_HEALTHY, "", [], None),
     ]
 
     def report(_: float) -> None:
@@ -52,15 +52,16 @@ def test_the_archive_has_each_machine_or_a_reason(
     monkeypatch.setattr(paths, "UPDATE_RUNTIME", tmp_path)
     monkeypatch.setattr(send_diagnosis, "run", lambda words, **_: Path(words[-1].split("=")[1]).write_bytes(content))
     monkeypatch.setattr(cluster_status, "read_rows", lambda: rows)
-    monkeypatch.setattr(cluster_diagnose, "_MAX_MACHINES", 2)
+    monkeypatch.setattr(cluster_diagnose, "_BATCH_SIZE", 1)
+    monkeypatch.setattr(cluster_diagnose, "_MAX_BYTES", len(content))
     monkeypatch.setattr(cluster_diagnose, "local_content_service", lambda _: client(plane))
-    monkeypatch.setattr(cluster_diagnose, "time", Mock(sleep=report, monotonic=Mock(side_effect=[0, 1, 1000])))
+    monkeypatch.setattr(cluster_diagnose, "time", Mock(sleep=report, monotonic=Mock(side_effect=[0, 1000, 0, 1])))
     diagnosis = diagnose.write(System(tmp_path), tmp_path / "all.tar.gz", cluster_diagnose.add_machines)
     with tarfile.open(diagnosis.path) as tar:
         files = {name.partition("/")[2]: file.read() for name in tar.getnames() if (file := tar.extractfile(name))}
     assert files["machines/worker-1.tar.gz"] == content
     assert b"password=[removed]" in files["status.txt"]
-    for reason in (b"off: no report", b"fine: the archive is limited", b"silent: no archive within"):
+    for reason in (b"off: no report", b"fine: the archive is full", b"silent: no archive within"):
         assert reason in files["about.txt"]
 
 

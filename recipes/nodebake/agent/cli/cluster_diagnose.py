@@ -15,23 +15,28 @@ from .requirements import local_content_service
 
 log = logging.getLogger(__name__)
 
-_MAX_MACHINES = 64  # bounds the content service's memory, and the size of the archive
+_BATCH_SIZE = 64  # machines; bounds the content service's memory
+_MAX_BYTES = 512 << 20  # no batch begins above this size, because the archive may share its disk with etcd
 _POLL_S = 3
 
 
 def add_machines(archive: DiagnosticArchive) -> None:
-    """Add the status of all machines, and their own archives. Healthy workers are the first to be left out."""
+    """Add the status of all machines, and their own archives. Unhealthy machines come first, healthy workers last."""
     rows = cluster_status.read_rows()
     archive.add_text("status.txt", cluster_status.text(rows) + "\n")
     names: list[str] = []
-    for row in sorted(rows, key=lambda row: (row.role == "worker", not row.needs_attention)):
+    for row in sorted(rows, key=lambda row: (not row.needs_attention, row.role == "worker")):
         if row.health == cluster_status.ReportedHealth.NO_REPORT:
             archive.record_missing(f"{row.name}: no report. Run there: sudo nodebake diagnose")
-        elif len(names) == _MAX_MACHINES:
-            archive.record_missing(f"{row.name}: the archive is limited to {_MAX_MACHINES} machines")
         else:
             names.append(row.name)
-    _collect(archive, names)
+    while names and archive.size < _MAX_BYTES:
+        _collect(archive, names[:_BATCH_SIZE])
+        del names[:_BATCH_SIZE]
+    if names:
+        log.warning("the archive has reached %d MiB, and leaves out %s", _MAX_BYTES >> 20, abbreviate(names))
+    for name in names:
+        archive.record_missing(f"{name}: the archive is full. Run there: sudo nodebake diagnose")
 
 
 def _collect(archive: DiagnosticArchive, names: list[str]) -> None:

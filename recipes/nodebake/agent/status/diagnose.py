@@ -238,6 +238,7 @@ class DiagnosticArchive:
 
     def __init__(self, tar: tarfile.TarFile, folder: str, redactor: Redactor) -> None:
         self.missing: list[str] = []
+        self.size = 0  # bytes, before compression
         self._tar = tar
         self._folder = folder
         self._redactor = redactor
@@ -253,6 +254,7 @@ class DiagnosticArchive:
         member.mode = 0o600
         member.mtime = self._mtime
         self._tar.addfile(member, io.BytesIO(data))
+        self.size += len(data)
 
     def add_output(self, name: str, command: list[str]) -> None:
         """Run a program, and add its output and its errors."""
