@@ -96,7 +96,8 @@ FIRMWARE: Mapping[Arch, Root] = {  # UEFI firmware for QEMU
 NFS_SERVER = Root(("base-files", "netbase", "nfs-ganesha", "nfs-ganesha-mem"), (*_OPTIONS, "--variant=extract"))
 OPENSCAP = Root(("openscap-scanner",), (*_OPTIONS, "--variant=extract"))
 # Debian 13's own package is older than the CIS benchmark for Debian 13.
-SCAP_CONTENT = Root(("ssg-debian",), (*_OPTIONS, "--variant=extract"), "forky")
+# When Debian replaces this version, update it together with recipes/docs/reference/cis-debian.md.
+SCAP_CONTENT = Root(("ssg-debian=0.1.82-*",), (*_OPTIONS, "--variant=extract"), "forky")
 
 
 def obtain(root: Root = CONTAINER, folder: Path = LAB / "rootfs", mirror: str | None = None) -> Path:

@@ -190,6 +190,14 @@ def wait_healthy(machine: Machine) -> None:
     machine.wait(lambda: machine.run(check), BOOT, "the machine is installed and healthy")
 
 
+def check_status_fits(machine: Machine) -> None:
+    """Wait until a machine is healthy, and assert that its status and a prompt fit a screen of 80 by 24."""
+    wait_healthy(machine)
+    lines = machine.run("nodebake status | fold --width=80").stdout.splitlines()
+    report(f"status of {machine.name}: {len(lines)} lines")
+    assert len(lines) < 24, "\n".join(lines)
+
+
 def status(machine: Machine) -> dict[str, Any]:
     """Return the output of `nodebake status --json`. An unhealthy machine causes a LabError."""
     return dict(json.loads(machine.run("nodebake status --json").stdout))

@@ -9,7 +9,7 @@ from functools import partial
 from nodebake.builder.lab.lab import Lab
 from tests.lab import checks, workload
 from tests.lab.operators import Operator
-from tests.lab.scenario import Baker, install, power_on, run_steps, switched_on, wait_healthy
+from tests.lab.scenario import Baker, check_status_fits, install, power_on, run_steps, switched_on
 
 
 def test_the_procedures_for_common_faults(bake: Baker) -> None:
@@ -54,9 +54,7 @@ def repair_dns(operator: Operator) -> None:
 
 def read_the_status(operator: Operator) -> None:
     for machine in operator.lab.machines.values():
-        wait_healthy(machine)
-        screen = machine.run("nodebake status | fold --width=80").stdout
-        assert len(screen.splitlines()) < 24, screen
+        check_status_fits(machine)
 
 
 def collect_an_archive(operator: Operator) -> None:

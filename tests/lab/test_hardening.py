@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from tests.lab import openscap
-from tests.lab.scenario import Baker, install, report, switched_on
+from tests.lab.scenario import Baker, check_status_fits, install, report, switched_on
 from tests.lab.updates import WHOLE, carry
 from tests.lab.virtual import access
 from tests.support.doit_runs import last_bundle
@@ -33,6 +33,7 @@ def test_sshd_follows_the_accounts_and_openscaps_findings_are_explained(bake: Ba
         assert not listeners()
         update(with_account)
         machine.wait(listeners, 60, "sshd listens")
+        check_status_fits(machine)
         results = openscap.scan(machine)
         report(str(Counter(results.values())))
         update(without_accounts, "accept=access.machineUsers")
