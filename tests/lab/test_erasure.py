@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
+from nodebake.builder.lab.host import LabError
 from nodebake.protocol import paths
 from tests.lab.etcd_machine import REFUSALS
 from tests.lab.scenario import Baker
@@ -35,7 +38,9 @@ def test_only_zeros_remain_on_the_machines_own_disks(bake: Baker) -> None:
         assert "etcd still needs" in machine.run("echo etcd-1 | nodebake retire", check=False).stderr
         plan = machine.run("echo no | nodebake retire --ignore-etcd", check=False)
         assert plan.stdout.count("with its encryption keys") == 3, plan
-        print(machine.run("echo etcd-1 | nodebake retire --ignore-etcd", check=False))  # the shutdown may end SSH
+        assert plan.stdout.count("mounted at /)") == 2 and "mounted at /var/lib/etcd)" in plan.stdout, plan
+        with suppress(LabError):  # the shutdown may end SSH
+            print(machine.run("echo etcd-1 | nodebake retire --ignore-etcd", check=False))
         machine.expect("Nodebake: erasing the disks", 600)
         machine.expect("Nodebake: retired", 1500, (*FAILURES, "DATA REMAINS"))
         machine.crash()

@@ -90,13 +90,20 @@ def _upload(system: System) -> Backup | None:
     return max(files, default=None)
 
 
+def mount_point(system: System) -> str | None:
+    """Return the target's path, or None if this machine uploads to S3 or has no target."""
+    configuration = configparser.ConfigParser(interpolation=None)
+    configuration.read(system.path(paths.BACKUP_TARGET), encoding="utf-8")
+    location = configuration.get("target", "remote", fallback="")
+    return str(Path(location)) if location.startswith("/") else None
+
+
 def listed(system: System) -> list[Copy]:
     """Return the backups of all machines at the target, the oldest first, or raise AgentError."""
-    configuration = configparser.ConfigParser(interpolation=None)
-    if not configuration.read(system.path(paths.BACKUP_TARGET), encoding="utf-8"):
+    if not system.exists(paths.BACKUP_TARGET):
         raise UsageError("this machine has no backup target", _REMEDY)
-    location = configuration["target"]["remote"]
-    if location.startswith("/") and not Path(location).is_mount():  # backups would stay on the boot disk unnoticed
+    location = mount_point(system)
+    if location and not Path(location).is_mount():  # backups would stay on the boot disk unnoticed
         raise AgentError(f"cannot use the backup target: {location} is not mounted", _REMEDY)
     pattern = f"--include=/{identity(system).cluster}/*/*"
     listing = _rclone(system, "list", "lsf", "--recursive", "--files-only", "--format=sp", pattern, "target:")

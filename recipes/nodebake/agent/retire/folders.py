@@ -35,9 +35,10 @@ _KUBELET_SECRETS = (paths.KUBELET_PKI, f"{paths.KUBELET_DATA}/config.json")
 
 @dataclass(frozen=True)
 class FolderErasure:
-    """The folders to empty, and the lines that the operator confirms."""
+    """The folders to empty, the backup target's path if it has one, and the lines that the operator confirms."""
 
     folders: list[Path]
+    backup_target: Path | None
     lines: list[str]
 
     def carry_out(self, system: System) -> None:
@@ -48,29 +49,49 @@ class FolderErasure:
         secrets = {system.path(name).resolve() for name in (*_SECRETS, *_KUBELET_SECRETS)}
         for folder in self.folders:
             log.info("emptying %s", folder)
-            _empty(folder, kept, secrets)
+            self._empty(folder, kept, secrets)
         files.sync(system)
         print("This machine is retired: keys were overwritten, and data was deleted. Power it off to clear its memory.")
 
+    def _empty(self, folder: Path, kept: Container[Path], secrets: set[Path]) -> None:
+        if self.backup_target and folder.samefile(self.backup_target):  # the source of a bind mount
+            return
+        for path in list(folder.iterdir()):
+            if path in kept:
+                continue
+            if path.is_symlink():
+                path.unlink()
+            elif path.is_dir():
+                self._empty(path, kept, secrets)
+                if not any(path.iterdir()):
+                    path.rmdir()
+            else:
+                if path.is_file() and not secrets.isdisjoint((path, *path.parents)):
+                    run_checked("shred", "--force", "--iterations=1", str(path))
+                path.unlink()
 
-def plan(system: System) -> FolderErasure:
+
+def plan(system: System, backup_target: str | None) -> FolderErasure:
     """Choose the folders with the cluster's data and keys."""
     state = [name for name in system.glob("/var/lib/nodebake-*") if name not in (paths.BLOBS, paths.GENERATIONS)]
     disks = [disk.mount_point for disk in data_disks.listed(system)]
     candidates = [system.path(name).resolve() for name in (*_volumes(system), *disks, *_DATA, *state, *_SECRETS)]
     mounts = _mounts()
+    target = system.path(backup_target).resolve() if backup_target and system.exists(backup_target) else None
     folders = []
     lines = ["Kind of erasure: files only. Forensic tools may recover keys and data from the disks."]
     for folder in filter(Path.is_dir, dict.fromkeys(candidates)):
         filesystem = next(mounts[path] for path in (folder, *folder.parents) if path in mounts)
-        if filesystem in _LOCAL_TYPES:
+        if target and folder.is_relative_to(target):
+            lines.append(f"  NOT erased: {folder}, which is on the backup target")
+        elif filesystem in _LOCAL_TYPES:
             folders.append(folder)
             lines.append(f"  empty: {folder}")
         else:
             lines.append(f"  NOT erased: {folder}, which is on {filesystem}")
     lines += [f"  NOT erased: the unmounted disk for {name}" for name in disks if not system.path(name).is_mount()]
     lines.append("  NOT erased: mounts below these folders, and Linux with its settings, accounts and journal")
-    return FolderErasure(folders, lines)
+    return FolderErasure(folders, target, lines)
 
 
 def _volumes(system: System) -> list[str]:
@@ -92,19 +113,3 @@ def _stop_services(system: System) -> None:
     run([str(paths.PROGRAMS / "crictl"), "rmp", "--all", "--force"], seconds=300)  # containerd may be broken
     run_checked("systemctl", "stop", "kubepods*.slice")
     run_checked("systemctl", "disable", "--now", FIRST_BOOT_UNIT, *systemd.names(system))
-
-
-def _empty(folder: Path, kept: Container[Path], secrets: set[Path]) -> None:
-    for path in list(folder.iterdir()):
-        if path in kept:
-            continue
-        if path.is_symlink():
-            path.unlink()
-        elif path.is_dir():
-            _empty(path, kept, secrets)
-            if not any(path.iterdir()):
-                path.rmdir()
-        else:
-            if path.is_file() and not secrets.isdisjoint((path, *path.parents)):
-                run_checked("shred", "--force", "--iterations=1", str(path))
-            path.unlink()

@@ -46,7 +46,7 @@ def write(system: System, name: str, text: str = "secret") -> Path:
 
 
 def device(path: str, *children: Json, **columns: object) -> Json:
-    defaults = dict.fromkeys(("size", "serial", "fstype", "label", "partlabel"))
+    defaults = dict.fromkeys(("serial", "fstype", "label", "partlabel")) | {"size": "1G"}
     return {**defaults, "path": path, "type": "disk", "mountpoints": [None], "children": children, **columns}
 
 
@@ -117,25 +117,66 @@ def test_only_the_machines_own_disks_are_chosen(system: System, monkeypatch: pyt
         device("renamed"),
     ]
     monkeypatch.setattr(disks, "run_checked", lambda *_: json.dumps({"blockdevices": listing}))
-    plan = disks.plan(system)
+    plan = disks.plan(system, None)
     assert plan.devices == ["running", "dropped", "data"]
     kept = [line.split()[2] for line in plan.lines if "NOT erased" in line]
     assert kept == ["/srv/b,", "neighbour", "same-label", "renamed"]
     listing[0] = device("unknown", array)
     with pytest.raises(AgentError, match="cannot identify"):
-        disks.plan(system)
+        disks.plan(system, None)
+
+
+def test_the_disk_of_the_backup_target_is_kept(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(system, paths.DISKS, json.dumps([{"device": "data", "filesystem": "ext4", "mount_point": "/srv"}]))
+    listing = [
+        boot_disk("boot", "a", device("root", type="crypt", mountpoints=["/usr/local", "/"])),
+        device("data", label=data_disks.listed(system)[0].label, mountpoints=["/mnt/bound", "/srv"]),
+    ]
+    monkeypatch.setattr(disks, "run_checked", lambda *_: json.dumps({"blockdevices": listing}))
+    plan = disks.plan(system, "/srv")
+    assert plan.devices == ["boot"]
+    assert plan.lines[1:] == [
+        "  overwrite: boot (1G, serial number unknown, mounted at /)",
+        "  NOT erased: /srv, which is the backup target",
+        "  NOT erased: data (1G, serial number unknown, mounted at /srv)",
+    ]
+    with pytest.raises(AgentError, match="shares a disk"):
+        disks.plan(system, "/mnt/bound")
+
+
+@pytest.mark.parametrize("target", ["/srv", "/srv/", "/srv/backups"])
+def test_the_files_of_the_backup_target_are_kept(system: System, target: str) -> None:
+    write(system, paths.DISKS, json.dumps([{"device": "data", "filesystem": "ext4", "mount_point": "/srv"}]))
+    write(system, paths.BACKUP_TARGET, f"[target]\nremote = {target}\n")
+    backup = write(system, "/srv/backups/file")
+    retire.retire(ignore_etcd=False)
+    assert backup.exists() and not system.exists(paths.BACKUP_TARGET)
+
+
+def shut_down(system: System, devices: list[Path], *idle_programs: str) -> str:
+    """Run the shutdown script, and return its output. Programs that would affect this computer do nothing."""
+    for name in ("umount", "dmsetup", "mdadm", "sleep", *idle_programs):
+        write(system, f"/idle/{name}", "#!/bin/sh\n").chmod(0o700)
+    disks.DiskErasure(list(map(str, devices)), []).carry_out(system)
+    script = system.path("/run/initramfs/shutdown").read_text().replace("/usr/lib/nodebake/on-all-consoles", "env")
+    before, after = script.split("PATH=/usr/bin:/usr/sbin")
+    return subprocess.check_output(["sh", "-c", f"{before}PATH={system.path('/idle')}:/usr/bin{after}"], text=True)
 
 
 @pytest.mark.parametrize("is_disk_lost", [False, True])
 def test_the_shutdown_overwrites_each_disk_and_reports_a_failure(system: System, is_disk_lost: bool) -> None:
     images = [write(system, name, "x" * 65536) for name in ("first", "second")]
     lost = [system.path("lost")] if is_disk_lost else []
-    disks.DiskErasure(list(map(str, lost + images)), []).carry_out(system)
-    script = system.path("/run/initramfs/shutdown").read_text()
-    script = script.replace("/usr/lib/nodebake/on-all-consoles", "env").replace("infinity", "0")
-    output = subprocess.check_output(["sh", "-c", script], text=True)
+    output = shut_down(system, lost + images)
     assert [set(image.read_bytes()) for image in images] == [{0}, {0}]
     assert ("DATA REMAINS" in output, "Nodebake: retired" in output) == (is_disk_lost, not is_disk_lost)
+
+
+@pytest.mark.parametrize("position", [0, 1 << 20, (2 << 20) + 4095])
+def test_one_byte_that_outlasts_the_zeros_is_reported(system: System, position: int) -> None:
+    image = write(system, "disk", ("\0" * position + "x").ljust((2 << 20) + 4096, "\0"))
+    output = shut_down(system, [image], "shred")
+    assert "DATA REMAINS" in output and "Nodebake: retired" not in output
 
 
 def test_a_refused_shutdown_does_not_erase_later(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
