@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 import shutil
+import time
 
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
+from nodebake.protocol import paths
 from tests.lab import admission, checks
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_console, wait_healthy
@@ -31,16 +33,19 @@ def test_a_site_is_repaired_without_the_build_host(bake: Baker) -> None:
             recover_before_applying_the_bundle,
             restore_the_site,
             replace_the_worker,
+            try_the_rekeyed_iso,
         )
         checks.check_nothing_was_sent_outside(lab)
 
 
 def install_and_update(operator: Operator) -> None:
-    """Keep the old ISOs. Then remove an account, and change the payloads and a setting."""
+    """Keep the old ISOs. Then rekey the worker, remove an account, and change the payloads and a setting."""
     lab = operator.lab
     shutil.copyfile(lab.build / f"seeds/{PLANE}.iso", lab.folder / "plane.iso")
+    shutil.copyfile(lab.build / f"seeds/{WORKER}.iso", lab.folder / "rekeyed.iso")
     install(lab)
     assert has_root(lab.machine(WORKER))
+    operator.project.doit("rekey", WORKER, f"cluster={lab.cluster.file}")
     admission.build_expired_iso(operator, WORKER).rename(lab.folder / "worker.iso")
     change_payloads(operator.project)
     plane = lab.machine(PLANE)
@@ -84,12 +89,28 @@ def replace_the_worker(operator: Operator) -> None:
     checks.wait_ready(lab, BOOT)
 
 
+def try_the_rekeyed_iso(operator: Operator) -> None:
+    """An admission does not help an ISO whose token was replaced."""
+    lab = operator.lab
+    worker = reinstall(lab, WORKER, "rekeyed.iso")
+    admission.wait_until_silent(lab, WORKER)
+    lab.machine(PLANE).run("nodebake", "admit", WORKER)
+    wait_console(worker, "needs a newer ISO: the cluster has replaced this machine's token")
+    time.sleep(10)  # the worker presents its token every five seconds
+    worker.run("test", "-e", paths.TOKEN_REJECTED, "-a", "!", "-e", paths.KUBELET_CERTIFICATE)
+
+
+def reinstall(lab: Lab, name: str, iso: str) -> Machine:
+    lab.machine(name).crash()
+    machine = lab.reinstall(name)
+    machine.insert(lab.folder / iso)
+    machine.power_on()
+    return machine
+
+
 def replace_the_control_plane(lab: Lab) -> tuple[Machine, str, str]:
     """Install an empty disk from the first ISO. Return the machine, and the paths of bundle and backup there."""
-    lab.machine(PLANE).crash()
-    plane = lab.reinstall(PLANE)
-    plane.insert(lab.folder / "plane.iso")
-    plane.power_on()
+    plane = reinstall(lab, PLANE, "plane.iso")
     wait_console(plane, "no member has data")
     return plane, carry(plane, last_bundle(lab.build)), carry(plane, lab.folder / "backup.age")
 
