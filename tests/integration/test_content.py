@@ -42,7 +42,7 @@ from nodebake.protocol import paths, update_round
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.facts import REVOKED
+from nodebake.protocol.facts import REVOKED, Topic
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.payload import Payload
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
@@ -124,6 +124,10 @@ def test_a_rejected_worker_learns_whether_it_needs_a_newer_iso(planes: list[Layo
             write_atomic(worker.path(paths.BOOTSTRAP_KUBECONFIG), f'  token: "{token_id}.secret"')
             write_atomic(worker.path(CONTENT_CA), planes[0].path(authority).read_bytes())
             assert message in rejected_token.explain(worker)
+        denial = Head(head.lineage, {Topic.MACHINES: {"worker-1": "worker, denied\tdigest"}})
+        write_atomic(planes[0].path(paths.CLUSTER_GENERATION), denial.to_json())
+        write_atomic(worker.path(CONTENT_CA), planes[0].path(CONTENT_CA).read_bytes())
+        assert "needs a newer ISO: the cluster file lists worker-1 as denied" in rejected_token.explain(worker)
     finally:
         planes[0].path(paths.CLUSTER_GENERATION).unlink()
 

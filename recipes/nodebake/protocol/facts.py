@@ -33,6 +33,7 @@ class Topic(StrEnum):
 # The topic with the earlier values of CREDENTIALS and KEYS: argument of `doit rekey` -> values, separated by spaces
 REVOKED = "revoked"
 FIXED = "fixed settings"  # the topic with key of the cluster file, with dots -> value
+DENIED = ", denied"  # follows the role in a value of MACHINES
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator
 _SECRETS = (Topic.CREDENTIALS, Topic.KEYS)
 _SOFTWARE = (Topic.PROGRAMS, Topic.IMAGES, Topic.PACKAGES)
@@ -108,6 +109,11 @@ def revoked_after(before: Facts, after: Facts) -> dict[str, str]:
 def is_revoked(facts: Facts, name: str, fingerprint: str) -> bool:
     """Return whether a value of Topic.CREDENTIALS is revoked."""
     return fingerprint in facts.get(REVOKED, {}).get(name, "").split()
+
+
+def is_denied(facts: Facts, name: str) -> bool:
+    """Return whether the cluster file lists a machine as denied."""
+    return DENIED in facts.get(Topic.MACHINES, {}).get(name, "")
 
 
 def reissued(current: Facts, offered: Facts) -> list[str]:

@@ -50,11 +50,16 @@ def send_generation(request: Request) -> None:
     request.answer(HTTPStatus.OK, text.encode())
 
 
-def send_is_revoked(request: Request, name: str, token_id: str) -> None:
-    """Tell a worker whether its bootstrap token was replaced. The ID is the public part of the token."""
+def send_refusal(request: Request, name: str, token_id: str) -> None:
+    """Tell a worker why no admission can help it, if that is so. The ID is the public part of its bootstrap token."""
     with _READING:
         head = generations.of_cluster(System())
-    request.answer_json(head is not None and facts.is_revoked(head.facts, name, token_id))
+    refusal = b""
+    if head and facts.is_denied(head.facts, name):
+        refusal = b"denied"
+    elif head and facts.is_revoked(head.facts, name, token_id):
+        refusal = b"revoked"
+    request.answer(HTTPStatus.OK, refusal)
 
 
 @lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines

@@ -18,7 +18,7 @@ from ..host.connections import Limits
 from ..kube import api_servers
 from . import administrators
 from .baked_images import BakedImages
-from .bundles import BundleList, send_generation, send_is_revoked
+from .bundles import BundleList, send_generation, send_refusal
 from .client import Client, client_context
 from .new_workers import NewWorkers
 from .node_users import NodeUsers
@@ -58,7 +58,7 @@ def main(
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
         Route("GET /update/generation", AccessLevel.ANYBODY, send_generation),
-        Route(r"GET /revoked/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_is_revoked),
+        Route(r"GET /refusal/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_refusal),
         *Relay(store, workers_key, nodes).routes,
         *BundleList(store).routes,
         *NewWorkers(store, workers_key, client_context(authority=paths.KUBERNETES_CA)).routes,

@@ -65,7 +65,7 @@ def _find_worker(api: Api, name: str) -> Kubelet:
         )
     if worker.denied:
         raise AgentError(
-            f"{problem}: the cluster file lists the machine as denied",
+            f"{problem}: the cluster file lists {name} as denied",
             "Add the replacement to the cluster file under another name, and run on the build host: doit update",
         )
     return worker

@@ -27,7 +27,7 @@ from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks import inputs
 from nodebake.builder.tasks.context import Build
-from nodebake.protocol.facts import Facts, Topic
+from nodebake.protocol.facts import DENIED, Facts, Topic
 
 # Topics that are not shown
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
@@ -131,7 +131,7 @@ def _machines(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
     for node in cluster.nodes:
         # The machines of a pool differ only in name and addresses, so they share one digest and one line.
         rest = node._replace(name="", network=node.network._replace(addresses=()))
-        machines[node.name] = f"{node.role}{', denied' if node.denied else ''}{conceal(rest)}"
+        machines[node.name] = f"{node.role}{DENIED if node.denied else ''}{conceal(rest)}"
     return machines
 
 
