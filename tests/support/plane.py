@@ -401,6 +401,9 @@ class Stand:
 
     def ready(self, name: str, status: str = "True") -> None:
         condition = {"type": "Ready", "status": status, "reason": "Test", "message": ""}
+        # kube-controller-manager remembers the last heartbeat of a name across tests. Without a new heartbeat, it may
+        # reset the condition to Unknown within five seconds.
+        condition["lastHeartbeatTime"] = f"{datetime.now(UTC):%FT%TZ}"
         patch = {"status": {"conditions": [condition]}}
         self.admin.call("PATCH", f"{NODES}/{name}/status", patch, kind="application/strategic-merge-patch+json")
 
