@@ -15,7 +15,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.facts import Facts, is_revoked
 from nodebake.protocol.types import Json
 
-from ..kube.client import MERGE, Api, ApiError
+from ..kube.client import MERGE, Api, ApiError, get_object
 from ..kube.resources import NODES
 from . import inventory_configmap
 from .bootstrap_tokens import CREATED_AS, SECRETS
@@ -74,11 +74,8 @@ def _find_worker(api: Api, name: str) -> Kubelet:
 def _delete_node(api: Api, name: str) -> None:
     """Delete a Node only if its kubelet is silent, so that a mistyped name does not evict a working machine's pods."""
     path = f"{NODES}/{name}"
-    try:
-        node = api.call("GET", path)
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
+    node = get_object(api, path)
+    if not node:
         return
     conditions = {condition["type"]: condition["status"] for condition in node["status"].get("conditions", ())}
     if conditions.get("Ready") != "Unknown":

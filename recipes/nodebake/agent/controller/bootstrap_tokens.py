@@ -23,7 +23,7 @@ from typing import NoReturn
 
 from nodebake.protocol.types import Json
 
-from ..kube.client import Api, ApiError
+from ..kube.client import Api, ApiError, get_object
 from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
@@ -185,7 +185,8 @@ class TokenManager:
         if datetime.now(UTC) >= min(kubelet.install_by, datetime.fromisoformat(expiration)):
             log.debug("not creating the bootstrap token of %s, because the token has expired", kubelet.name)
             return
-        if self._has_node(kubelet.name):  # the informer may be behind, and a used token must not come back
+        # The informer may be behind, and a used token must not come back.
+        if get_object(self._api, f"{NODES}/{kubelet.name}"):
             return
         self.queue.pause(kubelet.name)  # limits the number of writes if somebody keeps deleting the token
         metadata = {**secret["metadata"], "annotations": {CREATED_AS: secret["metadata"]["name"]}}
@@ -196,15 +197,6 @@ class TokenManager:
                 raise
         else:
             log.info("bootstrap token %s of %s: created, valid until %s", kubelet.token_id, kubelet.name, expiration)
-
-    def _has_node(self, machine: str) -> bool:
-        try:
-            self._api.call("GET", f"{NODES}/{machine}")
-        except ApiError as error:
-            if error.status != 404:
-                raise
-            return False
-        return True
 
     def _delete_replaced(self, name: str, secret: CachedToken | None, machine: str, inventory: Inventory) -> None:
         """Delete a token that the inventory does not list, unless the cluster has a newer inventory."""

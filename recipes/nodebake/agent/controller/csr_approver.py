@@ -25,7 +25,7 @@ from nodebake.protocol.types import Json
 
 from ..host.identity import parse_time
 from ..host.log import printable
-from ..kube.client import MERGE, METADATA, Api, ApiError
+from ..kube.client import MERGE, METADATA, Api, ApiError, get_object
 from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
@@ -142,12 +142,7 @@ class CsrApprover:
         kubelet = inventory.by_token.get(csr.username.removeprefix(BOOTSTRAP_USER_PREFIX))
         if kubelet is None or now < kubelet.install_by:
             return None
-        try:
-            metadata = self._api.call("GET", _TOKEN_PATH + kubelet.token_id, accept=METADATA)["metadata"]
-        except ApiError as error:
-            if error.status != 404:
-                raise
-            return None
+        metadata = get_object(self._api, _TOKEN_PATH + kubelet.token_id, METADATA).get("metadata", {})
         return parse_time(metadata.get("annotations", {}).get(ADMITTED_UNTIL))
 
     def _bind_token(self, binding: TokenBinding) -> str | None:
@@ -199,12 +194,8 @@ class CsrApprover:
                 f"{second_use}: the machine with the first key has {self._forfeit_after:g} s to join the cluster."
                 f" If nobody is installing {binding.node} again, its token was stolen"
             )
-        try:
-            self._api.call("GET", f"{NODES}/{binding.node}", accept=METADATA)
-        except ApiError as error:
-            if error.status == 404:
-                return None
-            raise
+        if not get_object(self._api, f"{NODES}/{binding.node}", METADATA):
+            return None
         return (
             f"{second_use}: the Node {binding.node} has joined with the first key. To install this machine again, run:"
             f" sudo nodebake admit {binding.node}. If nobody is installing the machine, its token was stolen"

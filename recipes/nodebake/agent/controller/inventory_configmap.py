@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from nodebake.protocol.types import Json
 
-from ..kube.client import Api, ApiError
+from ..kube.client import Api, ApiError, get_object
 from ..kube.resources import CONFIG_MAPS, NAMESPACE
 from .inventory import Inventory, parse
 
@@ -96,12 +96,8 @@ def config_map(record: InventoryRecord) -> Json:
 
 def get(api: Api) -> InventoryRecord | None:
     """Return the cluster's record, or None if there is none."""
-    try:
-        return read(api.call("GET", f"{CONFIG_MAPS}/{NAME}"))
-    except ApiError as error:
-        if error.status == 404:
-            return None
-        raise
+    stored = get_object(api, f"{CONFIG_MAPS}/{NAME}")
+    return read(stored) if stored else None
 
 
 def put(api: Api, record: InventoryRecord) -> bool:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from nodebake.protocol.types import Json
 
-from ..kube.client import Api, ApiError
+from ..kube.client import Api, ApiError, get_object
 from ..kube.resources import CONFIG_MAPS
 from .inventory import title
 from .inventory_configmap import pack, unpack
@@ -90,7 +90,7 @@ def get(api: Api) -> ObjectRecord:
         ApiError: The API server refuses the request.
         OSError: The API server does not answer.
     """
-    return _parse(_get_config_map(api))
+    return _parse(get_object(api, _PATH))
 
 
 def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
@@ -101,7 +101,7 @@ def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
         OSError: The API server does not answer.
     """
     while True:
-        stored = _get_config_map(api)
+        stored = get_object(api, _PATH)
         before = _parse(stored)
         record = change(before)
         if record == before:
@@ -118,15 +118,6 @@ def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
                 raise
         else:
             return
-
-
-def _get_config_map(api: Api) -> Json:
-    try:
-        return dict(api.call("GET", _PATH))
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return {}
 
 
 def _parse(config_map: Json) -> ObjectRecord:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import logging
-from http import HTTPStatus
 
 from nodebake.protocol.consent import RELEASE
 from nodebake.protocol.types import Json
 
-from ..kube.client import MERGE, METADATA, Api, ApiError
+from ..kube.client import MERGE, METADATA, Api, get_object
 from . import data_objects
 from .charts import ledger
 from .charts.last_revision import LastRevision
@@ -20,12 +19,7 @@ log = logging.getLogger(__name__)
 
 def find(api: Api, entry: AppliedObject) -> Json:
     """Return the metadata of the object at an entry's path, or {}. The object may have another UID."""
-    try:
-        return dict(api.call("GET", entry.path, accept=METADATA)["metadata"])
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return {}
+    return dict(get_object(api, entry.path, METADATA).get("metadata", {}))
 
 
 def release_of(metadata: Json) -> str:

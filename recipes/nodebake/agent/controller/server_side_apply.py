@@ -8,7 +8,7 @@ from urllib.parse import quote
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
-from ..kube.client import APPLY, METADATA, Api, ApiError
+from ..kube.client import APPLY, METADATA, Api, get_object
 
 log = logging.getLogger(__name__)
 
@@ -40,12 +40,7 @@ class ServerSideApply:
             revision: From DesiredState.revision().
             must_stay: Raise AgentError while an earlier object with this name is being deleted.
         """
-        metadata: Json = {}
-        try:
-            metadata = self._api.call("GET", self.path(item), accept=METADATA)["metadata"]
-        except ApiError as error:
-            if error.status != 404:
-                raise
+        metadata: Json = get_object(self._api, self.path(item), METADATA).get("metadata", {})
         if must_stay and "deletionTimestamp" in metadata:  # once it counts as applied, nothing would create it again
             raise AgentError("an earlier object with this name is still being deleted")
         if metadata.get("annotations", {}).get(_REVISION) == revision:
@@ -84,11 +79,6 @@ class ServerSideApply:
     def _discover(self, api_version: str) -> dict[str, Json]:
         """Return kind -> APIResource for an API group and version, without subresources."""
         if api_version not in self._resources:
-            try:
-                resources = self._api.call("GET", _group_path(api_version))["resources"]
-            except ApiError as error:
-                if error.status != 404:
-                    raise
-                resources = []
+            resources = get_object(self._api, _group_path(api_version)).get("resources", ())
             self._resources[api_version] = {entry["kind"]: entry for entry in resources if "/" not in entry["name"]}
         return self._resources[api_version]

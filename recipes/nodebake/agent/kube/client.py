@@ -294,6 +294,16 @@ class Api:
         return self._connection.exchange(method, target, data, headers, limit=None)  # lists grow with the cluster
 
 
+def get_object(api: Api, path: str, accept: str = "application/json") -> Json:
+    """Return an object, or {} if it does not exist."""
+    try:
+        return dict(api.call("GET", path, accept=accept))
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        return {}
+
+
 def _incomplete_response(error: Exception) -> OSError:
     return ConnectionError(
         f"the server closed the connection before its response was complete ({type(error).__name__})"

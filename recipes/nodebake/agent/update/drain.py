@@ -11,7 +11,7 @@ from http import HTTPStatus
 from nodebake.protocol.types import Json
 
 from ..host.log import printable
-from ..kube.client import MERGE, METADATA_LIST, Api, ApiError
+from ..kube.client import MERGE, METADATA_LIST, Api, ApiError, get_object
 from ..kube.resources import NAMESPACE, NODES
 from .scheduler import MAX_WORKLOADS
 
@@ -118,8 +118,8 @@ def zones(api: Api) -> dict[str, str]:
 
 
 def _annotate(api: Api, name: str, state: str, *, cordon: bool) -> None:
-    node = _get(api, f"{NODES}/{name}")
-    if node is None:
+    node = get_object(api, f"{NODES}/{name}")
+    if not node:
         return
     old_annotations = node["metadata"].get("annotations", {})
     annotations: Json = {_STATE_ANNOTATION: state}
@@ -132,15 +132,6 @@ def _annotate(api: Api, name: str, state: str, *, cordon: bool) -> None:
         spec["unschedulable"] = None
     if spec or old_annotations.get(_STATE_ANNOTATION) != state:
         api.call("PATCH", f"{NODES}/{name}", {"metadata": {"annotations": annotations}, "spec": spec}, kind=MERGE)
-
-
-def _get(api: Api, path: str) -> Json | None:
-    try:
-        return dict(api.call("GET", path))
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return None
 
 
 def _owner(pod: Json) -> Json:
@@ -170,8 +161,8 @@ def _workload_key(pod: Json) -> str:
 def _replicas(api: Api, key: str) -> tuple[int, int]:
     """Return the available and the wanted replicas of a workload. Both are 0 if the workload does not exist."""
     resource, namespace, name = key.split("/")
-    workload = _get(api, f"/apis/apps/v1/namespaces/{namespace}/{resource}/{name}")
-    if workload is None:
+    workload = get_object(api, f"/apis/apps/v1/namespaces/{namespace}/{resource}/{name}")
+    if not workload:
         return 0, 0
     return workload["status"].get("availableReplicas", 0), workload["spec"]["replicas"]
 

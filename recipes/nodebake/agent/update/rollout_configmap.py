@@ -17,7 +17,7 @@ from nodebake.protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
 from nodebake.protocol.types import Json
 
 from ..host.system import System
-from ..kube.client import Api, ApiError
+from ..kube.client import Api, ApiError, get_object
 from ..kube.client_certificates import Identity, kubernetes_ca
 from ..kube.resources import CONFIG_MAPS
 from . import progress, transitions
@@ -91,7 +91,7 @@ class RolloutConfigMap:
         return rollout
 
     def _read_stored(self) -> Rollout | None:
-        config_map = self._get()
+        config_map = get_object(self.api, f"{CONFIG_MAPS}/{CONFIG_MAP}")
         self._metadata = config_map.get("metadata", {})
         text = config_map.get("data", {}).get("rollout")
         if text is None:
@@ -101,15 +101,6 @@ class RolloutConfigMap:
         except (ValueError, TypeError, AttributeError) as error:
             log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
             return None
-
-    def _get(self) -> Json:
-        """Return the ConfigMap, or {} if it does not exist."""
-        try:
-            return dict(self.api.call("GET", f"{CONFIG_MAPS}/{CONFIG_MAP}"))
-        except ApiError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            return {}
 
 
 def _lost_rollout(system: System) -> Rollout | None:

@@ -28,7 +28,7 @@ class Server:
     def __init__(self, kind: str, owner: str) -> None:
         self.owners = {"Machine": "Deleted", "Disk": "Machine", "Pod": "Machine", "Loop": "Loop", kind: owner}
 
-    def call(self, method: str, path: str) -> Json:
+    def call(self, method: str, path: str, accept: str = "") -> Json:
         if path == "/apis":
             versions = list(KINDS)[1:]
             return {"groups": [{"name": name.split("/")[0], "versions": [{"groupVersion": name}]} for name in versions]}
