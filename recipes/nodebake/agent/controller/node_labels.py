@@ -19,7 +19,7 @@ from typing import NoReturn
 from nodebake.protocol.types import Json
 
 from ..kube.as_node import is_ready
-from ..kube.client import MERGE, Api, ApiError
+from ..kube.client import MERGE, Api, get_object
 from ..kube.informer import Informer
 from ..kube.resources import NODES, ROLE
 from ..kube.workqueue import WorkQueue
@@ -125,14 +125,10 @@ class NodeLabeller:
         self.queue = WorkQueue("label the Node")
         self._api = api
         self._inventory = inventory
-        # name of a Node -> (the Node before the last patch, the patch)
-        self._last_patches: dict[str, tuple[CachedNode, Json]] = {}
 
     def node_changed(self, name: str, before: CachedNode | None, after: CachedNode | None) -> None:
         if after is not None:
             self.queue.add(name)
-        else:
-            self._last_patches.pop(name, None)
 
     def run(self, nodes: Informer[CachedNode]) -> NoReturn:
         self.queue.run(partial(self.reconcile, nodes))
@@ -142,34 +138,21 @@ class NodeLabeller:
         inventory = self._inventory()
         node = nodes.get(name)
         kubelet = inventory.kubelets.get(name) if inventory is not None else None
-        if kubelet is None or node is None:
+        if kubelet is None or node is None or not node_patch(node, kubelet):
             return
-        patch = node_patch(node, kubelet)
+        path = f"{NODES}/{name}"
+        current = get_object(self._api, path)  # the informer may lack the last patch, or another control plane's
+        patch = node_patch(cache_node(current), kubelet) if current else {}
         if not patch:
             return
-        patched_node, last_patch = self._last_patches.get(name, (None, None))
-        if patched_node is node and last_patch == patch:
-            return  # this patch was sent, and the informer has not received its result yet
-        self.queue.pause(name)  # limits the number of writes if somebody keeps reverting the labels
-        try:
-            self._send(kubelet, patch)
-        except ApiError as error:
-            if error.status != 404:
-                raise
-        else:
-            self._last_patches[name] = (node, patch)
-            labels = patch.get("metadata", {}).get("labels", {})
-            labels = {key: value for key, value in labels.items() if not key.startswith(MARKER)}
-            changes = [f"{key}={value}" if value is not None else f"{key} removed" for key, value in labels.items()]
-            if changes:
-                log.info("changed the labels of the Node %s: %s", name, ", ".join(changes))
-            if "spec" in patch:
-                log.info("changed the taints of the Node %s to those of the cluster file", name)
-
-    def _send(self, kubelet: Kubelet, patch: Json) -> None:
-        path = f"{NODES}/{kubelet.name}"
+        metadata = patch.setdefault("metadata", {})
         if "spec" in patch:  # a patch replaces the whole list, and must not undo what Kubernetes has just changed
-            current = self._api.call("GET", path)
-            patch = node_patch(cache_node(current), kubelet)
-            patch.setdefault("metadata", {})["resourceVersion"] = current["metadata"]["resourceVersion"]
+            metadata["resourceVersion"] = current["metadata"]["resourceVersion"]
+        self.queue.pause(name)  # limits the number of writes if somebody keeps reverting the labels
         self._api.call("PATCH", path, patch, kind=MERGE)
+        labels = {key: value for key, value in metadata.get("labels", {}).items() if not key.startswith(MARKER)}
+        changes = [f"{key}={value}" if value is not None else f"{key} removed" for key, value in labels.items()]
+        if changes:
+            log.info("changed the labels of the Node %s: %s", name, ", ".join(changes))
+        if "spec" in patch:
+            log.info("changed the taints of the Node %s to those of the cluster file", name)
