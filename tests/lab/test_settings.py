@@ -69,6 +69,8 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
         assert 'violates PodSecurity "restricted' in lab.kubectl("run", "a", "--image=a", check=False).stderr
 
         daemons = invocations(lab)
+        (bake.project.clusters / "api.key").unlink()  # the secret store has the key
+        lab.cluster.file.write_text(lab.cluster.file.read_text().replace('"keyFile": "api.key", ', ""))
         iso = build(lab, bake.project, "kubernetes: {scheduler: {extraArgs: {v: 2}}}")
         assert iso.stat().st_size < 2e6
         machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE)

@@ -269,8 +269,8 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[S
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
-    if cluster.public_certificate:
-        keys[cluster.public_certificate.key] = Secret(_SNI)
+    if secrets.sni_key:
+        keys[secrets.sni_key] = Secret(_SNI)
     texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
     texts |= dict.fromkeys(secrets.recovery_identity.split(), Secret(_RECOVERY))
     texts |= {passphrase: Secret(_PASSPHRASE, machine) for machine, passphrase in secrets.iso_passphrases.items()}

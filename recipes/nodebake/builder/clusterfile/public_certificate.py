@@ -43,14 +43,14 @@ def read(
     if entry is None:
         return None, []
     cert_file = find_file(entry.cert_file, *_LOC, "certFile")
-    key_file = find_file(entry.key_file, *_LOC, "keyFile")
+    key_file = find_file(entry.key_file, *_LOC, "keyFile") if entry.key_file else None
     ca_file = find_file(entry.ca, *_LOC, "ca")
-    if not (cert_file and key_file and ca_file):
+    if not (cert_file and ca_file):
         return None, []
     try:
         certificates = _certificates(cert_file, "certFile")
         roots = _certificates(ca_file, "ca")
-        key = _key(key_file, certificates[0])
+        key = _key(key_file, certificates[0]) if key_file else b""
         for at, name in enumerate(entry.names):
             _check_name(kubernetes, name, at)
             chain = _verified_chain(certificates, roots, name, now)

@@ -234,7 +234,7 @@ class PodSecurity(Section):
 class PublicCertificateEntry(Section):
     names: list[DnsName] = Field(min_length=1, description="DNS names for which clients get this certificate")
     cert_file: Text = Field(description="PEM file with the certificate, followed by its intermediate CAs")
-    key_file: Text = Field(description="PEM file with the private key. Only control planes get it")
+    key_file: Text | None = Field(None, description="PEM file with the private key, unless the secret store has it")
     ca: Text = Field(description="PEM file with the root CA that clients trust, to check the chain")
 
 

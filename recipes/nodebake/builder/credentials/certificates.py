@@ -88,7 +88,7 @@ def _public_files(public: PublicCertificate, secrets: Secrets) -> list[File]:
     leaf, *issuers = public.chain
     return [
         _file(secrets, f"{paths.API_SNI}.crt", b"".join([leaf, *issuers[:-1]])),
-        _file(secrets, f"{paths.API_SNI}.key", public.key, secret=True),
+        _file(secrets, f"{paths.API_SNI}.key", secrets.sni_key, secret=True),
         # Nothing trusts these files. Status and alerts watch only the first certificate of each file.
         *(_file(secrets, f"{paths.API_SNI}-issuer-{number}.crt", pem) for number, pem in enumerate(issuers, 1)),
     ]

@@ -13,6 +13,7 @@
       backup.key                       encrypts backups of etcd (an age identity)
       recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
       update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers
+      sni/<fingerprint>.key            copies of the operator's keys for publicCertificate
       serial.seed                      derives the certificates' serial numbers (32 bytes, base64)
       tokens.json                      node -> bootstrap token
       ssh-host-keys.json               node -> SSH host key, only with sshHostKeys: baked in the cluster file
@@ -49,6 +50,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
 import pyrage
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.credentials import passphrases, pki, shared
 from nodebake.builder.credentials.encryption import (
@@ -70,7 +72,7 @@ from nodebake.builder.credentials.profiles import (
     owner_word,
     update_owner,
 )
-from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.cluster import Cluster, PublicCertificate
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.locks import locked
 from nodebake.protocol.administrators import ADMIN_USER
@@ -145,6 +147,7 @@ class Secrets:
     previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
     backup_key: bytes = field(repr=False)
     recovery_identity: bytes = field(repr=False)  # empty if the cluster never had diskEncryption; rekey() keeps it
+    sni_key: bytes = field(repr=False)  # PEM; empty without publicCertificate
     iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
     update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); rekey() keeps them
     serial_seed: bytes = field(repr=False)  # 32 bytes
@@ -471,10 +474,27 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
     later = {**contents.record.later, **dict.fromkeys(sorted(new_owners), now.isoformat())}
     return _Contents(
         replace(contents.record, later=later),
-        {**contents.files, **keys, **age_keys},
+        {**contents.files, **keys, **age_keys, **_import_sni_key(cluster, contents)},
         {**contents.tokens, **tokens},
         {**contents.ssh, **_generate_ssh_host_keys(cluster, contents.ssh)},
     )
+
+
+def _import_sni_key(cluster: Cluster, contents: _Contents) -> dict[str, bytes]:
+    public = cluster.public_certificate
+    if public is None or _sni_file(public) in contents.files:
+        return {}
+    if not public.key:
+        remedy = "set kubernetes.apiServer.publicCertificate.keyFile for one build"
+        raise BakeError(
+            "cannot use publicCertificate: the secret store lacks its key", where=cluster.file, remedy=remedy
+        )
+    return {_sni_file(public): public.key}
+
+
+def _sni_file(public: PublicCertificate) -> str:
+    key = pki.load_certificate(public.chain[0]).public_key()
+    return f"sni/{fingerprint_of(key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))}.key"
 
 
 def _rekey(
@@ -564,6 +584,7 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         previous=previous,
         backup_key=files[_BACKUP],
         recovery_identity=files.get(_RECOVERY, b""),
+        sni_key=files.get(_sni_file(cluster.public_certificate), b"") if cluster.public_certificate else b"",
         iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},
         update_keys={Path(name).stem: data for name, data in files.items() if name.startswith("update/")},
         serial_seed=base64.b64decode(files["serial.seed"]),

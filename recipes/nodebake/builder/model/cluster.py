@@ -316,7 +316,7 @@ class PublicCertificate:
 
     names: tuple[str, ...]
     chain: tuple[bytes, ...] = ()  # PEM, from the server's certificate to that of the trusted CA
-    key: bytes = field(default=b"", repr=False)  # PEM
+    key: bytes = field(default=b"", repr=False)  # PEM from key_file. Builds use the copy in the secret store
     key_file: Path | None = None  # on the build host
 
 

@@ -67,7 +67,7 @@ def portable_cluster(build: Build) -> Cluster:
         cluster.without_download_settings(),
         file=Path(),
         images=(),
-        public_certificate=cluster.public_certificate and replace(cluster.public_certificate, key_file=None),
+        public_certificate=cluster.public_certificate and replace(cluster.public_certificate, key=b"", key_file=None),
         image_pools=(),
         extra_objects=(),
         helm_charts=(),

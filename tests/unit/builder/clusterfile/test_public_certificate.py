@@ -9,16 +9,17 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import pyrage
 import pytest
 
 from nodebake.agent.host.system import System
 from nodebake.agent.status import certificates as status
 from nodebake.builder.checks.secret_placement import Audit
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.credentials import certificates, store
+from nodebake.builder.credentials import certificates, encryption, store
 from nodebake.builder.model.files import File
 from nodebake.builder.report import expiry
-from nodebake.builder.util.errors import BakeErrors
+from nodebake.builder.util.errors import BakeError, BakeErrors
 from tests.support import company_ca
 from tests.support.build_host import Host
 from tests.support.certificates import private_ca
@@ -27,7 +28,8 @@ from tests.support.company_ca import ENTRY, NAME, SUBJECT
 
 
 def with_certificate(**changes: Any) -> str:
-    return cluster(f"kubernetes: {{apiServer: {{publicCertificate: {json.dumps(ENTRY | changes)}}}}}", planes=1)
+    entry = {key: value for key, value in (ENTRY | changes).items() if value}
+    return cluster(f"kubernetes: {{apiServer: {{publicCertificate: {json.dumps(entry)}}}}}", planes=1)
 
 
 @pytest.mark.parametrize(
@@ -136,5 +138,30 @@ def test_a_renewal_is_a_new_generation_and_a_moved_key_is_not(tmp_path: Path) ->
     first = host.build(host.file("c.yaml", with_certificate()))
     (tmp_path / "api.key").rename(tmp_path / "moved.key")
     assert host.build(host.file("c.yaml", with_certificate(keyFile="moved.key"))) == first
+    assert host.build(host.file("c.yaml", with_certificate(keyFile=None))) == first
     company_ca.write(tmp_path)
     assert host.build(host.file("c.yaml", with_certificate())) > first
+
+
+def test_the_encrypted_store_replaces_the_key_file(tmp_path: Path) -> None:
+    company_ca.write(tmp_path)
+    private_key = (tmp_path / "api.key").read_bytes()
+    folder = tmp_path / "secrets"
+    identity = tmp_path / "identity"
+    identity.touch(0o600)
+    identity.write_text(str(pyrage.x25519.Identity.generate()))
+    key = encryption.Key(identity)
+    store.open(folder, load(tmp_path, with_certificate()), now=NOW)
+    encryption.encrypt(folder, key, [])
+    (tmp_path / "api.key").unlink()
+    assert not any(b"PRIVATE KEY" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+    first = load(tmp_path, with_certificate(keyFile=None))
+
+    company_ca.write(tmp_path)
+    with pytest.raises(BakeError, match="the secret store lacks its key"):
+        store.open(folder, load(tmp_path, with_certificate(keyFile=None)), now=NOW, key=key)
+    store.open(folder, load(tmp_path, with_certificate()), now=NOW, key=key)
+
+    # Neither the renewal nor a rekey may destroy the only copy of the first key.
+    secrets = store.rekey(folder, first, ["p1"], now=NOW, kinds=["ca"], key=key)
+    assert private_key in [file.data for file in certificates.for_node(first, first.node("p1"), secrets)]

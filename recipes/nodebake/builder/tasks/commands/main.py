@@ -126,6 +126,8 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
     print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plain files.")
     print("Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plain files.")
     print("git no longer ignores the store. Commit it together with the cluster file, its ID, history and lock file.")
+    if (public := build.cluster.public_certificate) and public.key_file:
+        print(f"{public.key_file} is not encrypted. After a build, the store has a copy: remove keyFile and that file.")
     for warning in secret_files.warnings(build):
         build.host.progress.warn(warning)
 
