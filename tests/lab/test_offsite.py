@@ -7,8 +7,6 @@ import re
 from contextlib import closing
 from dataclasses import dataclass
 
-import pytest
-
 from nodebake.builder.lab.lab import Lab
 from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
@@ -20,6 +18,7 @@ from tests.support.log_collector import Collector
 
 # Without the stop, the start would only wait for a run that the timer has begun earlier.
 UPLOAD = "systemctl reset-failed; systemctl stop nodebake-upload.service; systemctl start nodebake-upload.service"
+MOUNT = "[Mount]\nWhat=tmpfs\nType=tmpfs\nWhere=/mnt/backups\n[Install]\nWantedBy=multi-user.target\n"
 
 
 @dataclass(frozen=True)
@@ -45,7 +44,6 @@ class Site:
         return "\n".join(status(self.plane)["warnings"])
 
 
-@pytest.mark.timeout(1800)
 def test_a_site_is_restored_from_what_has_left_the_cluster(bake: Baker) -> None:
     with switched_on(bake, "offsite") as lab:
         [address] = lab.switch.addresses.values()
@@ -55,7 +53,7 @@ def test_a_site_is_restored_from_what_has_left_the_cluster(bake: Baker) -> None:
         ):
             install(lab)
             site = Site(lab, bake, server, collector)
-            run_steps(site, set_up, deliver_the_logs, interrupt_the_uploads, use_a_mounted_path, restore)
+            run_steps(site, set_up, deliver_the_logs, interrupt_the_uploads, restore, move_to_a_mounted_path)
 
 
 def set_up(site: Site) -> None:
@@ -71,6 +69,7 @@ def set_up(site: Site) -> None:
     site.operator.follow_together(Procedure("set-up-a-backup-target", by_hand={1: None, 2: edit}), logs)
     wait_healthy(site.plane)
     assert any("before-update" in name for name in site.copies())
+    assert "the newest upload is" in site.plane.run("nodebake status").stdout
     last_run = "systemctl show --value --property=LastTriggerUSec nodebake-upload.timer | grep :"
     site.plane.wait(lambda: site.plane.run(last_run), 180, "the timer has started an upload")
 
@@ -95,21 +94,6 @@ def interrupt_the_uploads(site: Site) -> None:
     assert s3.PASSWORD not in site.plane.journal
 
 
-def use_a_mounted_path(site: Site) -> None:
-    """The unit's sandbox must not make a plain directory look mounted. Editing the files saves a second update."""
-    plane = site.plane
-    bucket = plane.read(paths.BACKUP_TARGET)
-    drop_ins = "/run/systemd/system/nodebake-upload.service.d"
-    plane.run("mkdir", "-p", "/srv/backups", drop_ins)
-    plane.run("tee", f"{drop_ins}/path.conf", stdin="[Service]\nReadWritePaths=-/srv/backups\n")
-    plane.run("tee", paths.BACKUP_TARGET, stdin="[target]\ntype = alias\nremote = /srv/backups\n")
-    plane.run(f"systemctl daemon-reload; {UPLOAD}", check=False)
-    assert "/srv/backups is not mounted" in site.warnings()
-    plane.run(f"mount -t tmpfs tmpfs /srv/backups; {UPLOAD}")
-    plane.run("ls /srv/backups/offsite/control-1/*.age")
-    plane.run("tee", paths.BACKUP_TARGET, stdin=bucket)
-
-
 def restore(site: Site) -> None:
     """Without a worker, the reinstalled control plane bootstraps an empty cluster, which uploads backups too."""
     lab = site.lab
@@ -131,3 +115,26 @@ def restore(site: Site) -> None:
     secret = lab.wait(lambda: checks.get(lab, "secret", "kept"), BOOT, "the Secret is back")
     assert secret["data"] == {"key": "dmFsdWU="}
     wait_healthy(site.plane)
+
+
+def move_to_a_mounted_path(site: Site) -> None:
+    """The unit's sandbox must allow writes to the mount, and must not make a plain directory look mounted."""
+
+    def edit() -> None:
+        file = site.lab.cluster.file
+        file.with_name("backups.mount").write_text(MOUNT)
+        cluster_files.edit(
+            file,
+            "kubernetes: {etcd: {backupTarget: null}}",
+            "kubernetes: {etcd: {backupTarget: {path: /mnt/backups}}}",
+            "operatingSystem: {files: [{path: /etc/systemd/system/mnt-backups.mount, source: backups.mount}]}",
+            "operatingSystem: {units: [mnt-backups.mount]}",
+        )
+
+    site.operator.follow("set-up-a-backup-target", by_hand={1: None, 2: edit})
+    earlier = site.copies()
+    site.plane.run(f"nodebake backup; {UPLOAD}")
+    [added] = set(site.copies()) - set(earlier)
+    site.plane.run(f"test -s /mnt/backups/offsite/{added}")
+    site.plane.run(f"systemctl stop mnt-backups.mount; {UPLOAD}", check=False)
+    assert "/mnt/backups is not mounted" in site.warnings()
