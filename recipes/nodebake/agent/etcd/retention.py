@@ -94,13 +94,26 @@ def expired_copies(copies: Iterable[Backup], local: Collection[Backup]) -> set[B
     """Return the copies that a machine deletes from its directory at the backup target.
 
     Only backups of the machine's present etcd cluster expire. A new cluster has another ID, even from the same ISOs.
-    Local backups stay too: after a reinstallation, their periods are lower than those of the older copies.
+    The copies of local backups stay too.
     """
     if not local:
         return set()
     cluster_id = max(local).cluster_id
     present = {backup for backup in (*copies, *local) if backup.cluster_id == cluster_id}
-    return present.difference(local, retained(dict.fromkeys(present, 0), math.inf))
+    return present.difference(local, *(retained(dict.fromkeys(series, 0), math.inf) for series in _series(present)))
+
+
+def _series(backups: Iterable[Backup]) -> list[list[Backup]]:
+    """Split the backups wherever the period falls. Periods from before and after a reinstallation are not comparable.
+
+    A wrong clock causes further splits, which only keep more backups.
+    """
+    series: list[list[Backup]] = []
+    for backup in sorted(backups, key=lambda backup: (backup.time, backup)):
+        if not series or backup.period < series[-1][-1].period:
+            series.append([])
+        series[-1].append(backup)
+    return series
 
 
 def _tiers(backups: Sequence[Backup]) -> list[Sequence[Backup]]:

@@ -189,6 +189,22 @@ def test_a_reinstalled_machine_keeps_its_new_copies_beside_the_old_copies() -> N
     assert upload_for_days(machine, earlier, 3) == earlier | machine.kept
 
 
+def test_a_second_reinstallation_does_not_expire_the_most_recent_copies() -> None:
+    machine = Machine()
+    first = upload_for_days(machine, set(), 100)
+    machine.kept = set()
+    second = upload_for_days(machine, first, 20)
+    machine.kept = set()
+    assert upload_for_days(machine, second, 1) == second | machine.kept
+
+
+def test_copies_still_expire_after_the_clock_was_set_back() -> None:
+    machine = Machine()
+    copies = upload_for_days(machine, set(), 20)
+    machine.clock -= 10 * DAY
+    assert upload_for_days(machine, copies, 80) == machine.kept
+
+
 def test_status_warns_when_uploads_stop_without_an_error(tmp_path: Path) -> None:
     system = System(tmp_path)
     write_atomic(system.path(paths.UPLOAD_RESULT), f'{{"newest": "{Backup(0, START, 1, False).name}"}}')
