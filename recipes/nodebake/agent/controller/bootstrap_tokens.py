@@ -132,6 +132,10 @@ class TokenManager:
         elif after is not None and after.machine:
             self.queue.add(after.machine)
 
+    def owners(self) -> list[str]:
+        """Return the machines that have had a token's Secret, including those that the inventory does not list."""
+        return list(self._secret_names)
+
     def binding_age(self, token_id: str, first_key: str) -> float:
         """Return for how many seconds this control plane has seen the token bound to this key.
 
@@ -150,6 +154,7 @@ class TokenManager:
             return None  # every machine is queued again once they are available
         kubelet = inventory.kubelets.get(machine)
         if kubelet is None:
+            self._delete_revoked(secrets, machine)
             return None
         name = SECRET_PREFIX + kubelet.token_id
         for old_name in self._secret_names.get(machine, set()) - {name}:
@@ -197,6 +202,12 @@ class TokenManager:
                 raise
         else:
             log.info("bootstrap token %s of %s: created, valid until %s", kubelet.token_id, kubelet.name, expiration)
+
+    def _delete_revoked(self, secrets: Informer[CachedToken], machine: str) -> None:
+        """Delete the tokens of a removed machine, which a restored backup may contain."""
+        for name in list(self._secret_names.get(machine, ())):
+            if (secret := secrets.get(name)) and self._is_revoked(machine, name.removeprefix(SECRET_PREFIX)):
+                self._delete(name, secret, machine, "the machine was removed from the cluster")
 
     def _delete_replaced(self, name: str, secret: CachedToken | None, machine: str, inventory: Inventory) -> None:
         """Delete a token that the inventory does not list, unless the cluster has a newer inventory."""

@@ -216,7 +216,7 @@ class Controller:
         self._charts.wake()
         inventory = self._inventory()
         if inventory is not None:
-            self._tokens.queue.add_all(inventory.kubelets)
+            self._tokens.queue.add_all({*inventory.kubelets, *self._tokens.owners()})
             self._labeller.queue.add_all(self._nodes.names())
             self._approver.queue.add_all(self._csrs.names())
 
