@@ -1026,8 +1026,9 @@ def pool_without(names: str) -> str:
 def test_removing_a_machine_from_a_pool_changes_no_other_machine(tmp_path: Path, name: str) -> None:
     others = tuple(machine for machine in load(tmp_path, pool_without("")).nodes if machine.name != name)
     assert load(tmp_path, pool_without(name)).nodes == others
-    [(*_, problem, _)] = errors(tmp_path, f"{pool_without(name)}access: {{denied: [{name}]}}\n")
+    [(*_, problem, remedy)] = errors(tmp_path, f"{pool_without(name)}access: {{denied: [{name}]}}\n")
     assert f"denied contains {name}" in problem
+    assert f"Take {name} out of removed" in remedy
 
 
 @pytest.mark.parametrize(("names", "column"), [("v-4", 13), ("w1", 13), ("v-1, v-1", 18), ("v-1, v-2, v-3", 12)])
