@@ -28,7 +28,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import fetch, share_payloads
 from nodebake.agent.status import rejected_token
-from nodebake.agent.update import command, prepare
+from nodebake.agent.update import apply_bundle, catch_up, command, prepare
 from nodebake.agent.update.bundle import Bundle
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
@@ -374,7 +374,9 @@ def test_a_damaged_blob_without_a_copy_is_reported(tmp_path: Path, archive: Path
         assert images.usage(root)[1] == [], "both remedies end their warnings"
 
 
-def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(tmp_path: Path) -> None:
+def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = on_loopback(samples.single())
     plane = Layout(tmp_path / "plane", cluster, cluster.nodes[0])
     root = client(plane)
@@ -387,7 +389,27 @@ def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(tmp_path
         stored_file(plane, lost).unlink()
         offered = command._blobs(Mock(digests=set(blobs), included=[]), root)
         root.call("PUT", "/entries/update/offered", offered)
+        monkeypatch.setattr(catch_up, "local_client", lambda seconds: root)
+        monkeypatch.setattr(catch_up, "cluster_head", Mock(ask_etcd=lambda system: (None, None)))
+        monkeypatch.setattr(catch_up, "finished", Mock())
+        catch_up.record_finished(Mock(), kept, Mock(digests=set(blobs)))
     assert offered == [kept]
+
+
+def test_bundles_that_are_applied_one_by_one_keep_their_blobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = on_loopback(samples.single())
+    plane = Layout(tmp_path / "plane", cluster, cluster.nodes[0])
+    root = client(plane)
+    monkeypatch.setattr(apply_bundle, "run", Mock())
+    monkeypatch.setattr(apply_bundle, "share_payloads", Mock(wait_for_content_service=lambda: root))
+    layer = Mock(digest=hashlib.sha256(b"layer").hexdigest(), size=5)
+    with serving(plane):
+        for signed, carried in ((b"earlier", [layer]), (b"newest", [])):
+            bundle = Mock(signed_manifest=signed, digest=hashlib.sha256(signed).hexdigest())
+            bundle.manifest.digests = {layer.digest}
+            bundle.archive = Mock(carried=carried, read=lambda part: b"layer")
+            apply_bundle.share([bundle])
+        assert root.send("GET", f"/payloads/{layer.digest}") == b"layer"
 
 
 @pytest.fixture

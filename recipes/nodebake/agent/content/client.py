@@ -19,6 +19,7 @@ from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.errors import AgentError
 
 from ..kube.client import Connection
+from .index import parse_entries
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +109,16 @@ class Client:
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send JSON, and return the answer's JSON."""
         return json.loads(self.send(method, path, json.dumps(body).encode()) or "null")
+
+    def stored_blobs(self) -> set[str]:
+        """Return the digests that a new entry may list without an upload. The store refuses a lost blob."""
+        if self._lost_blobs():
+            self.send("POST", "/entries")  # copies them if another control plane has them
+        entries = parse_entries(self.send("GET", "/entries"))
+        return {digest for entry in entries.values() for digest in entry.blobs} - self._lost_blobs()
+
+    def _lost_blobs(self) -> set[str]:
+        return set(self.call("GET", "/usage")["lost_blobs"])
 
     def _error_message(self, response: http.client.HTTPResponse) -> str:
         try:

@@ -97,4 +97,5 @@ def share(bundles: Sequence[Bundle]) -> None:
     for part, bundle in sources.items():
         content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
     content.send("PUT", f"/blobs/{newest.digest}", newest.signed_manifest)
-    content.call("PUT", f"/entries/{OFFERED}", [newest.digest, *(part.digest for part in sources)])
+    available = (digests & content.stored_blobs()) | {part.digest for part in sources}
+    content.call("PUT", f"/entries/{OFFERED}", [newest.digest, *sorted(available)])

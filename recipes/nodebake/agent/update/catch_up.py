@@ -16,7 +16,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.update_round import UpdateRound
 
 from ..content.client import ContentError, client_context, local_client
-from ..content.index import FINISHED, STARTED, parse_entries
+from ..content.index import FINISHED, STARTED
 from ..etcd import client as etcd
 from ..etcd import finished
 from ..etcd.finished import Finished
@@ -47,8 +47,7 @@ def record_finished(system: System, manifest_digest: str, manifest: UpdateRound)
         OSError: The content service does not answer.
     """
     content = local_client(60)
-    stored = {digest for entry in parse_entries(content.send("GET", "/entries")).values() for digest in entry.blobs}
-    blobs = sorted(manifest.digests & stored)
+    blobs = sorted(manifest.digests & content.stored_blobs())
     content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
     member, _ = cluster_head.ask_etcd(system)
     finished.record(member, Finished(manifest.generation, manifest.keys, manifest.versions))

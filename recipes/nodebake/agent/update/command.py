@@ -23,7 +23,7 @@ from nodebake.protocol.rotation import RotationStep
 from nodebake.protocol.update_round import UpdateRound, title
 
 from ..content.client import Client
-from ..content.index import REBOOT, parse_entries
+from ..content.index import REBOOT
 from ..etcd import backups
 from ..host import identity
 from ..host.system import System
@@ -275,15 +275,7 @@ def _thin_media_warnings(manifest: UpdateRound, content: Client) -> Iterator[str
 
 def _blobs(manifest: UpdateRound, content: Client) -> list[str]:
     """Return the update's blobs that the bundle or the control planes have. Machines have the other ones already."""
-    if _lost_blobs(content):
-        content.send("POST", "/entries")  # copies them if another control plane has them
-    entries = parse_entries(content.send("GET", "/entries"))
-    stored_blobs = {digest for entry in entries.values() for digest in entry.blobs} - _lost_blobs(content)
-    return sorted((manifest.digests & stored_blobs) | {part.digest for part in manifest.included})
-
-
-def _lost_blobs(content: Client) -> set[str]:
-    return set(content.call("GET", "/usage")["lost_blobs"])
+    return sorted((manifest.digests & content.stored_blobs()) | {part.digest for part in manifest.included})
 
 
 @contextmanager

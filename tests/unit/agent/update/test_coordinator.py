@@ -271,8 +271,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(command, "Bundle", lambda *_: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
     monkeypatch.setattr(command, "FastForward", lambda *_: Mock(id_to_type="", plan=Mock(return_value=[])))
     monkeypatch.setattr(command, "_distribute", Mock())
-    cluster.content.send.return_value = b"{}"  # the store has no entries
-    monkeypatch.setattr(command, "_lost_blobs", lambda content: set())
+    cluster.content.stored_blobs.return_value = set()
     removals = Mock(lines=["deleted: Secret shop/login"], announced={"Secret shop/login": "uid"}, revision=5)
     monkeypatch.setattr(f"{package}.removal_plan.create", Mock(return_value=removals))
     monkeypatch.setattr(command, "backups", Mock())
