@@ -263,7 +263,7 @@ def _check_key_rotation(system: System, artifact: Artifact, *, is_update: bool) 
             ExitCode.BAD_SIGNATURE,
             "the artifact was built for another round of the key rotation than the round that this machine is in."
             " Its keys would lock other machines out of the cluster",
-            "use an update bundle, or build the artifact for the cluster's current round."
+            "run `sudo nodebake update BUNDLE`, or build the artifact for the cluster's current round."
             f" See {paths.RUNBOOK}/replace-the-clusters-keys.md",
         )
 
