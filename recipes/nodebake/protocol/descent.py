@@ -15,7 +15,7 @@ from functools import lru_cache
 from . import facts, paths, rotation, versions
 from .errors import InstallError
 from .exit_codes import ExitCode
-from .facts import FIXED, REVOKED, Facts, Topic
+from .facts import FIXED, LOGINS, REVOKED, Facts, Topic
 from .generation import Generation, Lineage
 
 MAX_BYTES = 64 << 20  # of a serialized head
@@ -70,6 +70,13 @@ class Head:
     def includes(self, lineage: Lineage) -> bool:
         """Return whether a generation is this generation, or one of its ancestors."""
         return relation(lineage, self.lineage) in (Relation.SAME, Relation.ANCESTOR)
+
+    def logins_after(self, generation_id: str) -> list[str] | None:
+        """Return the current facts.login_ids(), or None if they are unknown or the generation is not an ancestor."""
+        logins = list(self.facts.get(LOGINS, ()))
+        has_no_users = Topic.MACHINES in self.facts and not self.facts.get(Topic.USERS)
+        is_ancestor = generation_id in self.lineage.ancestors | self.lineage.adopted
+        return logins if is_ancestor and (logins or has_no_users) else None
 
     def merge(self, other: Head) -> Head:
         """Return the later head, with the ancestors and revocations of both. A fork changes nothing."""

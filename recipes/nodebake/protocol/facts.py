@@ -5,6 +5,7 @@ Facts have no secrets, so the history stores them as text. A value that may be s
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
@@ -34,6 +35,7 @@ class Topic(StrEnum):
 REVOKED = "revoked"
 FIXED = "fixed settings"  # the topic with key of the cluster file, with dots -> value
 DENIED = ", denied"  # follows the role in a value of MACHINES
+LOGINS = "logins"  # the topic with each of login_ids() -> name of the account
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator
 _SECRETS = (Topic.CREDENTIALS, Topic.KEYS)
 _SOFTWARE = (Topic.PROGRAMS, Topic.IMAGES, Topic.PACKAGES)
@@ -114,6 +116,17 @@ def is_revoked(facts: Facts, name: str, fingerprint: str) -> bool:
 def is_denied(facts: Facts, name: str) -> bool:
     """Return whether the cluster file lists a machine as denied."""
     return DENIED in facts.get(Topic.MACHINES, {}).get(name, "")
+
+
+def login_ids(name: str, keys: Iterable[str], password_hash: str | None) -> dict[str, str]:
+    """Return public ID -> SSH key or password hash, for an account.
+
+    A key's comment does not count. Only a password's salt counts, so that the ID does not help to guess the password.
+    """
+    public_parts = {" ".join(key.split()[:2]): key for key in keys}
+    if password_hash:
+        public_parts[password_hash.rpartition("$")[0]] = password_hash
+    return {hashlib.sha256(f"{name} {part}".encode()).hexdigest()[:16]: login for part, login in public_parts.items()}
 
 
 def reissued(current: Facts, offered: Facts) -> list[str]:

@@ -105,7 +105,8 @@ ORIGINAL_FILES = "/var/lib/nodebake/original-files"  # the operating system's fi
 ORIGINAL_SYSCTLS = "/var/lib/nodebake/original-sysctls.json"  # name -> value before the cluster file has set it
 APPLIED_NETWORK = "/var/lib/nodebake/network.json"  # the copy of NETWORK that is in effect
 MANAGED_UNITS = "/var/lib/nodebake/units"  # those of OPERATOR_UNITS that the agent has enabled
-MANAGED_ACCOUNTS = "/var/lib/nodebake/accounts.json"
+MANAGED_ACCOUNTS = "/var/lib/nodebake/accounts.json"  # the image's sshd waits for this file
+REMOVED_LOGINS = "/var/lib/nodebake/removed-logins.json"  # ID of the ISO's generation -> facts.login_ids()
 CONSOLE_TEXT = "/run/issue.d/nodebake.issue"  # agetty prints it above the login prompt
 TYPED_ID = (
     "/run/nodebake-typed-id"  # exists while `nodebake apply` installs an adoption that the operator has confirmed

@@ -62,6 +62,13 @@ def send_refusal(request: Request, name: str, token_id: str) -> None:
     request.answer(HTTPStatus.OK, refusal)
 
 
+def send_logins(request: Request, generation_id: str) -> None:
+    """Send the IDs of the current logins if the cluster has replaced the asker's generation, and otherwise null."""
+    with _READING:
+        head = generations.of_cluster(System())
+    request.answer_json(head.logins_after(generation_id) if head else None)
+
+
 @lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines
 def _tokens(manifest_file: Path) -> frozenset[str]:
     machines = update_round.parse(manifest_file.read_bytes()).machines.values()

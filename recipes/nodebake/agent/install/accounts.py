@@ -9,13 +9,16 @@ import json
 import logging
 import os
 from pathlib import Path
+from typing import Any
 
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.facts import login_ids
 
 from ..host import files
 from ..host.system import System, run
+from . import removed_logins
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +42,8 @@ def apply(system: System) -> None:
     Raises:
         InstallError: A program of the package passwd has failed.
     """
-    wanted = json.loads(system.path(paths.ACCOUNTS).read_text())
+    removed_logins.refresh(system)
+    wanted = _wanted(system)
     # Name -> whether the password is from the cluster file. A password that was set by hand stays.
     managed = dict.fromkeys(_from_cloud_init(system), False) | json.loads(system.text(paths.MANAGED_ACCOUNTS) or "{}")
     has_password = {name: account["passwordHash"] is not None for name, account in wanted.items()}
@@ -54,6 +58,20 @@ def apply(system: System) -> None:
         _lock(system, name)
     files.write_atomic(system.path(paths.MANAGED_ACCOUNTS), json.dumps(has_password))
     _switch_sshd(system, has_accounts=bool(wanted))
+
+
+def _wanted(system: System) -> dict[str, Any]:
+    """Return the contents of paths.ACCOUNTS, without what the cluster has removed since."""
+    removed = removed_logins.read(system)
+    wanted = {}
+    for name, account in json.loads(system.path(paths.ACCOUNTS).read_text()).items():
+        logins = login_ids(name, account["keys"], account["passwordHash"])
+        if valid := [login for login_id, login in logins.items() if login_id not in removed]:
+            account["keys"] = [key for key in account["keys"] if key in valid]
+            if account["passwordHash"] not in (None, *valid):
+                account["passwordHash"] = "!"  # first boot has set the ISO's password
+            wanted[name] = account
+    return wanted
 
 
 def _switch_sshd(system: System, *, has_accounts: bool) -> None:

@@ -23,7 +23,7 @@ from ..etcd.finished import Finished
 from ..host import files, generations
 from ..host.identity import Machine
 from ..host.system import System, run
-from ..install import cluster_head, generation_store
+from ..install import accounts, cluster_head, generation_store, removed_logins
 from ..install.artifact import Reason
 from ..install.entry import activate
 from ..kube import api_servers
@@ -115,12 +115,19 @@ class CatchUp:
             if is_due and not activation.load(self._system).is_running:
                 self._due = time.monotonic() + _INTERVAL_S
                 self._last_checked = local
+                self._check_accounts()
                 if local:
                     self._check_control_plane(local)
                 else:
                     self._check_new_machine()
         except (AgentError, OSError, ValueError) as error:  # the caller goes on, because an update may repair the files
             log.debug("cannot compare this machine with the finished generation: %s", error)
+
+    def _check_accounts(self) -> None:
+        """Repeat first boot's check while the machine is kept waiting, which can take days."""
+        is_waiting = self._system.exists(paths.TOKEN_REJECTED) or self._system.exists(paths.BEHIND)
+        if is_waiting and not new_machine.is_changing(self._system) and removed_logins.refresh(self._system):
+            accounts.apply(self._system)
 
     def _check_new_machine(self) -> None:
         if not self._system.exists(paths.NEW_MACHINE):

@@ -27,7 +27,7 @@ from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks import inputs
 from nodebake.builder.tasks.context import Build
-from nodebake.protocol.facts import DENIED, Facts, Topic
+from nodebake.protocol.facts import DENIED, LOGINS, Facts, Topic, login_ids
 
 # Topics that are not shown
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
@@ -47,6 +47,11 @@ def declared(build: Build) -> Facts:
         Topic.ADDRESSES: {node.name: " ".join(map(str, node.network.addresses)) for node in cluster.nodes},
         Topic.ADMINISTRATORS: dict.fromkeys(cluster.admins, ""),
         Topic.USERS: {user.name: conceal(user) for user in cluster.users},
+        LOGINS: {
+            login_id: user.name
+            for user in cluster.users
+            for login_id in login_ids(user.name, user.ssh_authorized_keys, user.password_hash)
+        },
         **fingerprints.of(cluster, build.newest_secrets),
         Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal),
         Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},

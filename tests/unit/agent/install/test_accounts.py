@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.host.system import CommandResult, System
-from nodebake.agent.install import accounts
+from nodebake.agent.install import accounts, removed_logins
 from nodebake.builder.model.cluster import User
 from nodebake.builder.render.machine import accounts_file
 from nodebake.builder.render.overlays import OVERLAYS
-from nodebake.protocol import os_image
+from nodebake.protocol import os_image, paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.facts import LOGINS, Topic, login_ids
+from tests.support.generations import FIRST, FORK, NEWEST, REKEYED
 from tests.support.machine import Machine
 
 pytestmark = pytest.mark.needs("root", "useradd")
@@ -62,6 +66,37 @@ def test_keys_and_passwords_follow_the_cluster_file(machine: Machine) -> None:
     assert apply(machine, User("leaver", ("key",)))["leaver"] == ("!", "")
 
 
+def install_beside(machine: Machine, monkeypatch: pytest.MonkeyPatch, iso: Head, cluster: Head) -> Mock:
+    """Make the machine new, and return the request to its control plane."""
+    machine.write(paths.NEW_MACHINE, "")
+    machine.write(paths.GENERATION, iso.lineage.to_json())
+    monkeypatch.setattr("nodebake.agent.kube.api_servers.listed", lambda text: [Mock()])
+    stream = Mock(side_effect=lambda _, path: iter([json.dumps(cluster.logins_after(Path(path).name))]))
+    monkeypatch.setattr(removed_logins, "Client", Mock(return_value=Mock(stream=stream)))
+    return stream
+
+
+def test_an_old_iso_grants_only_what_the_cluster_still_has(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Head(REKEYED.lineage, {LOGINS: login_ids("shared", ["ssh-rsa kept new-comment"], None)})
+    request = install_beside(machine, monkeypatch, FIRST, cluster)
+    users = (User("leaver", ("ssh-rsa kept",), HASH), User("shared", ("ssh-rsa kept", "ssh-rsa removed"), HASH))
+    for _ in ("the cluster answers", "the machine remembers the answer"):
+        shadow = apply(machine, *users)
+        assert (shadow["leaver"], shadow["shared"]) == (("!", "1"), ("!", ""))
+        assert machine.path("/home/shared/.ssh/authorized_keys").read_text() == "ssh-rsa kept\n"
+        request.side_effect = ConnectionRefusedError
+    machine.write(paths.GENERATION, NEWEST.lineage.to_json())
+    assert apply(machine, *users)["leaver"] == (HASH, ""), "a later generation grants the logins again"
+
+
+@pytest.mark.parametrize(("iso", "expiry"), [(FIRST, "1"), (REKEYED, ""), (NEWEST, ""), (FORK, "")])
+def test_only_a_later_generation_removes_accounts(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, iso: Head, expiry: str
+) -> None:
+    install_beside(machine, monkeypatch, iso, Head(REKEYED.lineage, {Topic.MACHINES: {"worker-1": "worker"}}))
+    assert apply(machine, User("leaver", ("key",)))["leaver"][1] == expiry
+
+
 @pytest.mark.parametrize(
     ("has_image", "is_enabled", "expected"),
     [(True, True, ["start", "try-restart"]), (True, False, []), (False, True, [])],
@@ -74,7 +109,8 @@ def test_only_the_enabled_sshd_of_our_image_follows_the_accounts(
     if has_image:
         machine.write(os_image.VERSION_FILE, "1\n")
     condition = (OVERLAYS / "os/usr/lib/systemd/system/ssh.service.d/nodebake.conf").read_text()
-    pattern = condition.partition("ConditionPathExistsGlob=/")[2].strip()
+    pattern = condition.partition("ConditionPathExistsGlob=/")[2].split()[0]
+    assert f"ConditionPathExists=|{paths.MANAGED_ACCOUNTS}\n" in condition
     apply(machine, User("leaver", (), HASH))
     assert list(machine.root.glob(pattern))
     apply(machine)
