@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.content.client import ContentError
-from nodebake.agent.content.index import FINISHED, OFFERED, parse_entries
+from nodebake.agent.content.index import FINISHED, OFFERED, ROLLED_BACK, parse_entries
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
@@ -269,3 +269,7 @@ def test_only_a_valid_token_gets_a_workers_files_before_its_kubelet_starts(binar
             for name in ("worker-2", "control-1"):
                 with pytest.raises(ContentError, match="no such worker"):
                     client(plane.machine, *credentials).send("GET", f"/update/finished/{name}")
+
+        digest = client(plane.machine, "", token).call("GET", "/update/finished")[FINISHED]
+        client(plane.machine).call("PUT", f"/entries/{ROLLED_BACK}{digest}", [digest])
+        assert client(plane.machine, "", token).call("GET", "/update/finished") == {}

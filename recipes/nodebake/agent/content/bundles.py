@@ -11,7 +11,7 @@ from nodebake.protocol import facts, update_round
 
 from ..host import generations
 from ..host.system import System
-from .index import FINISHED, OFFERED, STARTED
+from .index import bundles_for_catch_up
 from .request import AccessLevel, Request, Route
 from .store import Store
 
@@ -30,8 +30,7 @@ class BundleList:
         self.routes = [Route(r"GET /update/bundles/(\w+)", AccessLevel.ANYBODY, self._get_bundles)]
 
     def _get_bundles(self, request: Request, token_digest: str) -> None:
-        entries = self._store.entries
-        digests = {name: entries[name].top for name in (OFFERED, STARTED, FINISHED) if name in entries}
+        digests = bundles_for_catch_up(self._store.entries)
         request.answer_json(
             {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
         )

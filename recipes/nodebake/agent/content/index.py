@@ -22,6 +22,7 @@ LOSS_MARKER = "entries.lost"  # exists from the loss of both copies until the op
 OFFERED = "update/offered"  # the last bundle that an operator has brought
 STARTED = "update/started"  # the last bundle whose rollout has started
 FINISHED = "update/finished"  # the last round that all control planes have had
+ROLLED_BACK = "update/rolled-back/"  # followed by the digest of a manifest, which is the only blob
 REBOOT = "update/reboot"  # not a bundle: the machines of the last `nodebake reboot`
 
 
@@ -42,6 +43,17 @@ class Entry(NamedTuple):
 def parse_entries(text: bytes) -> dict[str, Entry]:
     """Parse the JSON of a store's entries. Return name -> entry."""
     return {name: Entry(*fields) for name, fields in json.loads(text).items()}
+
+
+def bundles_for_catch_up(entries: Mapping[str, Entry]) -> dict[str, str]:
+    """Return name of the entry -> digest of the manifest. A rollback withdraws a bundle until it is stored again."""
+    bundles = {}
+    for name in (OFFERED, STARTED, FINISHED):
+        if entry := entries.get(name):
+            rollback = entries.get(ROLLED_BACK + entry.top)
+            if rollback is None or rollback.time < entry.time:
+                bundles[name] = entry.top
+    return bundles
 
 
 class Index:

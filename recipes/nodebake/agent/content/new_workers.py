@@ -20,7 +20,7 @@ from nodebake.protocol import paths, update_round
 from nodebake.protocol.daemons import API_PORT
 
 from ..kube.client import ApiError, Connection
-from .index import FINISHED
+from .index import FINISHED, bundles_for_catch_up
 from .relay import bearer_token, read_node_files
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
@@ -50,15 +50,15 @@ class NewWorkers:
         ]
 
     def _get_entry(self, request: Request) -> None:
-        entry = self._store.entries.get(FINISHED)
-        if entry:
+        digest = bundles_for_catch_up(self._store.entries).get(FINISHED)
+        if digest:
             self._authenticate(request)
-        request.answer_json({FINISHED: entry.top} if entry else {})
+        request.answer_json({FINISHED: digest} if digest else {})
 
     def _get_files(self, request: Request, name: str) -> None:
         self._authenticate(request)
-        entry = self._store.entries.get(FINISHED)
-        manifest = update_round.parse(b"".join(self._store.read(entry.top))) if entry else None
+        digest = bundles_for_catch_up(self._store.entries).get(FINISHED)
+        manifest = update_round.parse(b"".join(self._store.read(digest))) if digest else None
         if manifest and (target := manifest.machines.get(name)) and target.role == "worker":
             node_files = read_node_files(self._store, manifest, target, self._workers_key)
             if request.peer.user == f"system:node:{name}" or _has_token(node_files, bearer_token(request)):

@@ -23,7 +23,7 @@ from nodebake.protocol.rotation import RotationStep
 from nodebake.protocol.update_round import UpdateRound, title
 
 from ..content.client import Client
-from ..content.index import REBOOT
+from ..content.index import REBOOT, ROLLED_BACK
 from ..etcd import backups
 from ..host import identity
 from ..host.system import System
@@ -145,9 +145,13 @@ def resume(system: System, *, force: bool) -> None:
 
 def roll_back(system: System, content: Client) -> None:
     """Return all machines to their previous versions, unless the update has become irreversible."""
-    _change_rollout(
-        system, lambda rollout: transitions.roll_back(rollout, coordinator.fetch_reports(content, rollout).values())
-    )
+
+    def begin(rollout: Rollout) -> Rollout:
+        rolling_back = transitions.roll_back(rollout, coordinator.fetch_reports(content, rollout).values())
+        content.call("PUT", f"/entries/{ROLLED_BACK}{rollout.manifest}", [rollout.manifest])
+        return rolling_back
+
+    _change_rollout(system, begin)
 
 
 def abort(system: System) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.content import index
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.update import command, plan, progress
@@ -252,6 +253,17 @@ def test_pause_resume_and_rollback(cluster: Cluster) -> None:
     command.roll_back(cluster.system, cluster.content)
     reconcile(cluster, 3)
     assert cluster.rollout.message == "rolling back worker-1"
+
+
+def test_a_rollback_withdraws_the_bundle_until_it_is_stored_again(cluster: Cluster) -> None:
+    content = Mock(wraps=cluster.content)
+    command.roll_back(cluster.system, content)
+    _, path, [digest] = content.call.call_args.args
+    entries = {path.removeprefix("/entries/"): index.Entry(2, digest, {}), index.OFFERED: index.Entry(1, "other", {})}
+    entries[index.FINISHED] = index.Entry(1, STARTED.manifest, {})
+    assert index.bundles_for_catch_up(entries) == {index.OFFERED: "other"}
+    entries[index.FINISHED] = index.Entry(3, STARTED.manifest, {})
+    assert index.FINISHED in index.bundles_for_catch_up(entries)
 
 
 def test_an_irreversible_update_is_not_rolled_back(cluster: Cluster) -> None:
