@@ -24,6 +24,7 @@ from .index import parse_entries
 log = logging.getLogger(__name__)
 
 _CONNECT_TIMEOUT_S = 3.0
+_MAX_ANSWER_BYTES = 256 << 20  # the node files of 5,000 machines are much smaller
 _SLOWEST_COPY = 2e6  # bytes per second
 
 
@@ -103,8 +104,13 @@ class Client:
         raise NotFoundError(message) if response.status == HTTPStatus.NOT_FOUND else ContentError(message)
 
     def send(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> bytes:
-        """Send a request, and return the whole answer."""
-        return b"".join(self.stream(method, path, body))
+        """Send a request, and return the whole answer. Its size is limited, because some peers are not verified."""
+        answer = bytearray()
+        for part in self.stream(method, path, body):
+            answer += part
+            if len(answer) > _MAX_ANSWER_BYTES:
+                raise ContentError(f"cannot read the answer of the control plane {self.address}: it is too large")
+        return bytes(answer)
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send JSON, and return the answer's JSON."""

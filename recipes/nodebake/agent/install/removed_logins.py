@@ -57,8 +57,7 @@ def refresh(system: System) -> bool:
 def _ask(generation_id: str, logins: set[str], host: str) -> set[str]:
     """Return the logins that a control plane no longer has."""
     try:
-        answer = Client(host, unverified_context(), _TIMEOUT_S).stream("GET", f"/logins/{generation_id}")
-        current = json.loads(next(answer, b""))  # one part only, because the peer is not verified
+        current = json.loads(Client(host, unverified_context(), _TIMEOUT_S).send("GET", f"/logins/{generation_id}"))
         return set() if current is None else logins.difference(current)
     except (OSError, ValueError, TypeError) as error:
         log.debug("cannot ask the control plane %s for the current logins: %s", host, error)

@@ -28,7 +28,6 @@ from ..host import files, generations, identity
 from ..host.system import System
 from ..install import cluster_head
 from ..kube.backoff import Backoff, RetryLoop
-from . import offers
 
 log = logging.getLogger(__name__)
 
@@ -118,7 +117,7 @@ def wait_until_current() -> None:
 
 def _wait_until_accepted(system: System) -> None:
     """Hold back the kubelet of a new worker. The reported problem makes catch_up.py install what the worker lacks."""
-    from . import new_machine  # a starting API server must not wait for this import
+    from . import new_machine, offers  # a starting API server must not wait for these imports
 
     machine = identity.identity(system)
     generation = generations.running(system)

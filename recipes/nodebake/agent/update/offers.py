@@ -9,13 +9,11 @@ A worker has no such key, and presents its kubelet's credentials. So only a work
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import ssl
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -23,7 +21,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.update_round import UpdateRound, report_token_digest
 
-from ..content.client import Client, ContentError, client_context
+from ..content.client import Client, client_context
 from ..content.index import FINISHED, OFFERED, STARTED
 from ..helpers import wait_for_api
 from ..host.crypto import decrypt, verify_manifest
@@ -31,10 +29,9 @@ from ..host.identity import Machine
 from ..host.system import System
 from ..kube import api_servers
 from ..kube.client import loopback_context as unverified_context
+from . import prepare
 
 log = logging.getLogger(__name__)
-
-_MAX_BLOB_BYTES = 256 << 20  # the node files of 5,000 machines are much smaller
 
 
 class Offer(NamedTuple):
@@ -87,7 +84,7 @@ def find(system: System, machine: Machine) -> list[Offer] | None:
 def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
     """Return the machine's packed node files, which are not verified yet. Raise AgentError or OSError."""
     if machine.role == "worker":
-        return _receive(offer.source, f"/update/finished/{machine.node}")
+        return offer.source.send("GET", f"/update/finished/{machine.node}")
     target = offer.manifest.machines[machine.node]
     encrypted = _download(offer.manifest.node_files.digest, control_planes(system, machine))
     return decrypt(encrypted[target.offset : target.offset + target.size], system.path(paths.UPDATE_KEY))
@@ -95,7 +92,7 @@ def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
 
 def _ask(system: System, source: Client, path: str) -> list[Offer] | _Failure:
     try:
-        entries = json.loads(_receive(source, path))
+        entries = json.loads(source.send("GET", path))
         digests = {entry: entries[entry] for entry in (FINISHED, STARTED, OFFERED) if entry in entries}
         manifests = {digest: verify_manifest(system, _download(digest, [source])) for digest in set(digests.values())}
     except (AgentError, ValueError, TypeError) as error:
@@ -105,20 +102,4 @@ def _ask(system: System, source: Client, path: str) -> list[Offer] | _Failure:
 
 
 def _download(digest: str, peers: Sequence[Client]) -> bytes:
-    """Return the blob with this SHA-256 from any control plane, or raise ContentError."""
-    for peer in peers:
-        with suppress(ContentError):
-            blob = _receive(peer, f"/payloads/{digest}")
-            if hashlib.sha256(blob).hexdigest() == digest:
-                return blob
-    raise ContentError("cannot download the update bundle: no other control plane has sent an intact copy")
-
-
-def _receive(peer: Client, path: str) -> bytes:
-    """Return an answer of limited size, because the peer is not verified."""
-    answer = bytearray()
-    for part in peer.stream("GET", path):
-        answer += part
-        if len(answer) > _MAX_BLOB_BYTES:
-            raise ContentError(f"cannot read the answer of the control plane {peer.address}: the answer is too large")
-    return bytes(answer)
+    return prepare.download(peers, f"/payloads/{digest}", digest)

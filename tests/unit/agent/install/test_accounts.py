@@ -71,9 +71,9 @@ def install_beside(machine: Machine, monkeypatch: pytest.MonkeyPatch, iso: Head,
     machine.write(paths.NEW_MACHINE, "")
     machine.write(paths.GENERATION, iso.lineage.to_json())
     monkeypatch.setattr("nodebake.agent.kube.api_servers.listed", lambda text: [Mock()])
-    stream = Mock(side_effect=lambda _, path: iter([json.dumps(cluster.logins_after(Path(path).name))]))
-    monkeypatch.setattr(removed_logins, "Client", Mock(return_value=Mock(stream=stream)))
-    return stream
+    send = Mock(side_effect=lambda _, path: json.dumps(cluster.logins_after(Path(path).name)))
+    monkeypatch.setattr(removed_logins, "Client", Mock(return_value=Mock(send=send)))
+    return send
 
 
 def test_an_old_iso_grants_only_what_the_cluster_still_has(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ import pytest
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, STARTED
 from nodebake.agent.host.identity import Machine
-from nodebake.agent.install import cluster_head, generation_store
+from nodebake.agent.install import accounts, cluster_head, generation_store, removed_logins
 from nodebake.agent.update import behind, catch_up, new_machine, offers
 from nodebake.agent.update.offers import Offer
 from nodebake.protocol import paths
@@ -67,7 +67,7 @@ def test_an_empty_control_plane_does_not_outvote_one_that_refuses(
 ) -> None:
     error = ContentError("no bundle")
     error.__cause__ = cause
-    planes = [Mock(stream=Mock(return_value=[b"{}"])), Mock(stream=Mock(side_effect=error))]
+    planes = [Mock(send=Mock(return_value=b"{}")), Mock(send=Mock(side_effect=error))]
     monkeypatch.setattr(offers, "control_planes", lambda system, machine: planes)
     assert offers.find(worker.system, Machine(node="worker-1", role="worker")) == expected
 
@@ -109,3 +109,14 @@ def test_a_machine_stays_new_until_the_cluster_has_judged_it(
     monkeypatch.setattr(offers, "find", Mock(return_value=answer))
     catch_up.CatchUp(worker.system, Machine(node="worker-1", role=role), Mock()).reconcile()
     assert worker.system.exists(paths.NEW_MACHINE) == stays_new
+
+
+def test_a_user_who_is_removed_during_the_wait_for_admission_is_locked(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply = Mock()
+    monkeypatch.setattr(accounts, "apply", apply)
+    monkeypatch.setattr(removed_logins, "refresh", lambda system: True)
+    worker.write(paths.TOKEN_REJECTED, "")
+    catch_up.CatchUp(worker.system, Machine(node="worker-1", role="worker"), Mock()).reconcile()
+    apply.assert_called_once()
