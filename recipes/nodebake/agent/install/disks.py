@@ -58,6 +58,20 @@ def check(system: System, node_files: System) -> None:
         _check_mount_point(system, disk, is_empty=disk in new and _needs_format(system, disk))
 
 
+def check_rollback(system: System, node_files: System) -> None:
+    """Raise InstallError if a rollback would drop a mounted disk, or if a disk that returns is unusable."""
+    for disk in _added(node_files, system):
+        if system.path(disk.mount_point).is_mount():
+            raise InstallError(
+                ExitCode.UNUSABLE_DISK,
+                f"cannot roll back: {disk.mount_point} would lose its disk, and be empty after the next reboot",
+                "write the previous settings into the cluster file, keep the disk there, and update the cluster. "
+                f"To roll back WITHOUT the disk's data, first run: sudo umount {disk.mount_point}",
+            )
+    if _added(system, node_files):
+        check(system, node_files)
+
+
 def add(system: System, node_files: System) -> list[str]:
     """Format the disks that are new and empty, and write all mount units. Return the units of the new disks.
 

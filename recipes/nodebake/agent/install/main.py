@@ -148,6 +148,7 @@ def _roll_back(system: System, *, force: bool) -> None:
             generation_store.refresh(newest)
     rollback.check_public_certificate(previous, newest)
     artifact = rollback.stage(previous, newest, system.path(paths.STAGED_ARTIFACT))
+    disks.check_rollback(system, artifact.node_files)
     if not force:
         version_check.check(system, artifact)
     activate(system, artifact, Reason.ROLLBACK)

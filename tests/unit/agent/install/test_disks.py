@@ -170,3 +170,27 @@ def test_a_running_machine_keeps_the_disk_of_a_service(machine: Machine, disk: P
     assert machine.install(machine.artifact("b")) == ExitCode.UNUSABLE_DISK
     machine.write(paths.DISKS, "damaged")
     assert machine.install(artifact(machine, "a", paths.ETCD_DATA)) == 0
+
+
+def test_a_rollback_drops_no_mounted_disk(machine: Machine, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert machine.install(machine.artifact("a")) == 0
+    assert machine.install(artifact(machine, "b")) == 0
+    with monkeypatch.context() as patch:
+        is_mount = Path.is_mount
+        patch.setattr(Path, "is_mount", lambda path: path.name == "my-data" or is_mount(path))
+        assert cli.main(["install", "--reason=rollback"]) == ExitCode.UNUSABLE_DISK
+    assert list(machine.path("/etc/systemd/system").glob("srv*"))
+    assert cli.main(["install", "--reason=rollback"]) == 0
+
+
+def test_a_rollback_checks_a_returning_disk_before_any_change(machine: Machine, disk: Path) -> None:
+    assert machine.install(artifact(machine, "a")) == 0
+    assert machine.install(machine.artifact("b")) == 0
+    machine.write("/srv/my-data/file", "written while the disk was not mounted")
+    assert cli.main(["install", "--reason=rollback"]) == ExitCode.UNUSABLE_DISK
+    machine.path("/srv/my-data/file").unlink()
+    pulled = disk.rename(disk.with_name("pulled"))
+    assert cli.main(["install", "--reason=rollback"]) == ExitCode.UNUSABLE_DISK
+    assert not machine.path(paths.PENDING_ARTIFACT).is_symlink()
+    pulled.rename(disk)
+    assert cli.main(["install", "--reason=rollback"]) == 0
