@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address
 from itertools import product
@@ -11,7 +12,7 @@ from nodebake.builder.artifacts import disk, layers
 from nodebake.builder.artifacts.operating_system import image
 from nodebake.builder.checks import downgrades, netplan
 from nodebake.builder.clusterfile import locations
-from nodebake.builder.model.cluster import Cluster, LoadBalancer, Role
+from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, LoadBalancer, LogCollector, Role
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
 from nodebake.builder.sources import images
@@ -34,20 +35,32 @@ def lock_debian_versions(build: Build, refresh: bool) -> None:
 
 
 def packages_of_all_roles(build: Build) -> list[Fetched]:
-    """Lock and download the packages for an export, which lets a site add roles, load balancers and netplan."""
+    """Lock and download the packages for an export, with those that other roles and settings would need."""
     cluster = build.cluster
-    others = [*_tools(cluster), netplan.request(cluster)]
-    for load_balancer, vip in product(get_args(LoadBalancer), (None, IPv4Address("192.0.2.1"))):
-        variant = replace(cluster, load_balancer=load_balancer, vip=vip)
-        for role, (_, arch) in product(get_args(Role), cluster.payloads):
-            others.append(Request.of(overlays.packages(variant, role), "whole", arch))
+    choices = build.host.choices
+    payloads = list(_possible_payloads(cluster))
+    others = [*_tools(cluster), netplan.request(cluster), *payloads]
     _lock(build, build.updates_debian, others)
+    for arch in {request.arch for request in payloads}:  # inside the air gap, a conflict would cost another trip
+        keys = dict.fromkeys(request.key for request in (*_shipped(cluster), *payloads) if request.arch == arch)
+        versions.require_one_version(keys, choices.section(packages.SECTION), choices)
     debs = []
     for request in dict.fromkeys([*_shipped(cluster), *others]):
         debs += packages.obtain_request(request, cluster, build.host)
         if not request.entry(build.host).verified():  # after accept=unlistedPackages
             raise BakeError("cannot export packages that Debian's index does not list", remedy="add os=current")
     return debs
+
+
+def _possible_payloads(cluster: Cluster) -> Iterator[Request]:
+    """Yield each role's request for every combination of the settings that select packages."""
+    vips = (None, IPv4Address("192.0.2.1"))
+    targets = (None, BackupTarget())
+    collectors = (None, LogCollector(Endpoint("192.0.2.1"), ca=""))
+    for load_balancer, vip, target, collector in product(get_args(LoadBalancer), vips, targets, collectors):
+        variant = replace(cluster, load_balancer=load_balancer, vip=vip, backup_target=target, log_collector=collector)
+        for role, (_, arch) in product(get_args(Role), cluster.payloads):
+            yield Request.of(overlays.packages(variant, role), "whole", arch)
 
 
 def _lock(build: Build, refresh: bool, others: list[Request]) -> None:

@@ -44,6 +44,8 @@ def choose(
     indexes = {} if refresh else _security_indexes(host.choices)
     requests = list(dict.fromkeys([*shipped, *tools]))
     sets: dict[str, Any] = {}
+    if host.imported:  # the site could not choose versions again for the first machine of an exported architecture
+        sets = {arch: {"securityIndex": asdict(index), "requests": []} for arch, index in indexes.items()}
     for arch in sorted({request.arch for request in requests}):
         keys = sorted({request.key for request in shipped if request.arch == arch})
         is_new = bool(keys) and arch not in indexes
@@ -54,7 +56,7 @@ def choose(
             indexes[arch] = min(index, indexes[arch]) if keeps_versions else index
             locked |= chosen
         if keys:
-            _require_one_version(_debs(keys, locked, host.choices), host.choices)
+            require_one_version(keys, locked, host.choices)
             sets[arch] = {"securityIndex": asdict(indexes[arch]), "requests": keys}
     after = _versions(sets, locked, host.choices)
     if after != before:
@@ -105,9 +107,10 @@ def _debs(keys: Iterable[str], locked: Mapping[str, Any], choices: StateFile) ->
         return [Deb(**fields) for key in keys for fields in locked.get(key, ())]
 
 
-def _require_one_version(debs: Iterable[Deb], choices: StateFile) -> None:
+def require_one_version(keys: Iterable[str], locked: Mapping[str, Any], choices: StateFile) -> None:
+    """Raise BakeError if the locked requests with these keys have two versions of a package."""
     versions: dict[str, str] = {}
-    for deb in debs:
+    for deb in _debs(keys, locked, choices):
         other = versions.setdefault(deb.name, deb.version)
         if other != deb.version:
             raise BakeError(
