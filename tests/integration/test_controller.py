@@ -1734,7 +1734,6 @@ class Wire:
         self._address = (host, port)
         self._to = (host, to)
         self._open: list[socket.socket] = []
-        self._listening: socket.socket | None = None
 
     def close(self) -> None:
         """Close all connections, and accept no new ones."""

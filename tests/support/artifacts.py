@@ -19,12 +19,10 @@ from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.credentials import store
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model import distribution
-from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
+from nodebake.builder.model.cluster import Arch, Cluster, Node
 from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render.overlays import CURRENT
-from nodebake.builder.sources import records
 from nodebake.builder.sources.cache import Cache
-from nodebake.builder.tasks.context import Build
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.manifest import Part
 from tests.support.image_archives import oci
@@ -130,14 +128,6 @@ def content_of(blob: Blob) -> bytes:
     with blob.source.open("rb") as file:
         file.seek(blob.offset)
         return file.read(blob.part.size)
-
-
-def record_payload(build: Build, role: Role, arch: Arch, built: BuiltPayload) -> None:
-    """Pretend that a build has built this payload."""
-    record = build.paths.payload_record(role, arch)
-    blobs = [Blob(blob.part, content_of(blob)) for blob in built.blobs]
-    payload.write_record(record, BuiltPayload(built.payload, blobs), build.host.cache)
-    records.remember(record, build.record_digests)
 
 
 def payload_of(folder: Path, role: str, arch: str = "amd64") -> BuiltPayload:
