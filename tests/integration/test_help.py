@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 from nodebake.builder.tasks.commands.new import create_site
+from nodebake.protocol.versions import NODEBAKE_VERSION
 
 # Start doit as its script does, once for each command line. One process saves the time for the imports.
 PROGRAM = """\
@@ -74,7 +74,7 @@ def test_the_help_of_new_has_its_arguments(outputs: dict[str, str]) -> None:
 
 
 def test_the_version_is_nodebakes(outputs: dict[str, str]) -> None:
-    assert outputs["--version"].startswith(f"Nodebake {version('nodebake')} (Kubernetes v1.")
+    assert outputs["--version"].startswith(f"Nodebake {NODEBAKE_VERSION} (Kubernetes v1.")
 
 
 @pytest.mark.parametrize("line", WRONG_OPTIONS)

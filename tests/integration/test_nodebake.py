@@ -50,6 +50,7 @@ from nodebake.builder.model.cluster import Cluster, Node, Registry
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import DAEMONS, Daemon
+from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.support import artifacts, samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.needs import require
@@ -281,7 +282,8 @@ def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, pa
         (tmp_path / role).mkdir()
         baked = bake(tmp_path / role, cluster, node, parts)
         text = nodebake_at(baked.root, "status", fails=1)
-        assert text.startswith(f"{node.name}: {role} of cluster {cluster.name}, amd64\n  built 2026-11-01 12:00 UTC, ")
+        headline = f"{node.name}: {role} of cluster {cluster.name}, amd64 (Nodebake {NODEBAKE_VERSION})"
+        assert text.startswith(f"{headline}\n  built 2026-11-01 12:00 UTC, ")
         assert "install by 2027-01-30 12:00 UTC" in text
         output = json.loads(nodebake_at(baked.root, "status", "--json", fails=1))
         assert output["machine"]["role"] == role

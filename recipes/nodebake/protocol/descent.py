@@ -237,6 +237,8 @@ def describe(offered: Head, cluster: Head | None, installed: Head | None = None)
         lines.append(f"WARNING: this build lacks the history of {cluster.generation}, and may undo its changes")
     if not offered.facts:
         return lines
+    if version := facts.built_with(offered.facts):
+        lines.append(f"built with Nodebake {version}")
     changes = facts.between(cluster.facts, offered.facts) if cluster and not cluster.includes(offered.lineage) else []
     lines += facts.describe(changes)
     if installed and (more := [item for item in facts.between(installed.facts, offered.facts) if item not in changes]):

@@ -36,6 +36,7 @@ REVOKED = "revoked"
 FIXED = "fixed settings"  # the topic with key of the cluster file, with dots -> value
 DENIED = ", denied"  # follows the role in a value of MACHINES
 LOGINS = "logins"  # the topic with each of login_ids() -> name of the account
+NODEBAKE = "version of Nodebake"  # the topic with "nodebake" -> version. Older releases read it, so never rename it
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator
 _SECRETS = (Topic.CREDENTIALS, Topic.KEYS)
 _SOFTWARE = (Topic.PROGRAMS, Topic.IMAGES, Topic.PACKAGES)
@@ -97,6 +98,11 @@ def describe(changes: Iterable[Change]) -> list[str]:
             items[_MAX_SOFTWARE_NAMES:] = ["and more"]
         lines.append(f"{action} {topic}: {', '.join(items)}")
     return lines
+
+
+def built_with(facts: Facts) -> str:
+    """Return the version of Nodebake that built a generation, or "" if the facts do not name it."""
+    return facts.get(NODEBAKE, {}).get("nodebake", "")
 
 
 def revoked_after(before: Facts, after: Facts) -> dict[str, str]:

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.choices import Choices
+from nodebake.protocol.versions import NODEBAKE_VERSION
 
 from ..etcd import backup_target, backups
 from ..etcd import client as etcd
@@ -52,6 +53,7 @@ class Status:
         backup_target: On machines with a backup target, the state of the uploads.
         operating_system: The running image, or None if the machine has its own Linux.
         boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
+        nodebake_version: The version of the agent.
     """
 
     machine: Machine
@@ -70,6 +72,7 @@ class Status:
     backup_target: str = ""
     operating_system: RunningOs | None = None
     boot_mirror: Mirror | None = None
+    nodebake_version: str = NODEBAKE_VERSION
 
     @property
     def healthy(self) -> bool:

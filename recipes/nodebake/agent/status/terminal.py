@@ -48,7 +48,7 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
     now = now or datetime.now(UTC)
     is_compact = summarize and status.healthy
     page = _Page(colour, is_compact=is_compact)
-    page.add_line(_headline(status.machine))
+    page.add_line(f"{_headline(status.machine)} (Nodebake {status.nodebake_version})")
     if details := _artifact_details(status.machine):
         page.add_line(f"  {details}")
     if current := status.operating_system:

@@ -14,7 +14,6 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from importlib.metadata import version
 from pathlib import Path, PurePosixPath
 from typing import Any
 from urllib.parse import quote
@@ -32,11 +31,11 @@ from nodebake.builder.sources.components import Component, load_components
 from nodebake.builder.sources.debian.metadata import Package, SourcePackage
 from nodebake.builder.sources.oci.archive import images_in
 from nodebake.protocol.image_names import containerd_name, parse
+from nodebake.protocol.versions import NODEBAKE_VERSION
 
 PATH = f"{CURRENT}/payload.cdx.json"
 IDENTITY = "/etc/nodebake/node.cdx.json"
 _NAMESPACE = UUID("5d3f4c0e-8a1b-4c53-9d0a-736f66747762")
-_VERSION = version("nodebake")
 _DEBIAN_RELEASE = "13"
 _DISTRIBUTION = f"debian-{_DEBIAN_RELEASE}"
 
@@ -310,7 +309,7 @@ def _document_json(
         "specVersion": "1.6",
         "version": 1,
         "metadata": {
-            "tools": {"components": [{"type": "application", "name": "nodebake", "version": _VERSION}]},
+            "tools": {"components": [{"type": "application", "name": "nodebake", "version": NODEBAKE_VERSION}]},
             "component": subject,
         },
         "components": [components[ref] for ref in sorted(components)],

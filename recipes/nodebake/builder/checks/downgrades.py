@@ -11,12 +11,11 @@ from nodebake.builder.model.history import History
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Facts, Topic
 
-NODEBAKE = "version of Nodebake"  # a topic that is not shown
 _EXAMPLES = 5
 
 
 def check(history: History, current: Facts, accepted: Collection[str], lock: Path) -> None:
-    """Compare the versions of Debian's packages and of Nodebake with the last ones that the history has.
+    """Compare the versions of Debian's packages with the last ones that the history has.
 
     A return to the base's versions needs permission too, because a reverted lock file looks the same.
     changes.py compares the versions of components.
@@ -24,10 +23,10 @@ def check(history: History, current: Facts, accepted: Collection[str], lock: Pat
     Raises:
         BakeError: A version is lower, and `accepted` lacks the package's name.
     """
-    before = history.first_and_last(Topic.PACKAGES)[1] | history.first_and_last(NODEBAKE)[1]
+    before = history.first_and_last(Topic.PACKAGES)[1]
     lowered = {
         name.rpartition("/")[2]: f"{name} from {before[name]} to {version}"
-        for name, version in sorted({**current.get(Topic.PACKAGES, {}), **current.get(NODEBAKE, {})}.items())
+        for name, version in sorted(current.get(Topic.PACKAGES, {}).items())
         if Version(version) < Version(before.get(name, version))
     }
     if refused := [name for name in lowered if name not in accepted]:
@@ -36,6 +35,6 @@ def check(history: History, current: Facts, accepted: Collection[str], lock: Pat
         raise BakeError(
             f"cannot downgrade {examples}{more}: the machines may lose security fixes",
             where=lock,
-            remedy="use the newest Nodebake, and restore the newest lock file or add os=current with a current mirror. "
+            remedy="restore the newest lock file or add os=current with a current mirror. "
             f"To downgrade on purpose, add accept={','.join(sorted({*accepted, *refused}))}",
         )

@@ -16,7 +16,7 @@ from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.model.cluster import Node, Source
 from nodebake.builder.model.history import ID_DIGITS
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.tasks import lock_file, ownership
+from nodebake.builder.tasks import lock_file, ownership, site_version
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.doit_plugin.loader import Loader, argument, check_argument_names, requested_names
 from nodebake.builder.tasks.paths import BUILD
@@ -60,6 +60,8 @@ def read_build(*, default: Path) -> Build:
     since = argument("since")
     if since and not since.isdecimal():
         raise BakeError(f"cannot use since={since}: it is not a number", remedy="use the number of a generation")
+    accepted = frozenset((argument("accept") or "").split(",")) - {""}
+    site_version.check(file, accepted)  # first, because a newer cluster file may have keys that are unknown here
     cluster = validation.load(file, now=now)
     store_dir = Path(argument("secrets") or store.default_directory(file))
     host = BuildHost(
@@ -69,7 +71,7 @@ def read_build(*, default: Path) -> Build:
         source=cast(Source | None, argument("source", one_of=get_args(Source))),
         progress=for_this_terminal(cluster.acknowledged_warnings),
         choices=lock_file.beside(file),
-        accepted=frozenset((argument("accept") or "").split(",")) - {""},
+        accepted=accepted,
     )
     atexit.register(_return_to_user, store_dir, file)
     return Build(

@@ -6,14 +6,12 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, fields, replace
 from functools import cache, partial
-from importlib.metadata import version
 from ipaddress import IPv4Address, IPv4Network
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload as payload_recipe
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.payload import NOT_BUILT
-from nodebake.builder.checks.downgrades import NODEBAKE
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
 from nodebake.builder.formats import helm
@@ -27,7 +25,8 @@ from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks import inputs
 from nodebake.builder.tasks.context import Build
-from nodebake.protocol.facts import DENIED, LOGINS, Facts, Topic, login_ids
+from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, Facts, Topic, login_ids
+from nodebake.protocol.versions import NODEBAKE_VERSION
 
 # Topics that are not shown
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
@@ -64,7 +63,7 @@ def declared(build: Build) -> Facts:
 
 def built(build: Build) -> Facts:
     """Return the other facts. All payloads and operating systems must be built before."""
-    nodebake = {"nodebake": version("nodebake")}
+    nodebake = {"nodebake": NODEBAKE_VERSION}
     facts: dict[str, dict[str, str]] = {
         SOFTWARE: inputs.software(build),
         BLOBS: _holders(build),

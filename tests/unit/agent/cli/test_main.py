@@ -7,7 +7,6 @@ import errno
 import inspect
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -22,9 +21,9 @@ from nodebake.builder.render.overlays import AGENT
 from nodebake.protocol.errors import AgentError, InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.paths import NODE_JSON
+from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.support.machine import Machine
 
-VERSION = tomllib.loads((AGENT.parents[2] / "pyproject.toml").read_text())["project"]["version"]
 HEALTH = "nodebake: cannot check this machine's health"
 
 
@@ -74,14 +73,14 @@ def test_the_flags_of_etcd_are_passed_on() -> None:
 def test_the_version_is_that_of_the_project(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="0"):
         main(["--version"])
-    assert capsys.readouterr().out == f"nodebake {VERSION}\n"
+    assert capsys.readouterr().out == f"nodebake {NODEBAKE_VERSION}\n"
 
 
 def test_the_version_names_the_payload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine(tmp_path)
     machine.write(NODE_JSON, '{"release": "0123abcd"}')
     monkeypatch.setattr(version, "System", lambda: machine.system)
-    assert version.describe() == f"nodebake {VERSION}, payload 0123abcd"
+    assert version.describe() == f"nodebake {NODEBAKE_VERSION}, payload 0123abcd"
 
 
 @pytest.mark.parametrize(

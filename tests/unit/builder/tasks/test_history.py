@@ -209,13 +209,6 @@ def test_a_downgrade_needs_the_name_of_its_package(host: Host) -> None:
     assert build("3.5.9-1", accept="openssl") == 3
 
 
-def test_an_older_nodebake_is_a_downgrade(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    host.build(host.file("ha.yaml"))
-    monkeypatch.setattr("nodebake.builder.tasks.facts.version", lambda _: "0.0.9")
-    with pytest.raises(BakeError, match="accept=nodebake"):
-        host.build(host.file("ha.yaml", merged(FILE, "kubelet: {maxPods: 90}")))
-
-
 def test_the_summary_names_overridden_checks(host: Host) -> None:
     file = host.file("ha.yaml")
     host.build(file, accept="securityIndex")

@@ -20,6 +20,7 @@ from nodebake.builder.tasks.doit_plugin.help import Help, List
 from nodebake.builder.tasks.doit_plugin.loader import Loader
 from nodebake.builder.tasks.doit_plugin.new import New
 from nodebake.builder.tasks.doit_plugin.runner import Run
+from nodebake.protocol.versions import NODEBAKE_VERSION
 
 
 class Main(DoitMain):  # type: ignore[misc]
@@ -66,7 +67,7 @@ class Main(DoitMain):  # type: ignore[misc]
             return 0
         if "--version" in all_args:
             kubernetes = load_components()["kubernetes"].version
-            print(f"Nodebake {version('nodebake')} (Kubernetes {kubernetes}, doit {version('doit')})")
+            print(f"Nodebake {NODEBAKE_VERSION} (Kubernetes {kubernetes}, doit {version('doit')})")
             return 0
         if "-h" in all_args or "--help" in all_args:
             topics = [word for word in all_args if word in self.get_cmds()]
