@@ -73,7 +73,9 @@ def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> Outc
     ],
 )
 def test_upstream_charts_pass(chart: str, count: int, image: str, expected: list[str], tmp_path: Path) -> None:
-    images, warnings, _ = check(tmp_path, upstream.file(f"charts/{chart}.tgz"))
+    (tmp_path / "no-grafana.yaml").write_text("grafana: {enabled: false}")
+    keys = "valuesFile: no-grafana.yaml" if chart.startswith("kube-prometheus-stack") else ""
+    images, warnings, _ = check(tmp_path, upstream.file(f"charts/{chart}.tgz"), keys=keys)
     assert image in images and len(images) == count, list(images)
     assert len(warnings) == len(expected) and all(text in "".join(map(str, warnings)) for text in expected), warnings
     assert all(line.text.startswith(f"{tmp_path}/c.yaml:7:14: ") for line in warnings)

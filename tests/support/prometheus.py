@@ -39,7 +39,7 @@ class Stack:
     """The objects that the real Helm renders."""
 
     def __init__(self) -> None:
-        options = (f"--namespace={NAMESPACE}", f"--values={VALUES}")
+        options = (f"--namespace={NAMESPACE}", f"--values={VALUES}", "--set=grafana.enabled=false")
         text = upstream.rendered("stack", "charts/kube-prometheus-stack-88.5.3.tgz", *options)
         self.objects: list[dict[str, Any]] = list(filter(None, yaml.load_all(text, LOADER)))
         (self.spec,) = (item["spec"] for item in self.of_kind("Prometheus"))

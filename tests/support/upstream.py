@@ -17,6 +17,7 @@ from nodebake.builder.sources.golang import COMPILER_FLAGS, find_go
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.locks import locked
 from tests.support.needs import unavailable
+from tests.support.upstream_files import FILES, FOLDER
 
 _ROOT = Path(__file__).parents[2]
 _PROGRAMS = _ROOT / "build" / "tests" / "programs"
@@ -30,36 +31,17 @@ _MODULES = {
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
     ),
 }
-# Path below $NODEBAKE_UPSTREAM -> origin on GitHub. The files have their projects' licences, so they are not in Git.
-_FILES = {
-    "charts/podinfo-6.9.1.tgz": "the chart of stefanprodan/podinfo, release 6.9.1",
-    "charts/kube-prometheus-stack-88.5.3.tgz": "that chart of prometheus-community/helm-charts, without Grafana",
-    "charts/podinfo-6.9.2.tgz": "the chart of stefanprodan/podinfo, release 6.9.2",
-    "charts/cert-manager-v1.11.5.tgz": "the chart of cert-manager/cert-manager, release v1.11.5",
-    "charts/gpu-operator-26.7.0.tgz": "the chart of NVIDIA/gpu-operator, release v26.7.0",
-    "charts/metallb-0.16.1.tgz": "the chart of metallb/metallb, release v0.16.1",
-    "charts/rook-ceph-1.20.6.tgz": "the chart rook-ceph of rook/rook, release v1.20.6",
-    "charts/longhorn-1.6.0.tgz": "the chart of longhorn/charts, release 1.6.0",
-    "charts/tigera-operator-v3.31.7.tgz": "the chart tigera-operator of projectcalico/calico, release v3.31.7",
-    "manifests/calico-v3.31.7.yaml": "manifests/calico.yaml of projectcalico/calico, v3.31.7",
-    "manifests/kube-router-v2.1.0-all-features.yaml": (
-        "daemonset/generic-kuberouter-all-features.yaml of cloudnativelabs/kube-router, v2.1.0"
-    ),
-    "manifests/multus-v4.3.0.yaml": "deployments/multus-daemonset.yml of k8snetworkplumbingwg/multus-cni, v4.3.0",
-    "manifests/kube-prometheus-v0.18.0.tar.gz": "the folder manifests of prometheus-operator/kube-prometheus, v0.18.0",
-}
 
 KUBERNETES_1_34 = PROJECT / "build/tests/kubernetes-1.34/bin"
 
 
 def file(name: str) -> Path:
-    """Return a file of the folder $NODEBAKE_UPSTREAM. Skip the test if the file is missing."""
-    assert name in _FILES, f"add the origin of {name} to _FILES"
-    folder = os.environ.get("NODEBAKE_UPSTREAM")
-    if not folder or not Path(folder, name).is_file():
-        origins = "; ".join(f"{path} ({origin})" for path, origin in _FILES.items())
-        pytest.skip(f"cannot find {name}: set NODEBAKE_UPSTREAM to a folder with these files from GitHub: {origins}")
-    return Path(folder, name)
+    """Return a downloaded chart or manifest. Skip the test if the file is missing."""
+    assert name in FILES, f"add the origin of {name} to upstream_files.py"
+    path = FOLDER / name
+    if not path.is_file():
+        pytest.skip(f"cannot find {path}: run .venv/bin/python -m tests.support.upstream_files")
+    return path
 
 
 def helm() -> Path:
@@ -70,7 +52,7 @@ def helm() -> Path:
 
 
 def rendered(release: str, chart: str, *options: str) -> str:
-    """Return the output of `helm template` for a chart of the folder $NODEBAKE_UPSTREAM."""
+    """Return the output of `helm template` for a downloaded chart."""
     path = file(chart)
     return subprocess.check_output([helm(), "template", release, path, *options], text=True)
 
