@@ -441,8 +441,8 @@ NOT_COMPARED = ("/usr/local/", "/etc/nodebake/settings")
 def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
     """Return every file on every machine that depends on the cluster file, by machine or role and path."""
     files_of: dict[str, list[File]] = {}
-    for role, arch in cluster.payloads:
-        files = node.settings(cluster, role, arch, IMAGES)
+    for role, _ in cluster.payloads:
+        files = node.settings(cluster, role, IMAGES)
         files_of[role] = [file for file in files if not file.path.startswith(NOT_COMPARED)]
     for number, machine in enumerate(cluster.nodes):
         documents = seed.documents(cluster, machine, secrets, sha256="0" * 64)

@@ -318,7 +318,7 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     cluster = replace(with_objects(plane, secret("unchanged")), has_helm=True)
     node = cluster.nodes[0]
     payload = NOT_BUILT
-    beginning = nodes.pack_beginning(nodes.settings(cluster, node.role, node.arch, IMAGES), mtime=0)
+    beginning = nodes.pack_beginning(nodes.settings(cluster, node.role, IMAGES), mtime=0)
     packed = nodes.pack(
         nodes.own_files(cluster, node, plane.secrets, payload, image=IMAGES), mtime=0, beginning=beginning
     )

@@ -106,7 +106,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Machines:
     texts = {}
     for node in map(cluster.node, ("cp-3.fra1.example.internal", "worker-4", "gpu-2")):
         built = artifacts.fake_payload(host.root, cluster, node, parts)
-        files = node_recipe.settings(cluster, node.role, node.arch, parts.references)
+        files = node_recipe.settings(cluster, node.role, parts.references)
         files += node_recipe.own_files(cluster, node, build.secrets, built, image=parts.references, packages=packages)
         payload = closure.check_payload(parts.payload(cluster, node), cluster, node.role, node.arch, parts.images)
         closure.check_machine(payload, cluster, node, files)

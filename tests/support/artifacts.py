@@ -147,7 +147,7 @@ def all_node_files(
     cluster: Cluster, node: Node, secrets: store.Secrets, built: BuiltPayload, *, image: Mapping[str, str], **own: Any
 ) -> list[File]:
     """Return settings() and own_files() of a machine, sorted by path."""
-    files = nodes.settings(cluster, node.role, node.arch, image)
+    files = nodes.settings(cluster, node.role, image)
     files += nodes.own_files(cluster, node, secrets, built, image=image, **own)
     return sorted(files, key=lambda file: file.path)
 

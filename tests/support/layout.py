@@ -40,7 +40,7 @@ _BIN = "/opt/nodebake/current/bin/"
 
 def payload(cluster: Cluster, role: Role) -> list[File]:
     """Return the files that all machines of a role have from the overlays: in the payload, and in the settings."""
-    files = [*overlays.payload(cluster, role), *overlays.settings(cluster, role, "amd64", IMAGES)]
+    files = [*overlays.payload(cluster, role), *overlays.settings(cluster, role, IMAGES)]
     return sorted(files, key=lambda file: file.path)
 
 

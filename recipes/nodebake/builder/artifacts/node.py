@@ -24,7 +24,7 @@ from nodebake.builder.artifacts.payload import BuiltPayload, versions, wanted_li
 from nodebake.builder.credentials import certificates, pki, store, tokens
 from nodebake.builder.formats import archive, targz
 from nodebake.builder.formats.archive import Blob
-from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
+from nodebake.builder.model.cluster import Cluster, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
 from nodebake.builder.render import (
@@ -106,14 +106,14 @@ def any_images(references: Mapping[str, str] = MappingProxyType({})) -> Mapping[
     return defaultdict(lambda: "example.invalid/not-built:0", references)
 
 
-def settings(cluster: Cluster, role: Role, arch: Arch, image: Mapping[str, str]) -> list[File]:
+def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[File]:
     """Return the node files that all machines of a role and architecture share, sorted by path.
 
     Args:
         image: Name -> reference of the images in the payload.
     """
     view = cluster.payload_view
-    files = overlays.settings(view, role, arch, image)
+    files = overlays.settings(view, role, image)
     files += wanted_links(files)
     files.append(File(agent_paths.VERSIONS, data=json.dumps(versions(view), indent=1).encode() + b"\n"))
     if role in ("control-plane", "worker"):

@@ -71,7 +71,7 @@ class DryRun(ABC):
         self.source = source
         self._folder = folder
         view = replace(cluster.payload_view, settings=Settings())
-        files = overlays.settings(view, self.role, "amd64", {"pause": "any"})
+        files = overlays.settings(view, self.role, {"pause": "any"})
         self._files = {file.path: (file.data or b"").decode() for file in files}
 
     def objections(self, fields: Fields) -> list[str]:

@@ -1,7 +1,7 @@
 """Render overlays: directory trees with the files for the machines (see recipes/docs/reference/overlays.md).
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. They become node
-files, so that no setting changes a payload. Templates of a role's trees can use cluster, sizing, role, arch and image.
+files, so that no setting changes a payload. Templates of a role's trees can use cluster, sizing, role and image.
 Templates of the tree `per-node` can use cluster, node, generated, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
 """
@@ -129,19 +129,18 @@ def payload(cluster: Cluster, role: Role) -> list[File]:
     return sorted(files, key=lambda file: file.path)
 
 
-def settings(cluster: Cluster, role: Role, arch: str, image: Mapping[str, str]) -> list[File]:
+def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[File]:
     """Render the templates of a role's trees, and return the files sorted by path.
 
     Args:
         cluster: The cluster that the files are for.
         role: The role of the machines that get the files.
-        arch: The architecture of these machines.
         image: Name -> reference of the images in the payload.
 
     Raises:
         BakeError: A tree is missing, or a template cannot be rendered.
     """
-    context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "arch": arch, "image": image}
+    context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "image": image}
     templates = [_template(tree, path) for tree, path in _sources(cluster, role) if _is_template(path)]
     return _rendered(templates, context)
 

@@ -175,6 +175,6 @@ def _example_files(build: Build, node: Node) -> object:
         secrets = replace(secrets, tokens={node.name: Token("", "")}, later={})
     fetch = distribution.fetch(cluster, node, size=1)
     view = replace(cluster.payload_view, bake_ssh_host_keys=False)
-    files = node_recipe.settings(cluster, node.role, node.arch, node_recipe.any_images())
+    files = node_recipe.settings(cluster, node.role, node_recipe.any_images())
     files += node_recipe.own_files(view, node, secrets, NOT_BUILT, fetch=fetch)
     return [(file.path, file.data, file.link) for file in files], cluster.bake_ssh_host_keys

@@ -57,7 +57,7 @@ def chart_packages(build: Build, cluster: Cluster) -> dict[HelmChart, Package]:
 
 def settings(build: Build, role: Role, arch: Arch) -> list[File]:
     """Return the node files that all machines of a role and architecture share."""
-    return node_recipe.settings(build.cluster, role, arch, _image_references(build, arch))
+    return node_recipe.settings(build.cluster, role, _image_references(build, arch))
 
 
 def _image_references(build: Build, arch: Arch) -> dict[str, str]:

@@ -190,7 +190,7 @@ def test_files_are_erased_but_not_through_mounts_or_links(system: System, monkey
     site = load(
         system.root, cluster(node("volumes: [{name: v, path: /srv/v, size: 1Gi}]"), "addons: {storageClasses: [a]}")
     )
-    settings = overlays.settings(site, "worker", "amd64", {"pause": "pause"})
+    settings = overlays.settings(site, "worker", {"pause": "pause"})
     for file in [*overlays.node_files(site, site.node("x"), generated="", install_by=""), *settings]:
         if "tmpfiles.d" in str(file.path):
             write(system, str(file.path), (file.data or b"").decode())

@@ -208,7 +208,7 @@ def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates:
         for role, arch in cluster.payloads
     }
     payloads = {kind: last.built_payload(*kind) for kind in cluster.payloads}
-    settings = {kind: listing_of(node_recipe.settings(cluster, *kind, images)) for kind in cluster.payloads}
+    settings = {role: listing_of(node_recipe.settings(cluster, role, images)) for role, _ in cluster.payloads}
     packages = chart_packages(build, cluster)
     machines = {}
     for node in cluster.nodes:
@@ -227,5 +227,5 @@ def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates:
             lineage=lineage,
             packages=packages,
         )
-        machines[node.name] = Machine(outlines[kind], settings[kind] | listing_of(files))
+        machines[node.name] = Machine(outlines[kind], settings[node.role] | listing_of(files))
     return machines

@@ -66,8 +66,8 @@ def _lock_file(build: Build, _: Programs) -> Sequence[BakeWarning]:
 
 
 def _templates(build: Build, _: Programs) -> Sequence[BakeWarning]:
-    for role, arch in build.cluster.payloads:
-        node_recipe.settings(build.cluster, role, arch, node_recipe.any_images())
+    for role, _arch in build.cluster.payloads:
+        node_recipe.settings(build.cluster, role, node_recipe.any_images())
     return ()
 
 
