@@ -173,6 +173,7 @@ class Rollout:
         sequence: Increases with each change, also from one rollout to the next.
         is_reboot: Whether machines only restart. `manifest` then names a list of the machines, without a signature.
         batch_reboots: Whether machines of the last batch restart.
+        suspended: The rollout that some machines still need, and that returns after this restart of all machines.
     """
 
     manifest: str
@@ -207,6 +208,7 @@ class Rollout:
     sequence: int = 0
     is_reboot: bool = False
     batch_reboots: bool = False
+    suspended: Rollout | None = None
 
     @classmethod
     def parse(cls, fields: Json) -> Rollout:
@@ -225,6 +227,7 @@ class Rollout:
             upcoming=tuple(rollout.upcoming),
             blocked_drains=tuple(rollout.blocked_drains),
             waiting_for=WaitingFor(rollout.waiting_for),
+            suspended=cls.parse(fields["suspended"]) if rollout.suspended else None,
         )
 
     @property
@@ -296,7 +299,15 @@ class Rollout:
         """
         names = [name] if name in self.assignments else list(self.assignments)[:1]
         assignments = {assigned: self.assignments[assigned] for assigned in names}
-        return replace(self, assignments=assignments, upcoming=(), workloads={}, blocked_drains=(), tried_impacts=())
+        return replace(
+            self,
+            assignments=assignments,
+            upcoming=(),
+            workloads={},
+            blocked_drains=(),
+            tried_impacts=(),
+            suspended=None,
+        )
 
 
 @dataclass(frozen=True)

@@ -119,8 +119,6 @@ def reboot(system: System, content: Client, options: Options) -> bool:
             reports = _wait_until_prepared(config_map, content, offer)
             preflight.check_machines(manifest, reports, action)
             warnings = list(preflight.reboot_warnings(config_map.api, manifest, reports, offer.leader))
-            if previous and not previous.is_reboot and Phase.OFFLINE in previous.counts:
-                warnings.append(f"workers that still lack the {previous.title} will need its bundle again")
             print(*plan.describe_reboot(manifest, reports, options.batch_percent, warnings), sep="\n")
             if options.dry_run:
                 print("The checks have passed. This was a dry run, so no machine was restarted.")
@@ -311,6 +309,7 @@ def _offer(
         previous = config_map.read()
         if is_reboot:
             _check_may_reboot(previous)
+            offer = replace(offer, suspended=transitions.still_needed(previous))
         else:
             _check_may_start(system, manifest, previous)
         begun, finished = _key_progress(system, previous)
@@ -325,7 +324,7 @@ def _offer(
 
 def _withdraw(config_map: RolloutConfigMap, offer: Rollout, previous: Rollout | None) -> None:
     """Put the previous rollout back if the offer is still stored, so that offline machines can follow it later."""
-    if previous is not None and transitions.is_started(previous):
+    if previous is not None and (transitions.is_started(previous) or previous.suspended):
         restored = previous
     else:
         restored = transitions.abort(offer, _NOT_STARTED)

@@ -23,13 +23,14 @@ from ..host.crypto import verify_manifest
 from ..host.log import printable
 from ..host.system import System
 from ..kube import events
-from . import commit, drain, key_rotation, scheduler
+from . import commit, drain, key_rotation, scheduler, transitions
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
 from .scheduler import Observation
 
 log = logging.getLogger(__name__)
 
 _TAKEOVER_S = 30
+_SHOW_REBOOT_S = 60  # `nodebake reboot` has to see its result before the suspended rollout returns
 _STEP_S = 8  # the leader writes at least this often while a rollout is active, so that nobody takes over
 _MAX_ELAPSED_S = 60  # a longer gap between two steps is an outage of the API server, and uses up no deadline
 _SLOW_POLL_S = 2.0  # for waits that need requests to the API server, and for control planes that do not lead
@@ -98,6 +99,9 @@ class Coordinator:
             return poll_interval(0)
         if rollout.sequence != self._sequence:
             self._note_change(rollout)
+        if time.monotonic() - self._changed_at > _SHOW_REBOOT_S and (suspended := transitions.after_reboot(rollout)):
+            self._config_map.write(suspended)
+            return 0
         if rollout.leader == self._name:
             return self._lead(rollout)
         self._attempt_id = ""

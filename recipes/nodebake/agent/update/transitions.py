@@ -7,7 +7,17 @@ from dataclasses import replace
 
 from nodebake.protocol import paths, rotation
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import TRANSITIONS, Assignment, MachineReport, Rollout, RolloutState, Trigger, WaitingFor
+from nodebake.protocol.rollout import (
+    PAUSED_STATES,
+    TRANSITIONS,
+    Assignment,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+    Trigger,
+    WaitingFor,
+)
 from nodebake.protocol.rotation import RotationStep
 
 _START_AGAIN = "To update the remaining machines, run on a control plane: sudo nodebake update BUNDLE"
@@ -111,12 +121,29 @@ def reject_if_outdated(stored: Rollout, highest_sequence: int) -> Rollout:
     if stored.sequence >= highest_sequence:
         return stored
     aborted = abort(stored, "etcd has an old state of the rollout, for example because a backup was restored")
-    return replace(aborted, keys_begun=0, keys_finished=0)  # the machines' keys are not in the backup
+    return replace(aborted, suspended=None, keys_begun=0, keys_finished=0)  # the machines' keys are not in the backup
 
 
 def is_started(rollout: Rollout) -> bool:
     """Return whether machines follow this rollout, also those that come back later."""
     return rollout.state not in (RolloutState.OFFERED, RolloutState.ABORTED)
+
+
+def still_needed(previous: Rollout | None) -> Rollout | None:
+    """Return the update or rollback that a restart of all machines has to keep for late machines, if any."""
+    if previous is None:
+        return None
+    if previous.is_reboot:
+        return previous.suspended
+    return previous if is_started(previous) and previous.counts.keys() - {Phase.DONE} else None
+
+
+def after_reboot(reboot: Rollout) -> Rollout | None:
+    """Return the suspended rollout once the restart has ended. The message keeps the restart's result."""
+    if reboot.suspended is None or reboot.is_active or reboot.state in PAUSED_STATES:
+        return None
+    message = f"{reboot.suspended.state}; later {reboot.title}: {reboot.message}"
+    return replace(reboot.suspended, leader=reboot.leader, message=message)
 
 
 def _next_attempt(rollout: Rollout) -> Rollout:

@@ -362,3 +362,39 @@ def test_a_reboot_needs_no_bundle_and_commits_nothing(
     reconcile(cluster, 5)
     assert (cluster.rollout.message, cluster.rollout.consent) == ("finished", {})
     cluster.commit.run.assert_not_called()
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+@pytest.mark.parametrize("state", [RolloutState.FINISHED, RolloutState.ROLLED_BACK])
+def test_a_worker_that_was_off_gets_the_last_rollout_after_two_reboots(
+    cluster: Cluster, bundle: Path, monkeypatch: pytest.MonkeyPatch, state: RolloutState, is_aborted: bool
+) -> None:
+    monkeypatch.setattr("nodebake.agent.update.machine_list.read", lambda system: MANIFEST)
+    clock = Mock(monotonic=Mock(return_value=0))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.time", clock)
+    cluster.content.send.return_value = MANIFEST.as_manifest().encode()
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.OFFLINE)
+    overwrite(bundle.parent, replace(STARTED, state=state, counts={"done": 1, "offline": 1}))
+    coordinator = Coordinator(cluster.system, "control-1", cluster.content)
+    for _ in range(2):
+        command.reboot(cluster.system, cluster.content, OPTIONS)
+        if is_aborted:
+            command.abort(cluster.system)
+        coordinator.reconcile()
+        coordinator.reconcile()
+        assert cluster.rollout.is_reboot and not cluster.rollout.is_active
+    result = cluster.rollout.message
+    clock.monotonic.return_value = 61
+    coordinator.reconcile()
+    assert (cluster.rollout.manifest, cluster.rollout.state) == (STARTED.manifest, state)
+    assert cluster.rollout.message.endswith(result)
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.READY)
+    reconcile(cluster, 2)
+    assert cluster.rollout.assignments == {"worker-1": "activate"}
+
+
+def test_an_old_copy_of_a_reboot_brings_no_rollout_back(cluster: Cluster, tmp_path: Path) -> None:
+    overwrite(tmp_path, replace(STARTED, is_reboot=True, suspended=STARTED))
+    progress.store(cluster.system, replace(STARTED, sequence=cluster.rollout.sequence + 1))
+    RolloutConfigMap(cluster.system, tmp_path).read()
+    assert cluster.rollout.suspended is None
