@@ -24,7 +24,7 @@ from . import progress, transitions
 
 log = logging.getLogger(__name__)
 
-_SEQUENCES_PER_GENERATION = 1_000_000
+_SEQUENCES_PER_GENERATION = 10**10  # more than the seconds since 1970
 OBJECT_REFERENCE = {
     "apiVersion": "v1",
     "kind": "ConfigMap",
@@ -70,7 +70,9 @@ class RolloutConfigMap:
     def write(self, rollout: Rollout) -> Rollout | None:
         """Store a rollout, and return it with its sequence. Return None if the ConfigMap has changed since read()."""
         # The generation keeps the order if all control planes have lost their disks, but the workers have not.
-        sequence = max(self._highest_sequence + 1, rollout.generation * _SEQUENCES_PER_GENERATION)
+        # Within a generation, the start time does. The current time would make a restored rollout's orders look new.
+        lowest = rollout.generation * _SEQUENCES_PER_GENERATION + int(rollout.started)
+        sequence = max(self._highest_sequence + 1, lowest)
         rollout = replace(rollout, sequence=sequence)
         text = json.dumps(asdict(rollout))
         config_map = {

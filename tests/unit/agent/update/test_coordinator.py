@@ -14,13 +14,14 @@ from nodebake.agent.content import index
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.update import command, plan, progress
+from nodebake.agent.update.assessment import next_action
 from nodebake.agent.update.coordinator import Coordinator
 from nodebake.agent.update.drain import NodeDrain
 from nodebake.agent.update.rollout_configmap import RolloutConfigMap
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.update_round import Target, UpdateRound
 
@@ -200,6 +201,19 @@ def test_a_rollout_ends_if_the_restored_backup_is_older_than_any_rollout(cluster
     cluster.config_map = {}
     reconcile(cluster, 1)
     assert cluster.rollout.state == RolloutState.ABORTED
+
+
+def test_after_a_total_loss_workers_obey_new_orders_but_no_restored_ones(cluster: Cluster, tmp_path: Path) -> None:
+    reboot = replace(STARTED, is_reboot=True, assignments={"worker-1": Assignment.ACTIVATE})
+    backup = cluster.config_map
+    for _ in range(20):
+        overwrite(tmp_path, replace(reboot, started=1000.0))
+    seen_by_worker = cluster.rollout.sequence
+    cluster.config_map = backup
+    overwrite(tmp_path, reboot)
+    assert not next_action(cluster.rollout, "worker-1", Phase.READY, seen_by_worker)
+    overwrite(tmp_path, replace(reboot, started=2000.0))
+    assert next_action(cluster.rollout, "worker-1", Phase.READY, seen_by_worker)
 
 
 def test_a_rollout_without_its_bundle_pauses_at_the_deadline(cluster: Cluster, tmp_path: Path) -> None:
