@@ -27,7 +27,7 @@ from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
-from nodebake.protocol.facts import FIXED, Facts
+from nodebake.protocol.facts import FIXED, Facts, is_denied
 from nodebake.protocol.versions import distance, minor
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
@@ -268,6 +268,11 @@ class _Comparison:
             problem = "cannot remove the last account: after the update, nobody could log in to undo that"
             remedy = f"keep one entry of access.machineUsers with a key, or follow {PROCEDURES}"
             yield "access.machineUsers", BakeError(problem, where=file, remedy=remedy)
+        machines = self._history.facts[Restricted.MACHINES].keys() - self._now[Restricted.MACHINES].keys()
+        if denied := sorted(name for name in machines if is_denied(self._history.facts, name)):
+            problem = f"cannot remove {join_ranges(denied)}: a denied machine's certificate would be accepted again"
+            remedy = f"keep the machine and its denial until the certificate has expired: {PROCEDURES}"
+            yield "access.denied", BakeError(problem, where=Location(file), remedy=remedy)
 
     def networks(self) -> Iterator[Refusal]:
         """Refuse to replace all cards at once. That usually renames a card, which no rollback undoes."""

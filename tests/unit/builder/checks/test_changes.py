@@ -183,6 +183,16 @@ def test_the_last_account_cannot_be_removed(host: Host) -> None:
         bake(host)
 
 
+@pytest.mark.parametrize("pool", ["count: 2", "count: 3, removed: [w-3]"])
+def test_removing_a_denied_machine_has_to_be_accepted(host: Host, pool: str) -> None:
+    bake(host, merged(CLUSTER, "access: {denied: [w-3]}"))
+    without = CLUSTER.replace("count: 3", pool)
+    [(_, problem, remedy)] = refused(host, without)
+    assert "cannot remove w-3" in problem and "accept=access.denied" in remedy
+    bake(host, without, accept="access.denied")
+    bake(host, without.replace("maxPods: 100", "maxPods: 90"))
+
+
 def test_a_failed_build_fixes_no_settings(host: Host) -> None:
     file = host.file("c.yaml", CLUSTER)
     host.file("more.yaml", MANIFEST)
