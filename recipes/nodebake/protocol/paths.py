@@ -140,7 +140,7 @@ METRICS_SNAPSHOT = "/run/nodebake-metrics/agent.prom"
 
 SIGNING_PUBLIC_KEY = "/etc/nodebake/signing.pub"  # verifies artifacts and update bundles
 UPDATE_KEY = "/etc/nodebake/update.key"  # decrypts this machine's node files in an update bundle; workers have none
-KEY_STATE = "/etc/nodebake/keys.json"  # progress of key rotations; only on control planes
+KEY_STATE = "/etc/nodebake/keys.json"  # progress of key rotations; not on workers
 VERSIONS = "/etc/nodebake/versions.json"  # name of a component or of a fixed setting -> value
 FRONT_PROXY_CA = "/etc/kubernetes/pki/front-proxy-ca.crt"
 EMULATION = "/var/lib/nodebake/emulation.env"  # exists while a control plane emulates the previous Kubernetes version

@@ -73,7 +73,7 @@ class Keys(NamedTuple):
         return self.step == RotationStep.USE and not {CA, SERVICE_ACCOUNT}.isdisjoint(self.kinds)
 
     def refusal(self, installed: Keys) -> UpdateError | None:
-        """Return why a control plane with the installed keys must not change to these keys, or None if it may."""
+        """Return why a machine with the installed keys must not change to these keys, or None if it may."""
         if self.number < installed.number or not set(installed.rotations) <= set(self.rotations):
             return OutdatedKeysError()
         if self.number > installed.number + 1:
@@ -87,6 +87,6 @@ def step_of(number: int) -> RotationStep:
 
 
 def read(file: Path = Path(paths.KEY_STATE)) -> Keys:
-    """Read the state of the keys from a control plane's node files."""
+    """Read the state of the keys from the node files. Workers do not have it."""
     keys = Keys(**json.loads(file.read_text()))
     return keys._replace(step=RotationStep(keys.step))

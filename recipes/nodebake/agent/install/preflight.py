@@ -251,20 +251,22 @@ def _check_apparmor(system: System) -> None:
 
 
 def _check_key_rotation(system: System, artifact: Artifact, *, is_update: bool) -> None:
-    """Refuse older keys. Refuse skipped rounds too, unless the machine has to catch up with the cluster."""
+    """Keep a working machine in the order of the rounds. A control plane never returns to older keys."""
     try:
         installed_state = rotation.read(system.path(paths.KEY_STATE))
     except (OSError, ValueError, TypeError):
         return  # a new machine, or a machine that the artifact repairs
     refusal = rotation.read(artifact.files()[paths.KEY_STATE]).refusal(installed_state)
     is_in_service = system.exists(paths.INSTALLED) and not system.exists(paths.BEHIND)
-    if isinstance(refusal, rotation.OutdatedKeysError) or (refusal and is_in_service and not is_update):
+    is_control_plane = identity.identity(artifact.node_files).role == "control-plane"
+    is_forbidden = is_control_plane and isinstance(refusal, rotation.OutdatedKeysError)
+    if is_forbidden or (refusal and is_in_service and not is_update):
         raise unmet(
             ExitCode.BAD_SIGNATURE,
             "the artifact was built for another round of the key rotation than the round that this machine is in."
             " Its keys would lock other machines out of the cluster",
-            "run `sudo nodebake update BUNDLE`, or build the artifact for the cluster's current round."
-            f" See {paths.RUNBOOK}/replace-the-clusters-keys.md",
+            "run `sudo nodebake update BUNDLE` on a control plane, or build the artifact for the cluster's current"
+            f" round. See {paths.RUNBOOK}/replace-the-clusters-keys.md",
         )
 
 

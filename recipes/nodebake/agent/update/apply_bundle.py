@@ -17,13 +17,11 @@ from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTENT
 from nodebake.protocol.errors import InstallError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.rotation import Keys, UnfinishedRotationError
 
 from ..content.index import OFFERED
-from ..etcd.client import EtcdError
 from ..host.identity import identity
 from ..host.system import System, run
-from ..install import blobs, cluster_head, generation_store, layers, media, share_payloads
+from ..install import blobs, generation_store, layers, media, share_payloads
 from ..install.artifact import Artifact, Reason
 from .bundle import Bundle
 
@@ -60,22 +58,7 @@ def opened(system: System, files: Sequence[Path]) -> Iterator[list[Bundle]]:
                 f"cannot apply {bundles[0].manifest.generation}: the update bundle does not list {machine.node}",
                 "Use the newest bundle. If the machine was removed from the cluster or denied, switch it off",
             )
-        if machine.role == "etcd":
-            _check_key_rotation(system, bundles[0].manifest.keys)
         yield bundles
-
-
-def _check_key_rotation(system: System, keys: Keys) -> None:
-    """Compare with etcd's record. The activation checks only control planes, whose files have the state of the keys."""
-    try:
-        _, cluster = cluster_head.ask_etcd(system)
-    except (EtcdError, OSError):
-        return  # the site is being restored, or the bundle repairs this member
-    if cluster and isinstance(keys.refusal(cluster.keys), UnfinishedRotationError):
-        raise UsageError(
-            "cannot apply the update bundle: skipping rounds of its key rotation could cut this etcd member off",
-            "Run on a control plane: sudo nodebake update BUNDLE",
-        )
 
 
 def stage(system: System, bundles: Sequence[Bundle]) -> Artifact:

@@ -178,6 +178,8 @@ def own_files(
         files += _control_plane(cluster, secrets, image, definitions, lineage, packages)
     if cluster.backup_target and node.role in ("control-plane", "etcd"):
         files.append(backup_target.configuration(cluster.backup_target))
+    if node.role != "worker":
+        files.append(File(agent_paths.KEY_STATE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"))
     if node.has_generation:
         files.append(File(agent_paths.FACTS, data=json.dumps(facts, sort_keys=True, default=dict).encode() + b"\n"))
     if cluster.bake_ssh_host_keys:
@@ -347,7 +349,6 @@ def _control_plane(
             data=objects.document([objects.encryption_configuration(secrets.encryption_keys)]),
             mode=0o600,
         ),
-        File(agent_paths.KEY_STATE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"),
         *applied,
         content_users(cluster, secrets),
         File("/etc/nodebake/inventory.json", data=inventory.encode() + b"\n", mode=0o600, owner="nodebake"),

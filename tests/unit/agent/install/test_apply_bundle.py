@@ -11,17 +11,15 @@ import pytest
 
 from nodebake.agent.cli import apply
 from nodebake.agent.cli import main as cli
-from nodebake.agent.install import cluster_head, transient_unit
+from nodebake.agent.install import transient_unit
 from nodebake.agent.install.artifact import files_below
 from nodebake.agent.update import apply_bundle
 from nodebake.builder.formats import targz
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
-from nodebake.protocol.errors import UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.payload import NODE_FILES
-from nodebake.protocol.rotation import Keys
 from tests.support.machine import Machine
 
 
@@ -55,22 +53,6 @@ def test_a_member_without_data_gets_its_files_and_is_left_for_the_recovery(
     assert cli.main(["apply", str(file)]) == ExitCode.OK
     assert machine.release == "b" and not machine.system.exists(paths.STAGED_ARTIFACT)
     assert "sudo nodebake recover" in capsys.readouterr().out
-
-
-def test_a_working_etcd_machine_skips_no_round_of_a_key_rotation(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    rotated = Keys(["first"], ["ca"])
-    bundle = Mock(manifest=Mock(machines=["etcd-1"], keys=rotated))
-    cluster = Mock(keys=Keys())
-    monkeypatch.setattr(apply_bundle, "Bundle", lambda system, file: bundle)
-    monkeypatch.setattr(cluster_head, "ask_etcd", lambda system: (None, cluster))
-    machine.write(paths.NODE_JSON, json.dumps({"clusterId": "c", "node": "etcd-1", "role": "etcd"}))
-    with pytest.raises(UsageError, match="key rotation"), apply_bundle.opened(machine.system, [Path("/dev/null")]):
-        pass
-    cluster.keys = rotated
-    with apply_bundle.opened(machine.system, [Path("/dev/null")]) as bundles:
-        assert bundles == [bundle]
 
 
 def test_the_client_of_a_unit_ends_early_only_on_request() -> None:

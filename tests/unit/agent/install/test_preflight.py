@@ -145,3 +145,17 @@ def test_a_control_plane_that_is_out_of_service_may_skip_rounds(machine: Machine
     machine.write(paths.KEY_STATE, '{"rotations": ["first", "second"]}')
     with pytest.raises(InstallError, match="another round"):
         preflight.check(machine.system, artifact, is_new=False)
+
+
+@pytest.mark.parametrize("role", ["etcd", "load-balancer"])
+def test_other_servers_skip_no_round_but_may_return_from_an_early_iso(machine: Machine, role: str) -> None:
+    files = {paths.NODE_ENV: ROLE.format(role=role, swap="refuse"), paths.NODE_JSON: '{"clusterId": "c"}'}
+    artifact = machine.artifact("a", {**files, paths.KEY_STATE: '{"rotations": ["first"]}'})
+    machine.write(paths.INSTALLED, "digest")
+    machine.write(paths.KEY_STATE, "{}")
+    with pytest.raises(InstallError, match="another round"):
+        preflight.check(machine.system, artifact, is_new=False)
+    machine.write(paths.KEY_STATE, '{"rotations": ["first", "second"]}')
+    preflight.check(machine.system, artifact, is_new=False, is_update=True)
+    machine.path(paths.INSTALLED).unlink()
+    preflight.check(machine.system, artifact, is_new=False)

@@ -54,6 +54,17 @@ def test_a_worker_has_no_long_lived_secret(cluster: Cluster, secrets: store.Secr
         assert not [path for path in files if path.endswith(forbidden)]
 
 
+@pytest.mark.parametrize(
+    ("cluster", "role"), [(samples.external_etcd(), "etcd"), (samples.balanced(), "load-balancer")]
+)
+def test_all_machines_but_workers_know_their_round_of_a_key_rotation(
+    tmp_path: Path, cluster: Cluster, role: str
+) -> None:
+    secrets = artifacts.secrets(tmp_path, cluster)
+    roles = {node.role for node in cluster.nodes if paths.KEY_STATE in node_files(cluster, node.name, secrets)}
+    assert roles == {"control-plane", role}
+
+
 def test_a_control_plane_has_all_files_to_start_the_cluster(cluster: Cluster, secrets: store.Secrets) -> None:
     files = node_files(cluster, "control-1", secrets)
     encryption = files["/etc/kubernetes/encryption.yaml"]
