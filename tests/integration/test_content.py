@@ -132,6 +132,11 @@ def test_a_rejected_worker_learns_whether_it_needs_a_newer_iso(planes: list[Layo
         planes[0].path(paths.CLUSTER_GENERATION).unlink()
 
 
+def test_a_control_plane_tells_its_peers_its_key_round(planes: list[Layout]) -> None:
+    write_atomic(planes[0].path(paths.KEY_STATE), '{"rotations": ["first"], "step": "use"}')
+    assert client(planes[0]).call("GET", "/update/key-round") == 2
+
+
 def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
     token = update_round.report_token(planes[1].path(paths.UPDATE_KEY).read_bytes())
     senders = {"worker": client(planes[0], NODE), "plane": client(planes[0], "", token), "": client(planes[0], "")}
@@ -196,6 +201,7 @@ def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp
         (NODE, f"PUT {MANIFEST}"),
         (NODE, f"DELETE {MANIFEST}"),
         (NODE, "PUT /update/rollout"),
+        (NODE, "GET /update/key-round"),
         ("nodebake-content", "GET /entries"),  # the right name from the wrong CA
     ],
 )

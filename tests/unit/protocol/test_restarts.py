@@ -287,6 +287,7 @@ STATELESS = (
     "install.",
     "host.identity",
     "kube.as_node",
+    "update.early_keys",
     "update.offers",
     "update.new_machine",
     "update.prepare",

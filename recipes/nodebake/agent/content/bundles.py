@@ -7,7 +7,7 @@ from http import HTTPStatus
 from pathlib import Path
 from threading import Lock
 
-from nodebake.protocol import facts, update_round
+from nodebake.protocol import facts, rotation, update_round
 
 from ..host import generations
 from ..host.system import System
@@ -47,6 +47,11 @@ def send_generation(request: Request) -> None:
     else:
         text = head.lineage.to_json()
     request.answer(HTTPStatus.OK, text.encode())
+
+
+def send_key_round(request: Request) -> None:
+    """Send Keys.number of this control plane's shared keys."""
+    request.answer_json(rotation.read().number)
 
 
 def send_refusal(request: Request, name: str, token_id: str) -> None:

@@ -18,7 +18,7 @@ from ..host.connections import Limits
 from ..kube import api_servers
 from . import administrators
 from .baked_images import BakedImages
-from .bundles import BundleList, send_generation, send_logins, send_refusal
+from .bundles import BundleList, send_generation, send_key_round, send_logins, send_refusal
 from .client import Client, client_context
 from .new_workers import NewWorkers
 from .node_users import NodeUsers
@@ -58,6 +58,7 @@ def main(
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
         Route("GET /update/generation", AccessLevel.ANYBODY, send_generation),
+        Route("GET /update/key-round", AccessLevel.CONTROL_PLANE, send_key_round),
         Route(r"GET /refusal/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_refusal),
         Route(r"GET /logins/(\w+)", AccessLevel.ANYBODY, send_logins),
         *Relay(store, workers_key, nodes).routes,

@@ -28,6 +28,7 @@ from ..host import files, generations, identity
 from ..host.system import System
 from ..install import cluster_head
 from ..kube.backoff import Backoff, RetryLoop
+from . import early_keys
 
 log = logging.getLogger(__name__)
 
@@ -106,6 +107,7 @@ def wait_until_current() -> None:
         try:
             member, cluster = cluster_head.ask_etcd(system)
             problem = refusal(system, cluster_head.synchronize(system, member)) or reason(local, cluster)
+            problem = problem or early_keys.problem(system, local.keys, cluster)
         except (etcd.EtcdError, OSError) as error:
             time.sleep(retries.failed(error))
             continue

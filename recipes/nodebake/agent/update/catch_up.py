@@ -27,7 +27,7 @@ from ..install import accounts, cluster_head, generation_store, removed_logins
 from ..install.artifact import Reason
 from ..install.entry import activate
 from ..kube import api_servers
-from . import activation, behind, new_machine, offers, prepare
+from . import activation, behind, early_keys, new_machine, offers, prepare
 from .offers import Offer
 
 log = logging.getLogger(__name__)
@@ -159,7 +159,7 @@ class CatchUp:
         except etcd.EtcdError as error:
             self._continue_without_etcd(local, error)
             return
-        if refusal := behind.refusal(self._system, head):
+        if refusal := behind.refusal(self._system, head) or early_keys.problem(self._system, local.keys, cluster):
             self._stop_serving()
             self._report(refusal)
             return

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from nodebake.agent.content.client import Client, ContentError
 from nodebake.agent.content.index import FINISHED, OFFERED, STARTED
 from nodebake.agent.etcd.finished import Finished
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.identity import Machine
+from nodebake.agent.host.system import System
+from nodebake.agent.install import cluster_head
+from nodebake.agent.update import behind
 from nodebake.agent.update.behind import Installed, reason
-from nodebake.agent.update.catch_up import is_suitable
+from nodebake.agent.update.catch_up import CatchUp, is_suitable
+from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
@@ -62,3 +72,39 @@ def test_only_the_clusters_own_state_is_installed(
         is_suitable(entry, manifest, Installed(Head(Lineage(Generation(3))), Keys()), cluster, Head(LATER.lineage))
         == expected
     )
+
+
+@pytest.mark.parametrize(
+    ("is_new", "peer_round", "may_serve"),
+    [
+        pytest.param(True, 0, False, id="an early ISO"),
+        pytest.param(True, ContentError("no answer"), False, id="a serving peer with unknown keys"),
+        pytest.param(True, 3, True, id="an old backup"),
+        pytest.param(True, None, True, id="no other API server"),
+        pytest.param(False, 0, True, id="a survivor beside an old ISO"),
+    ],
+)
+def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new: bool, peer_round: object, may_serve: bool
+) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.KEY_STATE), json.dumps(Keys(["first"], [ENCRYPTION])._asdict()))
+    write_atomic(system.path(paths.API_SERVERS), "control-2 192.0.2.2\n")
+    if is_new:
+        write_atomic(system.path(paths.NEW_MACHINE), "")
+    monkeypatch.setattr(cluster_head, "ask_etcd", lambda system: (None, Finished(Generation(0), Keys(), {})))
+    monkeypatch.setattr(cluster_head, "synchronize", Mock(return_value=None))
+    monkeypatch.setattr("ssl.create_default_context", Mock())
+    monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=OSError if peer_round is None else None))
+    monkeypatch.setattr(Client, "call", Mock(side_effect=[peer_round] * 2))
+    monkeypatch.setattr("nodebake.agent.update.catch_up.run", Mock())
+    monkeypatch.setattr(behind, "System", lambda: system)
+    monkeypatch.setattr(behind, "time", Mock(sleep=Mock(side_effect=TimeoutError)))
+    if may_serve:
+        behind.wait_until_current()
+    else:
+        with pytest.raises(TimeoutError):
+            behind.wait_until_current()
+    catch_up = CatchUp(system, Machine(node="control-1", role="control-plane"), Mock())
+    catch_up.reconcile()
+    assert ("round=" in catch_up.problem) == system.exists(paths.NEW_MACHINE) == (not may_serve)

@@ -1,0 +1,54 @@
+"""Detect a control plane whose ISO has the keys of a rotation that the cluster has not reached yet."""
+
+from __future__ import annotations
+
+import logging
+import socket
+
+from nodebake.protocol import paths
+from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.rotation import Keys
+
+from ..content.client import Client, ContentError, client_context
+from ..etcd.finished import Finished
+from ..host import identity
+from ..host.system import System
+
+log = logging.getLogger(__name__)
+
+
+def problem(system: System, keys: Keys, cluster: Finished | None) -> str:
+    """Return a problem if a new control plane would write Secrets or tokens that other API servers reject, or "".
+
+    etcd's record alone cannot decide, because it also has older keys after an old backup was restored.
+    """
+    recorded = cluster.keys if cluster else Keys()
+    if keys.number <= recorded.number + 1 or not system.exists(paths.NEW_MACHINE):
+        return ""
+    from . import offers  # a starting API server rarely needs this import
+
+    context = client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY)
+    for peer in offers.control_planes(system, identity.identity(system), context):
+        if _serves_api(peer) and not _accepts(peer, keys):
+            return (
+                f"the API server is out of service: the control plane {peer.address} has not confirmed that it accepts"
+                " this machine's new keys. If this lasts, reinstall this machine from an ISO for the cluster's current"
+                f" round (round=0 before the update). See {paths.RUNBOOK}/replace-the-clusters-keys.md"
+            )
+    return ""
+
+
+def _serves_api(peer: Client) -> bool:
+    try:
+        with socket.create_connection((peer.address, API_PORT), timeout=3):
+            return True
+    except OSError:
+        return False
+
+
+def _accepts(peer: Client, keys: Keys) -> bool:
+    try:
+        return keys.number <= int(peer.call("GET", "/update/key-round")) + 1
+    except ContentError as error:
+        log.debug("cannot ask the control plane %s for its round of the key rotation: %s", peer.address, error)
+        return False
