@@ -106,7 +106,7 @@ class _Rules:
         self.spec = spec
         self.document = document
         self.now = now
-        self.machine_count = len(spec.nodes) + sum(pool.count for pool in spec.pools)  # with removed machines
+        self.machine_count = len(spec.nodes) + sum(pool.count - len(pool.removed) for pool in spec.pools)
         self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[BakeWarning] = []
@@ -143,10 +143,7 @@ class _Rules:
         self._report(version_rules.findings(spec))
         log_collector = spec.monitoring.syslog and self.machine_rules.log_collector(spec.monitoring.syslog)
         self._report(self.machine_rules.findings)
-        removed_count = sum(len(pool.removed) for pool in spec.pools)
-        if (
-            len(machines) + removed_count == self.machine_count
-        ):  # otherwise the missing machines would cause more errors
+        if len(machines) == self.machine_count:  # otherwise the missing machines would cause more errors
             self._check_roles(machines)
             self._check_names(machines)
             nodes = sum(machine.node.runs_kubelet for machine in machines)
@@ -409,9 +406,7 @@ class _Rules:
         for at, name in enumerate(pool.removed):
             if name not in remaining:
                 remedy = f"Choose from {join_ranges(names)}, and list each name once."
-                self.error(
-                    f"cannot remove {name}: the pool {pool.name} has no such machine", remedy, *loc, "removed", at
-                )
+                self.error(f"cannot remove {name}: the pool has no such machine", remedy, *loc, "removed", at)
                 return False
             remaining.remove(name)
         if not remaining:
