@@ -42,6 +42,7 @@ def test_only_zeros_remain_on_the_machines_own_disks(bake: Baker) -> None:
         with suppress(LabError):  # the shutdown may end SSH
             print(machine.run("echo etcd-1 | nodebake retire --ignore-etcd", check=False))
         machine.expect("Nodebake: erasing the disks", 600)
+        machine.expect("Nodebake: reading the disks back", 1500, (*FAILURES, "DATA REMAINS"))
         machine.expect("Nodebake: retired", 1500, (*FAILURES, "DATA REMAINS"))
         machine.crash()
 

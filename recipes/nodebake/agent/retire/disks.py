@@ -7,7 +7,6 @@ process, but never in a container (https://systemd.io/INITRD_INTERFACE/). The pr
 from __future__ import annotations
 
 import json
-import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,11 +14,11 @@ from dataclasses import dataclass
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
-from ..host import data_disks, files, mirror
+from ..host import data_disks, files, mirror, slots
 from ..host.system import System, run_checked
 
 _EXITRD = "/run/initramfs"
-_COLUMNS = "PATH,TYPE,SIZE,SERIAL,FSTYPE,LABEL,PARTLABEL,MOUNTPOINTS"
+_COLUMNS = "PATH,TYPE,SIZE,SERIAL,FSTYPE,LABEL,UUID,MOUNTPOINTS"
 _SHUTDOWN = """\
 #!/usr/bin/sh
 export PATH=/usr/bin:/usr/sbin
@@ -67,6 +66,8 @@ class DiskErasure:
 
 def plan(system: System, backup_target: str | None) -> DiskErasure:
     """Choose the boot disks and the mounted data disks, except for the backup target. Or raise AgentError."""
+    if slots.is_on_trial(system):  # the trial's watchdog would restart the machine during the erasure
+        raise AgentError("an update of its operating system is running", "Nothing was changed. Wait for the update")
     listing = json.loads(run_checked("lsblk", "--json", "--tree", f"--output={_COLUMNS}"))
     disks = [device for device in listing["blockdevices"] if device["type"] == "disk"]
     chosen = _boot_disks(disks)
@@ -97,16 +98,18 @@ def plan(system: System, backup_target: str | None) -> DiskErasure:
 
 
 def _boot_disks(disks: list[Json]) -> list[Json]:
-    """Return the disks whose ESP is named after this machine. That includes a disk that has left the mirror."""
-    owners = {_esp_name(disk) for disk in disks if _holds(disk, "/")}
-    if len(owners) != 1 or "" in owners:
+    """Return the disks with the root file system, and any disk that has left their mirror.
+
+    Partition names are not enough: in a SAN, the disk of this machine's replacement has the same names.
+    """
+    running = [disk for disk in disks if _holds(disk, "/")]
+    if not running:
         raise AgentError("cannot identify the boot disk", "Nothing was changed. Erase the disks with another tool")
-    return [disk for disk in disks if _esp_name(disk) in owners]
+    return [disk for disk in disks if disk in running or _arrays(disk) & _arrays(running[0])]
 
 
-def _esp_name(disk: Json) -> str:
-    names = (part["partlabel"] or "" for part in disk.get("children", ()))
-    return next((name for name in names if re.fullmatch(r"nodebake-[0-9a-f]{16}", name)), "")
+def _arrays(disk: Json) -> set[str]:
+    return {part["uuid"] for part in _tree(disk) if part["fstype"] == "linux_raid_member"}
 
 
 def _tree(device: Json) -> Iterator[Json]:

@@ -13,7 +13,7 @@ import pytest
 from nodebake.agent.cli import retire
 from nodebake.agent.etcd.member import observe, peers
 from nodebake.agent.etcd.member.state import ListedMember, MemberRecord, MemberState, Quorum
-from nodebake.agent.host import data_disks, files
+from nodebake.agent.host import data_disks, files, slots
 from nodebake.agent.host.system import CommandResult, System
 from nodebake.agent.retire import disks, folders
 from nodebake.builder.render import overlays
@@ -50,9 +50,9 @@ def device(path: str, *children: Json, **columns: object) -> Json:
     return {**defaults, "path": path, "type": "disk", "mountpoints": [None], "children": children, **columns}
 
 
-def boot_disk(path: str, owner: str, *holders: Json) -> Json:
-    esp = device(f"{path}1", type="part", partlabel=f"nodebake-{owner * 16}")
-    return device(path, esp, device(f"{path}2", *holders, type="part", partlabel="nodebake-root"))
+def boot_disk(path: str, array: str, *holders: Json) -> Json:
+    esp = device(f"{path}1", type="part", partlabel=f"nodebake-{'a' * 16}")
+    return device(path, esp, device(f"{path}2", *holders, type="part", fstype="linux_raid_member", uuid=array))
 
 
 @pytest.mark.parametrize("answer", ["", "y\n", "b\n"])
@@ -111,7 +111,7 @@ def test_only_the_machines_own_disks_are_chosen(system: System, monkeypatch: pyt
     listing = [
         boot_disk("running", "a", array),
         boot_disk("dropped", "a"),
-        boot_disk("neighbour", "b"),
+        boot_disk("replacement", "b"),
         device("data", device("open", type="crypt", mountpoints=["/srv/a"]), label=label, fstype="crypto_LUKS"),
         device("same-label", label=label),
         device("renamed"),
@@ -120,8 +120,8 @@ def test_only_the_machines_own_disks_are_chosen(system: System, monkeypatch: pyt
     plan = disks.plan(system, None)
     assert plan.devices == ["running", "dropped", "data"]
     kept = [line.split()[2] for line in plan.lines if "NOT erased" in line]
-    assert kept == ["/srv/b,", "neighbour", "same-label", "renamed"]
-    listing[0] = device("unknown", array)
+    assert kept == ["/srv/b,", "replacement", "same-label", "renamed"]
+    listing[0] = device("unknown")
     with pytest.raises(AgentError, match="cannot identify"):
         disks.plan(system, None)
 
@@ -151,6 +151,12 @@ def test_the_files_of_the_backup_target_are_kept(system: System, target: str) ->
     backup = write(system, "/srv/backups/file")
     retire.retire(ignore_etcd=False)
     assert backup.exists() and not system.exists(paths.BACKUP_TARGET)
+
+
+def test_no_erasure_begins_while_a_watchdog_runs(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slots, "is_on_trial", lambda _: True)
+    with pytest.raises(AgentError, match="update of its operating system"):
+        disks.plan(system, None)
 
 
 def shut_down(system: System, devices: list[Path], *idle_programs: str) -> str:
