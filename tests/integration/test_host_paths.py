@@ -64,8 +64,8 @@ def test_every_host_path_is_there_when_a_pod_starts(name: str) -> None:
         path = volume["path"].rstrip("/")
         if path in documented("Paths that Nodebake configures"):
             assert path in folders
-        elif path not in documented("Paths of the operating system"):
-            assert path in documented("Paths that the pods bring")
+        elif path not in documented("Operating system paths"):
+            assert path in documented("Paths created on demand")
             assert volume.get("type", "") in ("", "DirectoryOrCreate", "FileOrCreate"), path
             assert not [file for file in files if PurePosixPath(file).is_relative_to(path)]
 

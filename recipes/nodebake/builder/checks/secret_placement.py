@@ -297,6 +297,6 @@ def _decoded_key(pem: bytes) -> bytes:
 def _raise(violations: Sequence[tuple[str, str]], name: str) -> None:
     if violations:
         remedy = (
-            'remove the secret from the overlay or recipe; see "Who may have what" in recipes/docs/reference/secrets.md'
+            'remove the secret from the overlay or recipe; see "Secret placement" in recipes/docs/reference/secrets.md'
         )
         raise BakeErrors([BakeError(problem, where=f"{name}:{path}", remedy=remedy) for path, problem in violations])
