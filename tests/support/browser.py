@@ -52,25 +52,32 @@ class View(NamedTuple):
     contrast: float
 
 
+def load(url: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Open a page without access to other hosts. Standard output has the DOM, and standard error the console."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
+        command = [
+            "chromium",
+            "--headless",
+            "--no-sandbox",  # the sandbox does not start as root
+            "--hide-scrollbars",
+            "--enable-logging=stderr",
+            "--no-proxy-server",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            f"--user-data-dir={profile}",
+        ]
+        return subprocess.run([*command, *options, "--dump-dom", url], capture_output=True, text=True)
+
+
 def views(windows: Sequence[tuple[Path, int, str]]) -> list[View]:
     """Open pages at the same time. Each window has a page, a width in pixels, and "light" or "dark"."""
     frames = "".join(
         f'<iframe src="{page.as_uri()}" width="{width}" style="color-scheme: {mode}" onload="measure(this)"></iframe>'
         for page, width, mode in windows
     )
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory() as folder:
         outer = Path(folder, "frames.html")
         outer.write_text(f"<!DOCTYPE html><script>{_SCRIPT}</script>{frames}")
-        options = [
-            "--headless",
-            "--no-sandbox",  # the sandbox does not start as root
-            "--hide-scrollbars",
-            "--allow-file-access-from-files",
-            "--no-proxy-server",
-            "--host-resolver-rules=MAP * ~NOTFOUND",
-            f"--user-data-dir={folder}",
-        ]
-        done = subprocess.run(["chromium", *options, "--dump-dom", outer], capture_output=True, text=True)
+        done = load(outer.as_uri(), "--allow-file-access-from-files")
     results = re.findall(r'title="(.*?)"', done.stdout)
     assert len(results) == len(windows), done.stderr
     return [View(*json.loads(html.unescape(result))) for result in results]

@@ -1,0 +1,64 @@
+"""The documentation site works in a real browser, without any other host."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from tests.support import browser
+
+pytestmark = [pytest.mark.built, pytest.mark.needs("chromium")]
+
+ROOT = Path(__file__).parents[2]
+
+
+class SameOriginHandler(SimpleHTTPRequestHandler):
+    """Make the browser log each request to another host on its console."""
+
+    def end_headers(self) -> None:
+        self.send_header("Content-Security-Policy", "default-src 'self' 'unsafe-inline' data:")
+        super().end_headers()
+
+
+@pytest.fixture(scope="module")
+def site(module_path: Path) -> Iterator[str]:
+    """Build and serve the site, and return its URL."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    subprocess.run([ROOT / ".ci/docs", module_path], env=os.environ | {"PATH": path}, check=True)
+    (module_path / "foreign.html").write_text('<script src="https://cdn.example/script.js"></script>')
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SameOriginHandler, directory=str(module_path))) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def visit(url: str) -> str:
+    """Return a page after its scripts have run. Assert that the console is empty."""
+    page = browser.load(url, "--virtual-time-budget=20000")
+    messages = [line for line in page.stderr.splitlines() if ":CONSOLE" in line]
+    assert not messages, "\n".join(messages)
+    return page.stdout
+
+
+def test_the_start_page_has_the_runbook_in_its_navigation(site: str) -> None:
+    assert re.search(r'toctree-l2"><a [^>]*href="runbook/recover-etcd.html"', visit(site))
+
+
+def test_search_finds_the_page_for_a_symptom(site: str) -> None:
+    results = visit(f"{site}/search.html?q=DiskPressure").partition('id="search-results"')[2]
+    assert "runbook/free-a-full-disk.html" in results
+    assert "runbook/recover-etcd.html" not in results
+
+
+def test_a_request_to_another_host_is_noticed(site: str) -> None:
+    with pytest.raises(AssertionError, match=r"cdn\.example"):
+        visit(f"{site}/foreign.html")
