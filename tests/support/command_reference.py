@@ -66,7 +66,7 @@ def doit_page() -> str:
         _table("command", ((f"doit {name} {usage}".strip(), text) for name, (usage, text) in commands)),
         "## Arguments",
         _table("argument", ARGUMENTS.items()),
-        "## Arguments of `doit new`",
+        "## `doit new` arguments",
         "`subnet=` is required. If it is missing, the command asks for all missing values.",
         _table("argument", (setting.help for setting in SETTINGS)),
     ]
@@ -90,19 +90,19 @@ def nodebake_page() -> str:
         "```text\nnodebake [OPTION ...] COMMAND ...\n```",
         _table("option", (_describe(action) for action in root._actions if action.option_strings)),
         "`--help` and `--debug` also work after each command.",
-        "## Commands for administrators",
+        "## Administrator commands",
     ]
     for name, parser, summary in commands:
         if summary:
             paragraphs += _section(f"nodebake {name}", parser, summary)
-    paragraphs += ["## Programs of units", "[Systemd units](services.md) run these commands. Do not run them by hand."]
+    paragraphs += ["## Internal commands", "[Systemd units](services.md) run these commands. Do not run them by hand."]
     for name, parser, summary in commands:
         if not summary:
             paragraphs += _section(f"nodebake {name}", parser, summary)
     usage = "\n".join(re.findall(r"^#   (.+)$", FIRST_BOOT.read_text().partition("\n\n")[0], re.MULTILINE))
     paragraphs += [
         "## `first-boot`",
-        "This shell program is on each ISO. It works before the agent is installed.",
+        "This script is on each ISO. It works before the agent is installed.",
         f"```text\n{usage}\n```",
     ]
     return "\n\n".join(paragraphs) + "\n"
