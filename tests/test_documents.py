@@ -55,7 +55,7 @@ def broken_links(document: Path) -> list[str]:
     return [
         f"{document}: {target}#{anchor}"
         for target, anchor in links(document)
-        if not target.exists() or (anchor and anchor not in anchors(target))
+        if not target.is_file() or (anchor and anchor not in anchors(target))
     ]
 
 
