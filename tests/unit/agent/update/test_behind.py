@@ -75,27 +75,34 @@ def test_only_the_clusters_own_state_is_installed(
 
 
 @pytest.mark.parametrize(
-    ("is_new", "peer_round", "may_serve"),
+    ("is_new", "peer_round", "peer_serves", "may_serve"),
     [
-        pytest.param(True, 0, False, id="an early ISO"),
-        pytest.param(True, ContentError("no answer"), False, id="a serving peer with unknown keys"),
-        pytest.param(True, 3, True, id="an old backup"),
-        pytest.param(True, None, True, id="no other API server"),
-        pytest.param(False, 0, True, id="a survivor beside an old ISO"),
+        pytest.param(True, 3, True, False, id="an early ISO"),
+        pytest.param(True, 3, False, False, id="an early ISO while the other API server restarts"),
+        pytest.param(True, 0, False, True, id="a peer that is held back for its retired keys"),
+        pytest.param(True, ContentError("no answer"), True, False, id="a serving peer with unknown keys"),
+        pytest.param(True, 6, True, True, id="an old backup"),
+        pytest.param(True, ContentError("no answer"), False, True, id="no other control plane"),
+        pytest.param(False, 3, True, True, id="a survivor beside an old ISO"),
     ],
 )
 def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new: bool, peer_round: object, may_serve: bool
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_new: bool,
+    peer_round: object,
+    peer_serves: bool,
+    may_serve: bool,
 ) -> None:
     system = System(tmp_path)
-    write_atomic(system.path(paths.KEY_STATE), json.dumps(Keys(["first"], [ENCRYPTION])._asdict()))
+    write_atomic(system.path(paths.KEY_STATE), json.dumps(Keys(["first", "second"], [ENCRYPTION])._asdict()))
     write_atomic(system.path(paths.API_SERVERS), "control-2 192.0.2.2\n")
     if is_new:
         write_atomic(system.path(paths.NEW_MACHINE), "")
-    monkeypatch.setattr(cluster_head, "ask_etcd", lambda system: (None, Finished(Generation(0), Keys(), {})))
+    monkeypatch.setattr(cluster_head, "ask_etcd", lambda system: (None, Finished(Generation(0), Keys(["first"]), {})))
     monkeypatch.setattr(cluster_head, "synchronize", Mock(return_value=None))
     monkeypatch.setattr("ssl.create_default_context", Mock())
-    monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=OSError if peer_round is None else None))
+    monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=None if peer_serves else OSError))
     monkeypatch.setattr(Client, "call", Mock(side_effect=[peer_round] * 2))
     monkeypatch.setattr("nodebake.agent.update.catch_up.run", Mock())
     monkeypatch.setattr(behind, "System", lambda: system)
