@@ -18,7 +18,7 @@ from nodebake.protocol.media import TARBALL
 from ..host.files import write_atomic
 from ..host.identity import identity
 from ..host.system import System
-from ..install import generation_store, transient_unit
+from ..install import generation_store, transient_unit, version_check
 from ..status import cluster_objects
 from ..update import apply_bundle, new_machine
 from ..update.bundle import Bundle
@@ -52,7 +52,7 @@ def _install_bundle(system: System, program: Sequence[str], bundles: Sequence[Bu
 
     def waits_for_etcd() -> bool:
         is_in_place = generation_store.newest(system) != before and not new_machine.is_changing(system)
-        return is_in_place and bool(system.exists(paths.ETCD_ROSTER)) and not system.exists(paths.ETCD_MEMBER_DATA)
+        return is_in_place and bool(system.exists(paths.ETCD_ROSTER)) and not version_check.has_etcd_data(system)
 
     generation = bundles[0].manifest.generation
     if code := transient_unit.run_in_unit(system, program, f"Installing {generation}", detach_if=waits_for_etcd):

@@ -21,12 +21,17 @@ def emulated_version(system: System) -> str:
     return (system.text(paths.EMULATION) or "").strip().removeprefix(EMULATION_PREFIX)
 
 
+def has_etcd_data(system: System) -> bool:
+    """Return whether etcd may have a database or a log here. A waiting member's directory holds only its record."""
+    return any(system.exists(f"{paths.ETCD_MEMBER_DATA}/{name}") is not False for name in ("snap", "wal"))
+
+
 def may_have_upgraded_etcd(system: System, old_version: str, new_version: str) -> bool:
     """Return whether the old version of etcd may be unable to read this machine's data.
 
     Only a running member can prove that its cluster still has the old version. Silence proves nothing.
     """
-    if versions.distance(old_version, new_version) <= 0 or system.exists(paths.ETCD_MEMBER_DATA) is False:
+    if versions.distance(old_version, new_version) <= 0 or not has_etcd_data(system):
         return False
     return f'cluster_version="{versions.minor(old_version)}"}} 1' not in etcd.metrics()
 
@@ -45,7 +50,7 @@ def check(system: System, artifact: Artifact) -> None:
     wanted = json.loads(wanted_file.read_text())
     if may_have_upgraded_etcd(system, wanted["etcd"], installed["etcd"]):
         raise _downgrade("etcd", installed["etcd"], wanted["etcd"])
-    if system.exists(paths.ETCD_MEMBER_DATA) and versions.distance(installed["etcd"], wanted["etcd"]) > 1:
+    if has_etcd_data(system) and versions.distance(installed["etcd"], wanted["etcd"]) > 1:
         raise _skipped_version("etcd", installed["etcd"], wanted["etcd"])
     if identity(system).role == "control-plane":
         effective = emulated_version(system) or installed["kubernetes"]

@@ -50,6 +50,7 @@ def test_a_member_without_data_gets_its_files_and_is_left_for_the_recovery(
 
     machine.write(paths.NODE_JSON, json.dumps({"clusterId": "c", "node": "worker-1", "role": "etcd"}))
     machine.write(paths.ETCD_ROSTER, "{}")
+    machine.write(f"{paths.ETCD_MEMBER_DATA}/record.json", "{}")
     assert cli.main(["apply", str(file)]) == ExitCode.OK
     assert machine.release == "b" and not machine.system.exists(paths.STAGED_ARTIFACT)
     assert "sudo nodebake recover" in capsys.readouterr().out

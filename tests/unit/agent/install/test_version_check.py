@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -60,3 +61,9 @@ def test_a_control_plane_that_still_emulates_the_old_version_is_rolled_back(mach
 def test_a_control_plane_that_has_never_served_may_skip_minor_versions(machine: Machine) -> None:
     machine.path(paths.INSTALLED).unlink()
     assert machine.install(artifact(machine, "b", "v1.38.0", "v3.6.5")) == 0
+
+
+def test_a_member_without_data_may_skip_versions_of_etcd(machine: Machine) -> None:
+    shutil.rmtree(machine.path(paths.ETCD_MEMBER_DATA))
+    machine.write(f"{paths.ETCD_MEMBER_DATA}/record.json", "{}")
+    assert machine.install(artifact(machine, "b", "v1.36.1", "v3.8.0")) == 0

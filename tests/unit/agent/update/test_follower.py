@@ -227,7 +227,7 @@ def test_a_new_minor_version_of_etcd_is_rolled_back_only_if_etcd_proves_that_saf
 ) -> None:
     metrics = f'etcd_cluster_version{{cluster_version="{version}"}} 1' if version else ""
     monkeypatch.setattr("nodebake.agent.etcd.client.metrics", lambda: metrics)
-    worker.system.path(paths.ETCD_MEMBER_DATA).mkdir(parents=True)
+    worker.system.path(f"{paths.ETCD_MEMBER_DATA}/wal").mkdir(parents=True)
     worker.write(paths.VERSIONS, json.dumps({**VERSIONS, "etcd": "v3.5.9"}))
     worker.unhealthy_release = "new"
     worker.act(ASSIGNED)
