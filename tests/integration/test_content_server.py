@@ -198,10 +198,10 @@ def test_a_full_server_accepts_only_its_own_machine(start: Start) -> None:
 def test_the_server_holds_more_connections_than_select_can(start: Start) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 4096), limits[1]))
-    clients = start()
+    clients = start(handshake_s=600)  # no connection may expire during the test
     for number in range(1100):
         clients.tcp(f"127.0.8.{number % 50 + 1}")
-    assert clients.is_served()
+    eventually(clients.is_served, "the server has accepted all waiting connections, and serves another")
 
 
 # ---- time limits
