@@ -47,7 +47,9 @@ class OperatingSystems(ArchitectureStep):
         return [self.build.paths.os_sbom(key)]
 
     def is_intact(self, key: Arch) -> bool:
-        return records.is_complete(self.build.paths.record("os", key), self.build.record_digests)
+        paths = self.build.paths
+        digests = self.build.record_digests
+        return records.is_complete(paths.record("os", key), digests) and records.is_intact(paths.os_sbom(key), digests)
 
     def run(self, key: Arch) -> None:
         build = self.build

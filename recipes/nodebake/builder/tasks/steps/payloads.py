@@ -52,7 +52,7 @@ class Payloads(PayloadStep):
         return [*self._server_files(key), self.build.paths.payload_sbom(*key)]
 
     def is_intact(self, key: PayloadKey) -> bool:
-        if not records.is_intact(self.build.paths.payload_record(*key), self.build.record_digests):
+        if not all(records.is_intact(path, self.build.record_digests) for path in self.outputs(key)):
             return False
         cached = [blob.source for blob in self._blobs(key) if isinstance(blob.source, Path)]
         return all(path.exists() for path in (*cached, *self._server_files(key)))
