@@ -1,4 +1,7 @@
-"""One cluster's whole life, under a write load. `.ci/run` runs this test for every change."""
+"""One cluster's whole life, under a write load. `.ci/run` runs this test for every change.
+
+The previous release builds and installs the cluster. All later builds come from the working tree.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,9 @@ import pytest
 from nodebake.builder.lab.lab import Lab
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.conftest import Project
-from tests.lab import checks, workload
+from tests.lab import checks, previous_release, workload
 from tests.lab.ledger import Ledger
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_on, wait_settled
@@ -30,6 +34,8 @@ from tests.lab.updates import (
     copy_tarball,
     releases,
 )
+from tests.lab.virtual import access
+from tests.support.cluster_files import merged
 
 CONTROL_PLANES = ("control-1", "control-2", "control-3")
 WORKER = "worker-1"
@@ -47,6 +53,7 @@ class Site:
 
 @pytest.mark.timeout(2700)  # seconds; three times the budget, so that a slow host does not fail the test
 def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
+    bake_previous_release(bake)
     with switched_on(bake, "lifecycle") as lab:
         site = Site(lab, bake("lifecycle"), Ledger(lab))
         for stage in (install, update, refuse_a_fork, fail_an_update, replace_a_disk, restore_a_backup, cut_the_power):
@@ -58,15 +65,24 @@ def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
         checks.check_nothing_was_sent_outside(lab)
 
 
+def bake_previous_release(bake: Baker) -> None:
+    """Build that release's own cluster file, so that renaming a key in today's copy cannot hide an incompatibility."""
+    text = previous_release.read("tests/lab/clusters/lifecycle.yaml")
+    bake.write("lifecycle").write_text(merged(text, access()))
+    with previous_release.installed(bake.project):
+        bake.run("lifecycle")
+
+
 def install(site: Site) -> None:
     """Switch all machines on. Pods, Services, DNS and a volume must work."""
     shutil.copyfile(site.lab.build / "seeds/control-1.iso", site.lab.folder / "first.iso")
     copy_site(site.lab, site.lab.cluster.file.parent, site.lab.folder / "stale")
     wait_settled(site.lab, power_on(site.lab))
+    assert agent_versions(site.lab) == {previous_release.VERSION}
 
 
 def update(site: Site) -> None:
-    """Bring a new payload and a new setting to all machines. All daemons restart, but no container may."""
+    """Bring the new Nodebake and a new setting to all machines. All daemons restart, but no container may."""
     lab = site.lab
     old_releases = releases(lab)
     containers = web_containers(lab)
@@ -81,6 +97,7 @@ def update(site: Site) -> None:
     assert activated_machines(result.stdout) == [*CONTROL_PLANES, WORKER], result.stdout
     assert "doit update since=" in result.stdout
     assert releases(lab) == built_releases(lab)
+    assert agent_versions(lab) == {NODEBAKE_VERSION}
     assert set(old_releases.values()).isdisjoint(releases(lab).values())
     lab.wait(lambda: max_pods(lab) == {"90"}, 60, "every Node reports the new setting")
     assert web_containers(lab) == containers
@@ -133,6 +150,7 @@ def fail_an_update(site: Site) -> None:
     result = plane.run(f"nodebake update {bundle} --yes --timeout=45", check=False, timeout=WHOLE)
 
     assert result.returncode == 1, result.stdout + result.stderr
+    assert f"built with Nodebake {NODEBAKE_VERSION}" in result.stdout, result.stdout
     assert re.search(f"paused at {WORKER}: .*kubelet.* was rolled back", result.stdout), result.stdout
     assert activated_machines(result.stdout)[-1] == WORKER, result.stdout
     assert releases(lab) == old_releases
@@ -141,7 +159,7 @@ def fail_an_update(site: Site) -> None:
 
 
 def replace_a_disk(site: Site) -> None:
-    """Give a control plane an empty disk. With its first ISO alone, it must catch up, and become a voting member."""
+    """Give a control plane an empty disk. With the previous release's ISO alone, it must catch up and vote."""
     lab = site.lab
     old_members = voting_members(lab)
     lab.machine("control-1").crash()
@@ -216,6 +234,11 @@ def wait_healthy(lab: Lab) -> None:
 def activated_machines(output: str) -> list[str]:
     """Return the machines that `nodebake update` has reported as activating, in their order."""
     return list(dict.fromkeys(re.findall(r"^activating the update on (\S+)", output, re.MULTILINE)))
+
+
+def agent_versions(lab: Lab) -> set[str]:
+    outputs = [machine.run("nodebake --version").stdout for machine in lab.machines.values()]
+    return {output.split()[1].removesuffix(",") for output in outputs}
 
 
 def max_pods(lab: Lab) -> set[str]:
