@@ -38,16 +38,18 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
     """First boot reports that the clock says 2020, and continues as soon as the time server has answered.
 
     Then it turns off swap that is in the machine's fstab, and swap stays off after a power cut. The seed is on a disk
-    instead of a CD, as on a USB stick.
+    instead of a CD, as on a USB stick. The control plane stays off, so the worker's services only wait.
     """
-    with switched_on(bake, "timed", VirtualMachine) as lab:
-        machine = virtual(lab, "only")
+    bake.write("worker", "machineNetwork: {ntp: [192.168.10.250]}", 'operatingSystem: {swap: "off"}')
+    bake.run("worker")
+    with switched_on(bake, "worker", VirtualMachine) as lab:
+        machine = virtual(lab, "worker-1")
         machine.clock = "2020-01-01T00:00:00"
         machine.eject("cidata")
-        machine.disks.append(lab.build / "seeds" / "only.iso")
+        machine.disks.append(lab.build / "seeds" / "worker-1.iso")
         (time_server,) = lab.cluster.ntp
         lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
-        power_on(lab)
+        machine.power_on()
         machine.wait(lambda: "is earlier than the build" in machine.console, BOOT, "first boot reports the wrong clock")
         machine.run("fallocate -l 64M /swap && chmod 600 /swap && mkswap -q /swap && swapon /swap")
         machine.run("echo '/swap none swap sw 0 0' >>/etc/fstab && sync")
@@ -59,7 +61,6 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         machine.crash()
         before = len(machine.console)
         machine.power_on()
-        # With all other services beside it, an emulated API server does not finish starting on two cores.
         machine.wait(lambda: STEPS["health"] in machine.console[before:], BOOT, "first boot has started the services")
+        machine.wait(lambda: "NTPSynchronized=yes" in machine.run("timedatectl show").stdout, 60, "NTP sets the clock")
         assert "/swap" not in machine.read("/proc/swaps")
-        assert "NTPSynchronized=yes" in machine.run("timedatectl show").stdout
