@@ -18,7 +18,7 @@ from nodebake.builder.lab.machine import wait
 from nodebake.protocol.installer_settings import DiskRule
 from tests.lab import installer_media
 from tests.lab.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
-from tests.lab.scenario import Baker
+from tests.lab.scenario import BOOT, Baker
 from tests.lab.server import FAILURES, Disk, Server, server
 from tests.support import runbook
 
@@ -154,9 +154,10 @@ def test_an_arm64_server_is_installed_and_starts_with_secure_boot(bake: Baker) -
     with Lab(media.folder, media.cluster, Server) as lab:
         machine = server(lab, NAME)
         machine.power_on()
-        machine.expect(STARTED, 1200, failures=REFUSALS)
-        machine.expect("first-boot: verifying", 1200)
-        assert machine.wait(lambda: machine.run("uname -mn"), 60, "SSH works").stdout == f"{NAME} aarch64\n"
+        machine.expect(STARTED, failures=REFUSALS)
+        machine.expect("first-boot: verifying")
+        # sshd starts only after first boot has refused the fake payload.
+        assert machine.wait(lambda: machine.run("uname -mn"), BOOT, "SSH works").stdout == f"{NAME} aarch64\n"
         assert "Secure boot enabled" in machine.run("dmesg").stdout
         failed = machine.run("systemctl --failed --no-legend --plain").stdout.splitlines()
         assert all(line.startswith("nodebake-first-boot.") for line in failed), failed

@@ -13,7 +13,7 @@ import pytest
 
 from nodebake.agent.status.first_boot import STEPS
 from nodebake.builder.lab.machine import Machine
-from tests.lab.scenario import Baker, switched_on
+from tests.lab.scenario import BOOT, Baker, switched_on
 from tests.lab.virtual import VirtualMachine, virtual
 
 pytestmark = pytest.mark.vm
@@ -108,4 +108,4 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
         with with_defect(machine, FILL, "rm /full"):
             assert_refused(machine, 88, "not enough space for /var/lib/nodebake")
         machine.run("systemctl --no-block start nodebake-first-boot.service")
-        machine.wait(lambda: STEPS["health"] in machine.console, 120, "first boot accepts the repaired machine")
+        machine.wait(lambda: STEPS["health"] in machine.console, BOOT, "first boot accepts the repaired machine")
