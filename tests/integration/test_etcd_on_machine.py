@@ -111,6 +111,16 @@ def test_a_full_database_accepts_writes_after_repair(
         assert database is not None and database.size < QUOTA / 4
 
 
+def test_compaction_ends_when_etcd_reports_the_free_pages(binaries: Path, tmp_path: Path) -> None:
+    """Otherwise a full database looks as if defragmentation would not help."""
+    with members(tmp_path, binaries, 1) as [client]:
+        fill(client)
+        client.call("kv/deleterange", {"key": KEY, "range_end": AFTER})
+        maintenance._compact(client, wait_s=1)
+        [member] = client.members()
+        assert member.database is not None and member.database.in_use < QUOTA / 10
+
+
 def test_members_are_defragmented_one_after_the_other(
     binaries: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -20,6 +20,9 @@ log = logging.getLogger(__name__)
 
 _WORK_S = 900.0  # timeout that is long enough for a compaction or defragmentation of 8 GiB on a slow disk
 _CATCH_UP_S = 30.0  # clients that read a long list page by page need its revision for this time
+# etcd reports the pages that a compaction frees only after two more commits, and a full database commits nothing by
+# itself. A repeated request compacts nothing, but forces a commit. An open read can delay the report further.
+_COMPACTION_REQUESTS = 6
 
 
 def maintain(etcd: Etcd) -> None:
@@ -72,7 +75,9 @@ def _compact(etcd: Etcd, *, wait_s: float) -> None:
     # All members compact, but a request waits only for the member that receives it. A member that has not finished
     # reports too few free pages, and its defragmentation would keep the old revisions.
     for member in etcd.members():
-        if member.database is not None:
+        if member.database is None:
+            continue
+        for _ in range(_COMPACTION_REQUESTS):
             etcd.call("kv/compaction", {"revision": str(revision), "physical": True}, url=member.url, seconds=_WORK_S)
 
 
