@@ -118,6 +118,9 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
     files.append(File(agent_paths.VERSIONS, data=json.dumps(versions(view), indent=1).encode() + b"\n"))
     if role in ("control-plane", "worker"):
         files += registries.registry_files(view)
+    # A path is no secret, and a rollback must restore it together with its mount and the upload unit's sandbox.
+    if cluster.backup_target and cluster.backup_target.path and role in ("control-plane", "etcd"):
+        files.append(backup_target.configuration(cluster.backup_target))
     lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in files]
     files.append(File(agent_paths.SETTINGS, data="".join(lines).encode()))
     files.append(machine.accounts_file(cluster.users))  # not listed, so that a rollback restores no removed key
@@ -176,7 +179,7 @@ def own_files(
         files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]
     if node.role == "control-plane":
         files += _control_plane(cluster, secrets, image, definitions, lineage, packages)
-    if cluster.backup_target and node.role in ("control-plane", "etcd"):
+    if cluster.backup_target and cluster.backup_target.url and node.role in ("control-plane", "etcd"):
         files.append(backup_target.configuration(cluster.backup_target))
     if node.role != "worker":
         files.append(File(agent_paths.KEY_STATE, data=json.dumps(secrets.keys._asdict()).encode() + b"\n"))

@@ -11,7 +11,7 @@ from nodebake.protocol import paths
 
 
 def configuration(target: BackupTarget) -> File:
-    """Return the secret file that defines the remote `target:`."""
+    """Return the file that defines the remote `target:`. For a bucket, the file is secret."""
     url = urlsplit(target.url or "")
     location = target.path or f"s3:{url.path.strip('/')}"
     lines = ["[target]", "type = alias", f"remote = {location}"]

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.etcd.backup_target import mount_point
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
+from nodebake.agent.install import rollback
+from nodebake.agent.install.artifact import Artifact
 from nodebake.agent.status.redact import Redactor
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.model.cluster import BackupTarget
 from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.builder.render.backup_target import configuration
@@ -73,3 +78,26 @@ def test_a_new_password_is_a_new_generation(tmp_path: Path) -> None:
     first = host.build(file)
     host.file("password", "another")
     assert host.build(file) == first + 1
+
+
+def generation(folder: Path, target: BackupTarget | None) -> Artifact:
+    """Write the node files of an etcd machine."""
+    cluster = replace(samples.external_etcd(), backup_target=target)
+    secrets = artifacts.secrets(folder.parent, cluster)
+    artifact = Artifact(System(folder), folder, Mock(encode=lambda: b""))
+    node = cluster.etcd_members[0]
+    for file in artifacts.all_node_files(cluster, node, secrets, NOT_BUILT, image=node_recipe.any_images()):
+        write_atomic(artifact.node_files.path(file.path), file.data or b"")
+    return artifact
+
+
+@pytest.mark.parametrize("keys", ["path: /mnt/new", BUCKET, None])
+def test_a_rollback_restores_a_path_together_with_its_unit(tmp_path: Path, keys: str | None) -> None:
+    target = cluster_files.load(tmp_path, cluster_file(tmp_path, keys)).backup_target if keys else None
+    previous = generation(tmp_path / "previous", BackupTarget("/mnt/old"))
+    newest = generation(tmp_path / "newest", target)
+    restored = rollback.stage(previous, newest, tmp_path / "staged").node_files
+    assert mount_point(restored) == "/mnt/old"
+    assert "ReadWritePaths=-/mnt/old\n" in restored.path("/etc/systemd/system/nodebake-upload.service").read_text()
+    rollback.remove_credentials(newest)
+    assert PASSWORD not in (newest.node_files.text(paths.BACKUP_TARGET) or "")
