@@ -28,6 +28,7 @@ EXTRA_KERNEL_MODULES = "/etc/modules-load.d/nodebake-extra.conf"
 TRUSTED_CAS = "/usr/local/share/ca-certificates/nodebake"
 NETWORK = "/etc/nodebake/network.json"  # in netplan's format
 DISKS = "/etc/nodebake/disks.json"
+KEPT_DISKS = "/etc/systemd/system/kubelet.service.d/nodebake-kept-disks.conf"  # disks that have lost their entry
 OPERATOR_UNITS = "/etc/nodebake/units"  # one line for each unit of operatingSystem.units
 KERNEL_ARGS = "/etc/nodebake/kernel-args"  # only for comparisons: GRUB reads the arguments of a slot
 ACCOUNTS = "/etc/nodebake/accounts.json"  # name -> "keys" and "passwordHash"

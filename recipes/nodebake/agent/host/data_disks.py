@@ -1,8 +1,9 @@
-"""List the disks of the cluster file, and report those that are not mounted."""
+"""List the disks of the cluster file, and report those that are not mounted or have lost their entry."""
 
 from __future__ import annotations
 
 import json
+import re
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -61,3 +62,23 @@ def problems(system: System) -> list[str]:
             reason = f"is missing. Attach it and reboot, or format an empty disk: {disk.format_command}"
         lines.append(f"the disk for {disk.mount_point} {reason}")
     return lines
+
+
+def unit_path(mount_point: str) -> str:
+    """Return the path of a disk's mount unit."""
+    return f"/etc/systemd/system/{data_disks.mount_unit(mount_point)}"
+
+
+def kept(system: System) -> list[str]:
+    """Return the mount points of the disks that have lost their entry, and that the operator has not released."""
+    mount_points = re.findall("RequiresMountsFor=(.+)", system.text(paths.KEPT_DISKS) or "")
+    return [folder for folder in mount_points if system.exists(unit_path(folder))]
+
+
+def warnings(system: System) -> list[str]:
+    """Return one line for each kept disk."""
+    return [
+        f"the kubelet still requires the disk for {folder}, which is no longer in operatingSystem.disks. "
+        f"To continue WITHOUT its data: sudo rm '{unit_path(folder)}' && sudo reboot"
+        for folder in kept(system)
+    ]

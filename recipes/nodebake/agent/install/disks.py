@@ -8,6 +8,7 @@ disks: see overlays/os/usr/lib/nodebake/unlock-disk.
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files, slots
-from ..host.data_disks import Disk, listed
+from ..host.data_disks import Disk, kept, listed, unit_path
 from ..host.system import System, run
 from .layers import UNIT_FOLDER
 
@@ -41,7 +42,12 @@ ExecStartPre=sh -c '! blkid -c /dev/null -t LABEL={label} -s UUID -o value | sor
 def check(system: System, node_files: System) -> None:
     """Raise InstallError unless each disk of the node files is either new and empty, or formatted for its purpose."""
     new = _as_chosen(system, _added(system, node_files))
-    moved = [disk for disk in new if not _is_own_unit(system, mount_unit(disk.mount_point))]
+    labels = _labels_in_units(system)
+    for disk in new:
+        if labels.get(disk.mount_point, disk.label) != disk.label and system.path(disk.mount_point).is_mount():
+            remedy = f"choose another mountPoint. To continue WITHOUT that disk's data: sudo umount {disk.mount_point}"
+            raise _refusal(disk, "another disk is mounted there", remedy)
+    moved = [disk for disk in new if disk.mount_point not in labels]
     for disk in moved + _added(node_files, system):
         if disk.mount_point in SERVICE_FOLDERS and system.exists(paths.NODE_JSON):
             reason = "a running machine cannot move this directory to or from a disk"
@@ -59,15 +65,7 @@ def check(system: System, node_files: System) -> None:
 
 
 def check_rollback(system: System, node_files: System) -> None:
-    """Raise InstallError if a rollback would drop a mounted disk, or if a disk that returns is unusable."""
-    for disk in _added(node_files, system):
-        if system.path(disk.mount_point).is_mount():
-            raise InstallError(
-                ExitCode.UNUSABLE_DISK,
-                f"cannot roll back: {disk.mount_point} would lose its disk, and be empty after the next reboot",
-                "write the previous settings into the cluster file, keep the disk there, and update the cluster. "
-                f"To roll back WITHOUT the disk's data, first run: sudo umount {disk.mount_point}",
-            )
+    """Raise InstallError if a disk that returns is unusable."""
     if _added(system, node_files):
         check(system, node_files)
 
@@ -85,13 +83,31 @@ def add(system: System, node_files: System) -> list[str]:
     return [mount_unit(disk.mount_point) for disk in new]
 
 
+def keep_mounted(system: System, node_files: System) -> None:
+    """Make the kubelet require the mounted disks that the node files lack, until the operator deletes their units.
+
+    Pods may use such a disk. After a reboot without the disk, these pods would write to an empty directory.
+    """
+    required = {disk.mount_point for disk in listed(node_files)}
+    lines = ""
+    for folder, label in _labels_in_units(system).items():
+        # A disk that has moved to another mount point is still mounted here, but has another label.
+        is_mounted = system.path(folder).is_mount() and system.exists(f"/dev/disk/by-label/{label}")
+        has_entry = folder in required or node_files.exists(unit_path(folder))
+        if not has_entry and (is_mounted or folder in kept(system)):
+            lines += f"RequiresMountsFor={folder}\n"
+    if lines:
+        files.write_atomic(system.path(paths.KEPT_DISKS), f"[Unit]\n{lines}")
+    elif system.exists(paths.KEPT_DISKS):
+        system.path(paths.KEPT_DISKS).unlink()
+
+
 def prune_mount_units(system: System) -> list[str]:
-    """Remove the mount units of earlier disks, and return the names of the remaining units."""
-    units = [mount_unit(disk.mount_point) for disk in listed(system)]
-    for file in system.path(UNIT_FOLDER).glob("*.mount"):
-        if file.name not in units and _is_own_unit(system, file.name):
-            file.unlink()
-    return units
+    """Remove the mount units of disks that are neither listed nor kept. Return the units of the listed disks."""
+    mount_points = [disk.mount_point for disk in listed(system)]
+    for folder in _labels_in_units(system).keys() - {*mount_points, *kept(system)}:
+        system.path(unit_path(folder)).unlink(missing_ok=True)
+    return [mount_unit(folder) for folder in mount_points]
 
 
 def format_replacement(system: System, disk: Disk) -> None:
@@ -123,11 +139,14 @@ def _write_mount_unit(system: System, disk: Disk) -> None:
     units = " ".join([*required, fsck])
     text = f"{_HEADER}[Unit]\nRequires={units}\nAfter={units}\n"
     text += f"[Mount]\nWhat={source}\nWhere={disk.mount_point}\nType={disk.filesystem}\n"
-    files.write_atomic(system.path(f"{UNIT_FOLDER}/{mount_unit(disk.mount_point)}"), text)
+    files.write_atomic(system.path(unit_path(disk.mount_point)), text)
 
 
-def _is_own_unit(system: System, name: str) -> bool:
-    return (system.text(f"{UNIT_FOLDER}/{name}") or "").startswith(_HEADER)
+def _labels_in_units(system: System) -> dict[str, str]:
+    """Return mount point -> label, for the mount units that this module has written."""
+    texts = [system.text(path) or "" for path in system.glob(f"{UNIT_FOLDER}/*.mount")]
+    own_units = "".join(text for text in texts if text.startswith(_HEADER))
+    return {folder: label for label, folder in re.findall(r"What=.*/(.+)\nWhere=(.+)", own_units)}
 
 
 def _added(old: System, new: System) -> list[Disk]:

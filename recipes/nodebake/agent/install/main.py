@@ -268,6 +268,7 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     files.write_atomic(system.path(paths.ETCD_DATA_OWNER), preflight.etcd_data_owner(identity(artifact.node_files)))
     # Before the files, because some may belong on a disk, and enabled units start after a power failure.
     services.mount(disks.add(system, artifact.node_files))
+    disks.keep_mounted(system, artifact.node_files)
     # Create the users before the units are enabled, because units start as these users after a power failure.
     services.create_users(artifact.files()[paths.SYSTEM_USERS])
     # The controller would apply the new objects at once. A CustomResourceDefinition that an API server accepts just

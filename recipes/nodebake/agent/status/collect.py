@@ -15,7 +15,7 @@ from ..etcd import backup_target, backups
 from ..etcd import client as etcd
 from ..etcd.member import removal
 from ..helpers import send_logs
-from ..host import mirror, slots, systemd
+from ..host import data_disks, mirror, slots, systemd
 from ..host.identity import Machine, identity
 from ..host.mirror import Mirror
 from ..host.slots import RunningOs
@@ -99,6 +99,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     _check_operating_system(system, status)
     if "kubelet.service" in unit_names:
         status.warnings += apparmor.warnings(system)
+        status.warnings += data_disks.warnings(system)
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
     _check_addons(system, status)

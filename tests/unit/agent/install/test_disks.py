@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 from pathlib import Path
 from unittest.mock import Mock
@@ -12,6 +13,7 @@ import pytest
 from nodebake.agent.cli import disk as command
 from nodebake.agent.cli import main as cli
 from nodebake.agent.host import data_disks
+from nodebake.agent.install import disks, generation_store
 from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.builder.model.machine import DataDisk, MachineSettings
 from nodebake.builder.render.machine import settings_files
@@ -23,6 +25,7 @@ from tests.support.machine import Machine
 
 pytestmark = pytest.mark.needs("blkid", "mkfs.ext4")
 SIZE = 4 << 20
+UNIT = r"srv-my\x2ddata.mount"
 LOGINS = "/var/lib/kubelet/config.json"
 
 
@@ -33,8 +36,8 @@ def disk(machine: Machine) -> Path:
     return machine.path("/dev/vdb")
 
 
-def artifact(machine: Machine, release: str, mount_point: str = "/srv/my-data") -> Artifact:
-    settings = MachineSettings(disks=(DataDisk("/dev/vdb", "ext4", mount_point),))
+def artifact(machine: Machine, release: str, mount_point: str = "/srv/my-data", filesystem: str = "ext4") -> Artifact:
+    settings = MachineSettings(disks=(DataDisk("/dev/vdb", filesystem, mount_point),))
     files = settings_files(settings, runs_kubelet=True, runs_api_server=False)
     texts = {file.path: (file.data or b"").decode() for file in files}
     return machine.artifact(release, texts | ({LOGINS: "{}"} if mount_point == paths.KUBELET_DATA else {}))
@@ -172,15 +175,73 @@ def test_a_running_machine_keeps_the_disk_of_a_service(machine: Machine, disk: P
     assert machine.install(artifact(machine, "a", paths.ETCD_DATA)) == 0
 
 
-def test_a_rollback_drops_no_mounted_disk(machine: Machine, disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def label_link(machine: Machine, disk: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Add a disk with an update that is not confirmed yet. The disk is mounted while the returned link exists."""
     assert machine.install(machine.artifact("a")) == 0
-    assert machine.install(artifact(machine, "b")) == 0
-    with monkeypatch.context() as patch:
-        is_mount = Path.is_mount
-        patch.setattr(Path, "is_mount", lambda path: path.name == "my-data" or is_mount(path))
-        assert cli.main(["install", "--reason=rollback"]) == ExitCode.UNUSABLE_DISK
-    assert list(machine.path("/etc/systemd/system").glob("srv*"))
-    assert cli.main(["install", "--reason=rollback"]) == 0
+    generation_store.hold(machine.system)
+    assert machine.install(artifact(machine, "b"), Reason.UPDATE) == 0
+    [entry] = data_disks.listed(machine.system)
+    machine.write(entry.link, disk)
+    link = machine.path(entry.link)
+    is_mount = Path.is_mount
+    monkeypatch.setattr(Path, "is_mount", lambda path: link.exists() if path.name == "my-data" else is_mount(path))
+    return link
+
+
+def kubelet_requires_the_disk(machine: Machine) -> bool:
+    """Ask systemd how it would load the kubelet's unit at the next boot."""
+    folder = machine.path("/etc/systemd/system")
+    (folder / "kubelet.service").write_text("[Service]\nExecStart=/bin/true\n")
+    environment = os.environ | {"SYSTEMD_UNIT_PATH": f"{folder}:", "SYSTEMD_LOG_LEVEL": "debug"}
+    verify = ["systemd-analyze", "verify", "--man=no", "kubelet.service"]
+    dump = subprocess.run(verify, env=environment, capture_output=True, text=True).stdout
+    assert "Unit kubelet.service" in dump
+    return f"Requires: {UNIT}" in dump and f"After: {UNIT}" in dump
+
+
+@pytest.mark.needs("systemd-analyze")
+@pytest.mark.parametrize("reason", [Reason.UPDATE, Reason.REVERT, Reason.ROLLBACK])
+def test_a_mounted_disk_outlasts_its_entry(machine: Machine, label_link: Path, reason: Reason) -> None:
+    if reason == Reason.UPDATE:
+        assert machine.install(machine.artifact("c"), reason) == 0
+    elif reason == Reason.REVERT:
+        assert machine.revert() == 0
+    else:
+        assert cli.main(["install", "--reason=rollback"]) == 0
+    assert not data_disks.listed(machine.system)
+    assert kubelet_requires_the_disk(machine)
+
+    label_link.unlink()  # pods must not start without the disk
+    assert machine.install(machine.artifact("d")) == 0
+    assert kubelet_requires_the_disk(machine)
+
+    [warning] = data_disks.warnings(machine.system)
+    machine.path(shlex.split(warning.partition("sudo rm")[2])[0]).unlink()
+    assert not kubelet_requires_the_disk(machine)
+    assert not data_disks.warnings(machine.system)
+
+
+def test_a_kept_disk_can_get_its_entry_back(machine: Machine, label_link: Path) -> None:
+    assert machine.revert() == 0
+    assert machine.install(artifact(machine, "c")) == 0
+    assert not machine.path(paths.KEPT_DISKS).exists()
+
+
+def test_a_disk_with_a_new_label_is_not_kept(
+    machine: Machine, label_link: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    label_link.unlink()
+    monkeypatch.setattr(Path, "is_mount", lambda _: True)
+    disks.keep_mounted(machine.system, machine.artifact("c").node_files)
+    assert not data_disks.kept(machine.system)
+
+
+def test_no_other_disk_replaces_a_mounted_disk(
+    machine: Machine, label_link: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert machine.install(artifact(machine, "c", filesystem="xfs")) == ExitCode.UNUSABLE_DISK
+    assert "another disk is mounted there" in capsys.readouterr().err
 
 
 def test_a_rollback_checks_a_returning_disk_before_any_change(machine: Machine, disk: Path) -> None:
