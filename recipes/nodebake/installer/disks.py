@@ -69,6 +69,11 @@ class Disk(NamedTuple):
         facts = [self.path, f"{self.size / (1 << 30):.1f} GiB", self.model, self.serial and f"serial {self.serial}"]
         return ", ".join(filter(None, facts))
 
+    def may_have_plain_data(self, owner: str) -> bool:
+        """Return False only for a blank disk, and for the encrypted installation of this owner."""
+        is_encrypted = self.owner == owner and "crypto_LUKS" in self.summary
+        return not is_encrypted and not self.summary.startswith("empty")
+
     def bytes_read(self) -> int:
         return self._counter(2)
 

@@ -199,6 +199,20 @@ def _verify(console: Console, plan: Plan) -> Plan:
     return plan
 
 
+def _overwrite_plain_data(console: Console, plan: Plan) -> None:
+    """Fill used disks with zeros, because encryption leaves the old data in all blocks that are not written again."""
+    owner = disk_layout.esp_name(plan.seed.settings.marker)
+    used = [disk for disk in (*plan.targets, *plan.to_erase) if disk.may_have_plain_data(owner)]
+    # After a power cut, the marks keep an old mirror from starting, and make the installer overwrite the disks again.
+    for disk in used:
+        with reported_as(f"cannot write {disk.path}", _CHECK_DISK):
+            writing.erase(disk.path, disks.unfinished_mark(owner if disk in plan.targets else ""))
+    for disk in used:
+        console.say(f"  Overwriting the old data on {disk.path}. A large disk can take hours")
+        with reported_as(f"cannot write {disk.path}", _CHECK_DISK), console.progress(disk.size, disk.bytes_written):
+            writing.zero_out(disk.path)
+
+
 def _install(console: Console, plan: Plan) -> None:
     marker = plan.seed.settings.marker
     slot = {name: _BOOT_FILES / name for name in os_image.SLOT_FILES}
@@ -217,6 +231,8 @@ def _install(console: Console, plan: Plan) -> None:
 
     names = " and ".join(target.path for target in plan.targets)
     console.step(3, f"writing {names}")
+    if recovery_key:
+        _overwrite_plain_data(console, plan)
     for disk in plan.to_erase:
         with reported_as(f"cannot write {disk.path}", _CHECK_DISK):
             writing.erase(disk.path)

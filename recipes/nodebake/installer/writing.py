@@ -125,6 +125,12 @@ def erase(device: str, mbr: bytes = bytes(disks.MBR_BYTES)) -> None:
         run("partx", "--delete", device)
 
 
+def zero_out(device: str) -> None:
+    """Overwrite the rest of a disk after erase(). Unlike a discard, this guarantees that the blocks read as zeros."""
+    run("blkdiscard", "--force", "--zeroout", f"--offset={EMPTY_BYTES}", "--step=1G", device)
+    run("sync", device)  # the zeros must leave the disk's cache before the mark is removed
+
+
 def compare(folder: Path, files: Mapping[str, bytes | Path]) -> None:
     """Raise OSError unless a folder has these files."""
     for name, content in files.items():
