@@ -259,35 +259,6 @@ def test_shutdown_stops_services_cleanly(lab: Lab) -> None:
     machine.wait_booted()
 
 
-def receives(listener: Machine, speaker: Machine) -> bool:
-    """Return whether a UDP packet from the speaker reaches the listener.
-
-    Both must have each other in their ARP tables, because this tests one direction only.
-    """
-    listen = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 4000)); s.settimeout(3)"
-    process = listener.start("python3", "-c", f"{listen}; print('listening', flush=True); print(s.recv(9))")
-    assert process.stdout is not None and process.stdout.readline() == "listening\n"
-    speak = f"s.sendto(b'hello', ('{listener.node.address}', 4000))"
-    speaker.run("python3", "-c", f"import socket; s = socket.socket(type=socket.SOCK_DGRAM); {speak}")
-    return "hello" in process.communicate()[0]
-
-
-def test_a_disconnected_machine_is_unreachable_until_it_is_reconnected(lab: Lab) -> None:
-    machine = lab.machine("control-1")
-    other = lab.machine("worker-1")
-    assert reaches(machine, other.node) and receives(machine, other) and receives(other, machine)
-    machine.disconnect()
-    assert not receives(machine, other)
-    assert not receives(other, machine)
-    assert machine.run("cat /sys/class/net/nic0/carrier").stdout == "1\n"
-    machine.crash()
-    machine.power_on()
-    machine.wait_booted()
-    assert not reaches(other, machine.node), "a power cycle must not reconnect the machine"
-    machine.reconnect()
-    assert reaches(other, machine.node)
-
-
 def test_packets_to_the_outside_are_counted_by_machine_and_kind(lab: Lab) -> None:
     machine = lab.machine("control-1")
     before = set(lab.strays())

@@ -145,7 +145,7 @@ class Machine(ABC):
             )
         shutil.rmtree(self._folder)
 
-    # -- drives and cable ---------------------------------------------------------------------------------------------
+    # -- drives -------------------------------------------------------------------------------------------------------
 
     @abstractmethod
     def insert(self, iso: Path) -> None:
@@ -153,13 +153,6 @@ class Machine(ABC):
 
     @abstractmethod
     def eject(self, label: str) -> None: ...
-
-    def disconnect(self) -> None:
-        """Drop all frames of the machine until reconnect(), also after a power cycle. The cards keep their link."""
-        self._switch.set_forwarding(self.node, False)
-
-    def reconnect(self) -> None:
-        self._switch.set_forwarding(self.node, True)
 
     # -- programs and files -------------------------------------------------------------------------------------------
 

@@ -26,7 +26,6 @@ class Switch:
         self._networks = sorted({interface.network for node in cluster.nodes for interface in node.network.addresses})
         is_router = len({node.network.addresses[0].network for node in cluster.nodes}) > 1
         self.addresses = {network: self._address_in(network, is_router) for network in self._networks}
-        self._blocked_ports: set[str] = set()
         self._batch(
             f"link add {_BRIDGE} type bridge mcast_snooping 0",
             *(
@@ -66,13 +65,6 @@ class Switch:
         namespace = f"m{self._numbers[node.name]}"
         if self._namespaces.path(f"/run/netns/{namespace}").exists():
             self._batch(f"netns del {namespace}")
-
-    def set_forwarding(self, node: Node, forwarding: bool) -> None:
-        """Forward or drop all frames of a machine. Its cards keep their link, as they would on a broken switch."""
-        ports = self._ports(node)
-        blocked = self._blocked_ports
-        self._blocked_ports = blocked.difference(ports) if forwarding else blocked.union(ports)
-        self._namespaces.run(["nft", "-f", "-"], stdin=packet_filter.block(self._blocked_ports))
 
     def strays(self) -> list[Stray]:
         """Return the packets that the machines have sent to addresses outside of the cluster."""

@@ -1,4 +1,4 @@
-"""nftables rules for the lab's switch: count packets that leave the cluster's networks, and disconnect machines.
+"""nftables rules for the lab's switch: count packets that leave the cluster's networks.
 
 The rules see every packet that a machine sends. Dynamic sets in the kernel count the packets by machine, destination
 and port, so no packet is missed and the traffic is not slowed down.
@@ -7,7 +7,7 @@ and port, so no packet is missed and the traffic is not slowed down.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
@@ -57,20 +57,11 @@ def rules(networks: Iterable[IPv4Network], addresses: Iterable[IPv4Address], sub
         set kinds6 {{ typeof iifname . ip6 daddr . icmpv6 type; size 65535; flags dynamic; counter; }}
         set protocols6 {{ typeof iifname . ip6 daddr . ip6 nexthdr; size 65535; flags dynamic; counter; }}
         set arp_targets {{ typeof iifname . arp daddr ip; size 65535; flags dynamic; counter; }}
-        set blocked {{ typeof iifname; }}
         set frames {{ typeof iifname . ether type; size 65535; flags dynamic; counter; }}
         chain wire {{
             type filter hook prerouting priority -300;
             ether type vmap {{ ip : jump ipv4, ip6 : jump ipv6, arp : jump arp_requests }}
             ether type != {{ ip, ip6, arp }} update @frames {{ iifname . ether type }}
-        }}
-        chain block_in {{
-            type filter hook prerouting priority -200;
-            iifname @blocked drop
-        }}
-        chain block_out {{
-            type filter hook postrouting priority -200;
-            oifname @blocked drop
         }}
         chain ipv4 {{
             ip daddr @networks return
@@ -92,12 +83,6 @@ def rules(networks: Iterable[IPv4Network], addresses: Iterable[IPv4Address], sub
 
 def _join(elements: Iterable[object]) -> str:
     return ", ".join(sorted({str(element) for element in elements}))
-
-
-def block(ports: Collection[str]) -> str:
-    """Return input for `nft -f` that blocks these ports of the switch and unblocks all others."""
-    addition = f"add element bridge {_TABLE} blocked {{ {_join(ports)} }}\n" if ports else ""
-    return f"flush set bridge {_TABLE} blocked\n{addition}"
 
 
 LISTING = ("nft", "--json", "--numeric", "list", "table", "bridge", _TABLE)
