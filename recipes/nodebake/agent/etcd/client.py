@@ -11,13 +11,17 @@ import ssl
 import subprocess
 import urllib.error
 import urllib.request
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from nodebake.protocol.errors import AgentError
+
+from ..kube.client import Connection
 
 log = logging.getLogger(__name__)
 
@@ -129,12 +133,12 @@ class Member:
 
 def metrics(url: str = METRICS_URL) -> str:
     """Return the metrics of this machine's member, which need no key. Empty without an answer."""
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(url, timeout=_TIMEOUT_S) as response:
-            return str(response.read(4 << 20).decode(errors="replace"))
-    except (OSError, http.client.HTTPException):
+        with closing(Connection(url, None, _TIMEOUT_S)) as connection:
+            response = connection.exchange("GET", urlsplit(url).path, limit=4 << 20)
+    except OSError:
         return ""
+    return response.body.decode(errors="replace") if response.status == http.HTTPStatus.OK else ""
 
 
 def current_revision() -> int | None:
