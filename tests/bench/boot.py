@@ -207,7 +207,7 @@ def switch_on_empty(machine: Machine) -> None:
     machine.run(
         "tee /etc/systemd/system/nodebake-images.service.d/off.conf", stdin="[Unit]\nConditionPathExists=/none\n"
     )
-    machine.run(f"for unit in {names}; do systemctl disable $unit 2>/dev/null || true; done; sync")
+    machine.run(f"for unit in {names}; do systemctl disable --no-reload $unit 2>/dev/null || true; done; sync")
     machine.crash()
     machine.power_on()
     machine.wait(lambda: machine.run("systemctl is-system-running", check=False).stdout in _BOOTED, 60, "has booted")
