@@ -23,7 +23,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.archive import read_part
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.manifest import FILE_NAME, Manifest
+from nodebake.protocol.manifest import FILE_NAME, Manifest, Part
 from nodebake.protocol.payload import NODE_FILES, mount_point
 
 from ..host import files
@@ -33,6 +33,8 @@ from .artifact import Artifact, Reason, files_below, installed_files
 
 TREE = "tree"
 _COLLECTION_S = 30
+_VERIFIED = "verified"  # this file in a prepared update has the time at which the verification of its blobs began
+_VERIFIED_S = 300
 
 
 def linked(system: System, link: str) -> Artifact | None:
@@ -142,6 +144,24 @@ def prepared(system: System) -> Artifact | None:
     with suppress(OSError, ValueError, LookupError):
         return Artifact.read(system, system.path(paths.PREPARED_ARTIFACT))
     return None
+
+
+@contextmanager
+def verifying(update: Artifact) -> Iterator[None]:
+    """Record that the block has verified all blobs of a prepared update, unless the block raises."""
+    started = time.time()
+    yield
+    files.write_atomic(update.folder / _VERIFIED, str(started))
+
+
+def unverified_layers(update: Artifact) -> list[Part]:
+    """Return an update's layers, except those that were verified minutes ago and have not been written since."""
+    with suppress(OSError, ValueError):
+        verified_at = float((update.folder / _VERIFIED).read_text())
+        if 0 <= time.time() - verified_at < _VERIFIED_S:
+            changed_at = {layer: blobs.path(update.system, layer).stat().st_ctime for layer in update.payload.layers}
+            return [layer for layer in changed_at if changed_at[layer] >= verified_at]
+    return update.payload.layers
 
 
 def discard_prepared(system: System) -> None:

@@ -167,7 +167,7 @@ def _load(system: System, artifact: Artifact, reason: Reason) -> None:
         if not system.glob(f"{paths.BLOBS}/*"):
             _check_from_memory(system, artifact, reason)
         # An update has a time limit. Its preparation has verified the images, and containerd does so again.
-        parts = artifact.payload.layers if reason == Reason.UPDATE else artifact.payload.parts
+        parts = generation_store.unverified_layers(artifact) if reason == Reason.UPDATE else artifact.payload.parts
         media.obtain(system, artifact, blobs.missing(system, parts))
     layers.mount(system, artifact.payload.layers)
 
@@ -224,9 +224,11 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     for warning in network_checks.blocked_ports(system):  # a firewall may be the reason for an endless wait
         log.warning("WARNING: %s", warning)
     reported = _warn_about_network(system)
+    if reason == Reason.UPDATE:
+        services.wait_for_restarts([unit for unit in impact.restarted if unit in units])
     services.wait_until_healthy(system, progress)
     _warn_about_network(system, reported)  # the pod network exists only now
-    if reason != Reason.INSTALL:  # a new kubelet has waited for the images
+    if _may_lack_images(system, artifact, reason):
         services.import_images(units)
     progress.begin("clean")
     _clean_up(system, artifact)
@@ -235,6 +237,13 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     files.sync(system)
     system.path(paths.PENDING_ARTIFACT).unlink()
     log.info("%s (%s of cluster %s) is up and healthy", machine.node, machine.role, machine.cluster)
+
+
+def _may_lack_images(system: System, artifact: Artifact, reason: Reason) -> bool:
+    if reason == Reason.UPDATE:
+        healthy = generation_store.linked(system, paths.HEALTHY_ARTIFACT)
+        return healthy is None or healthy.payload != artifact.payload
+    return reason != Reason.INSTALL  # a new kubelet has waited for the images
 
 
 def _warn_about_network(system: System, reported: Collection[str] = ()) -> list[str]:

@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 _KERNEL_UNITS = ("systemd-modules-load.service", "systemd-sysctl.service")
 _STARTED_FIRST = ("kube-apiserver.service", "etcd.service", "nodebake-heal.service")
 _IMAGES = "nodebake-images.service"
+_JOB_POLL_S = 0.25
 _MAX_PAUSE_S = 15
 _PAUSE_FACTOR = 12  # a pause is at least this many times as long as the health check before it
 
@@ -126,6 +127,16 @@ def stop(units: Sequence[str]) -> None:
         run(["systemctl", "stop", NETWORK_POLICIES], seconds=120)
         for table in ("kube-network-policies", "nodebake-policies"):
             run([f"{paths.CURRENT_PAYLOAD}/bin/nft", "delete", "table", "inet", table])
+
+
+def wait_for_restarts(units: Sequence[str]) -> None:
+    """Give systemd some time to restart these units. An earlier health check would fail, and cause a long pause."""
+    deadline = time.monotonic() + _MAX_PAUSE_S
+    while units and time.monotonic() < deadline:
+        jobs = run(["systemctl", "list-jobs", "--no-legend", "--full"]).text
+        if set(jobs.split()).isdisjoint(units):
+            return
+        time.sleep(_JOB_POLL_S)
 
 
 def wait_until_healthy(

@@ -73,6 +73,7 @@ Restart=on-failure
 RestartSec=20
 """
 STABLE_S = 10  # how long a machine has to stay healthy after a restart, unless it is the canary
+_CHECK_PAUSE_S = 2
 _WATCHDOG_MARGIN_S = 60  # a step's own timeout comes first, because it gives a better reason
 _MAX_REASON = 300  # characters, so that the outcome of the rollback fits into the report too
 _REVERTED = "The machine was rolled back to its previous software, certificates and settings"
@@ -199,7 +200,10 @@ def start_unit(system: System) -> None:
         mounts = " ".join(map(mount_point, current.payload.layers[:2]))
         files.set_link(_boot_link(system), f"../{unit.name}")
         files.write_atomic(unit, _UNIT_TEXT.format(mounts=mounts, entry=current.payload.entry))
-        run(["systemctl", "daemon-reload"], seconds=120)
+        # systemd loads an unknown unit by itself, but may remember this unit with the command of an earlier agent.
+        loaded = run(["systemctl", "show", "--property=ExecStart", unit.name]).text
+        if f"={current.payload.entry} activate " not in loaded:
+            run(["systemctl", "daemon-reload"], seconds=120)
     run(["systemctl", "--no-block", "start", unit.name])
 
 
@@ -338,7 +342,8 @@ def _wait_until_stable(find_problem: Callable[[], HealthProblem | None], stable_
     while True:
         problem = find_problem()
         now = time.monotonic()
-        if problem is None and now - healthy_since >= stable_time:
+        remaining_s = healthy_since + stable_time - now
+        if problem is None and remaining_s <= 0:
             return
         if problem is not None:
             log.debug("this machine is not healthy yet: %s", problem.text)
@@ -348,7 +353,7 @@ def _wait_until_stable(find_problem: Callable[[], HealthProblem | None], stable_
                 raise UnprovenError(f"the machine keeps the change, but after {timeout} s {problem.text}")
             if problem.is_local:
                 healthy_since = now
-        time.sleep(2)
+        time.sleep(_CHECK_PAUSE_S if problem else min(_CHECK_PAUSE_S, remaining_s))
 
 
 def _revert(system: System, activation: Activation) -> str:

@@ -47,6 +47,8 @@ log = logging.getLogger(__name__)
 _MAX_RETRY_S = 3
 _NEWS_S = 0.1  # seconds until a new phase is reported
 _ACTIVATING_POLL_S = 2
+_STORE_POLL_S = 0.25
+_STORE_NEWS_S = 3  # seconds after a change of the content store in which a change of the rollout is likely
 _HEALTH_S = 3  # seconds for which the result of a health check is reported
 _WITHOUT_ETCD = ("worker", "load-balancer")  # these roles learn the cluster's generation from rollouts
 _NOT_CHECKED = "the machine has not checked its health since the rollout became active"
@@ -60,22 +62,24 @@ def main() -> None:
     system.path(paths.UPDATE_FOLDER).mkdir(mode=0o700, exist_ok=True)
     console = Console(system) if slots.running(system) else None  # the console of another Linux is not Nodebake's
     monitor = HealthMonitor(system, console)
-    loops = {"check for cluster updates": Follower(system, machine, monitor).reconcile}
-    loops["check and show this machine's health"] = monitor.refresh
+    rollout_loops = {"check for cluster updates": Follower(system, machine, monitor).reconcile}
+    loops = {"check and show this machine's health": monitor.refresh}
     loops["collect this machine's metrics"] = Snapshot(system, monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
-        loops["coordinate cluster updates"] = _LazyCoordinator(system, machine.node).reconcile
+        rollout_loops["coordinate cluster updates"] = _LazyCoordinator(system, machine.node).reconcile
     elif machine.role == "etcd":
         loops["compare this machine with the cluster's generation"] = partial(check_etcd_machine, system)
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
+    sleep = partial(_sleep_until_news, system) if machine.role == "control-plane" else time.sleep
+    threads += [Thread(target=_repeat, args=(*loop, sleep), daemon=True) for loop in rollout_loops.items()]
     for thread in threads:
         thread.start()
     while all(thread.is_alive() for thread in threads):
         time.sleep(10)
 
 
-def _repeat(action: str, reconcile: Callable[[], float]) -> NoReturn:
+def _repeat(action: str, reconcile: Callable[[], float], sleep: Callable[[float], None] = time.sleep) -> NoReturn:
     """Call a function forever. The function returns the seconds until its next call."""
     retries = RetryLoop(action, maximum=_MAX_RETRY_S)
     while True:
@@ -84,7 +88,20 @@ def _repeat(action: str, reconcile: Callable[[], float]) -> NoReturn:
             retries.succeeded()
         except (OSError, AgentError) as error:
             delay = retries.failed(error)
-        time.sleep(delay)
+        sleep(delay)
+
+
+def _sleep_until_news(system: System, seconds: float) -> None:
+    """Sleep, but only briefly if this control plane's content store has just changed.
+
+    The store gets an entry just before an update is offered, starts or finishes. Watching its folder needs no request.
+    """
+    due = time.monotonic() + seconds
+    while (remaining_s := due - time.monotonic()) > 0:
+        time.sleep(min(remaining_s, _STORE_POLL_S))
+        with suppress(OSError):
+            if 0 <= time.time() - system.path(paths.CONTENT_STORE).stat().st_mtime < _STORE_NEWS_S:
+                return
 
 
 class _LazyCoordinator:

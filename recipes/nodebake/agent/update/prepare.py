@@ -95,9 +95,10 @@ def stage(
 ) -> Artifact:
     """Store this machine's next generation, and download the blobs that the machine lacks. Raise like prepare()."""
     artifact = generation_store.prepare(system, manifest.manifest_of(name), node_files)
-    if missing := blobs.missing(system, artifact.payload.parts):
-        with _downloading(system, manifest, missing, control_planes, paths.BLOBS) as urls:
-            blobs.download(system, missing, urls)
+    with generation_store.verifying(artifact):
+        if missing := blobs.missing(system, artifact.payload.parts):
+            with _downloading(system, manifest, missing, control_planes, paths.BLOBS) as urls:
+                blobs.download(system, missing, urls)
     return artifact
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, suppress
 from unittest.mock import Mock
 
 import pytest
@@ -173,3 +174,45 @@ def test_the_installed_artifact_repairs_its_generation(machine: Machine, name: s
     damaged.unlink()
     damaged.touch()
     assert machine.install(machine.artifact("a")) == 0 and machine.state() == before
+
+
+@pytest.mark.parametrize(
+    ("written_s", "age_s", "is_read"),
+    [(-1, 10, False), (1, 10, True), (-1, 400, True), (-1, -10, True)],
+    ids=["recent", "written since", "old", "clock set back"],
+)
+def test_an_update_reads_its_layers_again_unless_they_were_just_verified(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, written_s: int, age_s: int, is_read: bool
+) -> None:
+    machine.install(machine.artifact("a"))
+    update = prepare(machine, "b")
+    layer = update.payload.layers[-1]
+    clock = Mock(wraps=time)
+    clock.time.return_value = blobs.path(machine.system, layer).stat().st_ctime - written_s
+    monkeypatch.setattr(generation_store, "time", clock)
+    with generation_store.verifying(update):
+        clock.time.return_value += age_s
+    missing = Mock(wraps=blobs.missing)
+    monkeypatch.setattr(blobs, "missing", missing)
+    assert machine.install(update, Reason.UPDATE) == 0
+    assert (layer in missing.call_args.args[1]) == is_read
+
+
+def test_neither_an_earlier_nor_a_failed_verification_counts(machine: Machine) -> None:
+    with generation_store.verifying(prepare(machine, "a")):
+        pass
+    update = prepare(machine, "b")
+    with suppress(OSError), generation_store.verifying(update):
+        raise OSError
+    assert generation_store.unverified_layers(update) == update.payload.layers
+
+
+@pytest.mark.parametrize(("release", "imports"), [("a", False), ("b", True)])
+def test_an_update_waits_for_images_only_with_another_payload(
+    machine: Machine, services: Mock, release: str, imports: bool
+) -> None:
+    machine.install(machine.artifact("a"))
+    services.reset_mock()
+    assert machine.install(machine.artifact(release, {KEY: "renewed"}), Reason.UPDATE) == 0
+    services.wait_until_healthy.assert_called_once()
+    assert services.import_images.called == imports

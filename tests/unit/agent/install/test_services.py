@@ -13,6 +13,7 @@ from nodebake.agent.install import services
 from nodebake.agent.install.progress_log import ProgressLog
 from nodebake.protocol.paths import FIRST_BOOT_JOURNAL
 from nodebake.protocol.restarts import Impact
+from tests.support.follower import Clock
 
 
 @pytest.fixture
@@ -105,3 +106,19 @@ def test_units_of_the_operating_system_restart_only_if_their_files_change(monkey
     assert restarts(Impact(["kubelet.service"])) == []
     units = ["systemd-sysctl.service", "systemd-timesyncd.service"]
     assert restarts(Impact(units, ["ssh.service"])) == [*units, "ssh.service"]
+
+
+@pytest.mark.parametrize(("restart_s", "waited_s"), [(0, 0), (2, 2), (1000, 15)])
+def test_the_wait_for_restarts_ends_with_their_jobs(
+    monkeypatch: pytest.MonkeyPatch, restart_s: int, waited_s: int
+) -> None:
+    clock = Clock()
+
+    def list_jobs(command: list[str]) -> CommandResult:
+        unit = "kubelet" if clock.now < restart_s else "other"
+        return CommandResult(f"71 {unit}.service start running\n", 0)
+
+    monkeypatch.setattr(services, "time", clock)
+    monkeypatch.setattr(services, "run", list_jobs)
+    services.wait_for_restarts(["kubelet.service"])
+    assert clock.now == waited_s
