@@ -1,4 +1,4 @@
-"""Apply small changes to six machines in the lab. Measure the bundle's size, the time, and which daemons restart."""
+"""Apply small changes to six machines in the lab. Compare the times with those of the previous release."""
 
 from __future__ import annotations
 
@@ -6,17 +6,23 @@ import json
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean
 
 from nodebake.builder.lab import host
 from nodebake.builder.lab.lab import Lab
+from tests.bench import table
+from tests.bench.measure import Goal, sync_pending
 from tests.conftest import ROOT, Project
-from tests.lab import checks
+from tests.lab import checks, previous_release
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry, invocations, restarted_since
 
 CLUSTER = "ha"
+RESULTS = ROOT / "build" / "bench"
 MAX_BYTES = 2_000_000
 MAX_SECONDS = 30
 NEW_WORKER = 'pools: [{name: new, role: worker, count: 1, firstAddress: 192.168.10.31, macs: ["52:54:00:00:10:1f"]}]'
@@ -36,55 +42,96 @@ class Measurement:
     seconds: float
     restarted: set[tuple[str, str]]
 
-    def row(self, change: str, is_met: bool) -> str:
-        daemons = ", ".join(sorted({service for _, service in self.restarted})) or "nothing"
-        result = "met" if is_met else "**missed**"
-        return f"| {change} | {self.size / 1e6:.2f} MB | {self.seconds:.0f} s | {daemons} | {result} |"
-
 
 def main(build_host: str) -> None:
-    """Print a table, and write it to build/bench/updates.md. Exit with an error if a goal is missed."""
+    """Print the tables, and write them to build/bench/updates.md. Exit with an error if a goal is missed."""
     host.prepare()
-    results = ROOT / "build" / "bench"
-    results.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="project-", dir=results) as folder:
-        bake = Baker(Path(folder))
-        write_object(bake.project, "before")
-        bake.write(CLUSTER, "extraObjects: [objects.yaml]")
-        bake.run(CLUSTER)
-        with switched_on(bake, CLUSTER) as lab:
-            install(lab)
-            rows = measure_changes(lab, bake.project)
-    text = "\n".join(
-        ["| change | bundle | time | restarted | goal |", "|---|---|---|---|---|", *rows, "", build_host, ""]
-    )
-    (results / "updates.md").write_text(text)
+    with new_site() as bake, running(bake) as lab:
+        objects = change_object(lab, bake.project)
+        setting = change_setting(lab, bake.project)
+        new_worker = add_worker(lab, bake.project)
+        kubelets = {(node.name, "kubelet") for node in lab.cluster.kubelets}
+    with new_site() as bake, previous_release.installed(bake.project), running(bake) as lab:
+        old_objects = change_object(lab, bake.project)
+        old_setting = change_setting(lab, bake.project)
+    release = f"release {previous_release.VERSION}"
+    goals = [
+        Goal("a changed object", mean_seconds(objects), mean_seconds(old_objects), 0.6, release),
+        Goal("maxPods", setting.seconds, old_setting.seconds, 0.85, release),
+        Goal("a new worker", new_worker.seconds, MAX_SECONDS, 1, "the goal"),
+    ]
+    lines = [*table.rows(goals), "", "| change | bundle | restarted | goal |", "|---|---|---|---|"]
+    lines += [effect_row("a changed object", result, set()) for result in objects]
+    lines += [effect_row("maxPods", setting, kubelets), effect_row("a new worker", new_worker, set())]
+    text = "\n".join([*lines, "", build_host, ""])
+    (RESULTS / "updates.md").write_text(text)
     print(text, end="")
     if "missed" in text:
         sys.exit(1)
 
 
-def measure_changes(lab: Lab, project: Project) -> list[str]:
-    """Apply the changes one after the other. Check that each has arrived, and return the table's rows."""
-    lab.wait(lambda: checks.get(lab, "configmap", "measured"), BOOT, "the cluster has the object")
-    write_object(project, "after")
-    changed_object = update(lab, project)
-    lab.wait(lambda: checks.get(lab, "configmap", "measured")["data"] == {"value": "after"}, 60, "the object is new")
+def mean_seconds(results: list[Measurement]) -> float:
+    return mean(result.seconds for result in results)
 
-    tokens = bootstrap_tokens(lab)
-    new_worker = update(lab, project, NEW_WORKER)
-    lab.wait(lambda: bootstrap_tokens(lab) - tokens, 60, "the cluster has the new worker's token")
 
-    setting = update(lab, project, "kubelet: {maxPods: 90}")
+def effect_row(change: str, result: Measurement, expected_restarts: set[tuple[str, str]]) -> str:
+    daemons = ", ".join(sorted({service for _, service in result.restarted})) or "nothing"
+    is_met = result.size < MAX_BYTES and result.restarted == expected_restarts
+    return f"| {change} | {result.size / 1e6:.2f} MB | {daemons} | {'met' if is_met else '**missed**'} |"
+
+
+@contextmanager
+def new_site() -> Iterator[Baker]:
+    """Yield a temporary copy of the project with the cluster file."""
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="project-", dir=RESULTS) as folder:
+        bake = Baker(Path(folder))
+        write_object(bake.project, "installed")
+        bake.write(CLUSTER, "extraObjects: [objects.yaml]")
+        yield bake
+
+
+@contextmanager
+def running(bake: Baker) -> Iterator[Lab]:
+    """Build and install the cluster, and yield its lab when the add-ons have started."""
+    bake.run(CLUSTER)
+    with switched_on(bake, CLUSTER) as lab:
+        install(lab)
+        wait_for_object(lab, "installed")
+        lab.wait(lambda: has_addons(lab), BOOT, "each Deployment has a ready pod")
+        yield lab
+
+
+def has_addons(lab: Lab) -> bool:
+    return all(item["status"].get("readyReplicas") for item in checks.items(lab, "deployments", "--all-namespaces"))
+
+
+def change_object(lab: Lab, project: Project) -> list[Measurement]:
+    """Measure twice, because the moment at which the machines poll changes the time by seconds."""
+    results = []
+    for value in ("first", "second"):
+        write_object(project, value)
+        results.append(update(lab, project))
+        wait_for_object(lab, value)
+    return results
+
+
+def change_setting(lab: Lab, project: Project) -> Measurement:
+    result = update(lab, project, "kubelet: {maxPods: 90}")
     for node in lab.cluster.kubelets:
         checks.wait_max_pods(lab, node.name, 90)
+    return result
 
-    kubelets = {(node.name, "kubelet") for node in lab.cluster.kubelets}
-    rows = [
-        result.row(change, result.size < MAX_BYTES and result.seconds <= MAX_SECONDS and not result.restarted)
-        for change, result in (("a changed object", changed_object), ("a new worker", new_worker))
-    ]
-    return [*rows, setting.row("maxPods", setting.size < MAX_BYTES and setting.restarted == kubelets)]
+
+def add_worker(lab: Lab, project: Project) -> Measurement:
+    tokens = bootstrap_tokens(lab)
+    result = update(lab, project, NEW_WORKER)
+    lab.wait(lambda: bootstrap_tokens(lab) - tokens, 60, "the cluster has the new worker's token")
+    return result
+
+
+def wait_for_object(lab: Lab, value: str) -> None:
+    lab.wait(lambda: checks.get(lab, "configmap", "measured")["data"] == {"value": value}, BOOT, f"the {value} object")
 
 
 def update(lab: Lab, project: Project, *lines: str) -> Measurement:
@@ -95,11 +142,12 @@ def update(lab: Lab, project: Project, *lines: str) -> Measurement:
     for machine in lab.machines.values():
         wait_healthy(machine)
     daemons = invocations(lab)
+    sync_pending()
     started = time.monotonic()
     with_times = f'nodebake update {bundle} --yes | while read -r line; do echo "$SECONDS s: $line"; done'
     output = plane.run("bash", "-o", "pipefail", "-c", with_times, timeout=WHOLE).stdout
     seconds = time.monotonic() - started
-    print(output, file=sys.stderr, flush=True)
+    print(f"{output}total: {seconds:.1f} s\n", file=sys.stderr, flush=True)
     return Measurement(iso.stat().st_size, seconds, restarted_since(lab, daemons))
 
 
