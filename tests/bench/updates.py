@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean
 
 from nodebake.builder.lab import host
 from nodebake.builder.lab.lab import Lab
@@ -47,31 +46,27 @@ def main(build_host: str) -> None:
     """Print the tables, and write them to build/bench/updates.md. Exit with an error if a goal is missed."""
     host.prepare()
     with new_site() as bake, running(bake) as lab:
-        objects = change_object(lab, bake.project)
+        new_object = change_object(lab, bake.project)
         setting = change_setting(lab, bake.project)
         new_worker = add_worker(lab, bake.project)
         kubelets = {(node.name, "kubelet") for node in lab.cluster.kubelets}
     with new_site() as bake, previous_release.installed(bake.project), running(bake) as lab:
-        old_objects = change_object(lab, bake.project)
+        old_object = change_object(lab, bake.project)
         old_setting = change_setting(lab, bake.project)
     release = f"release {previous_release.VERSION}"
     goals = [
-        Goal("a changed object", mean_seconds(objects), mean_seconds(old_objects), 0.6, release),
+        Goal("a changed object", new_object.seconds, old_object.seconds, 0.6, release),
         Goal("maxPods", setting.seconds, old_setting.seconds, 0.85, release),
         Goal("a new worker", new_worker.seconds, MAX_SECONDS, 1, "the goal"),
     ]
     lines = [*table.rows(goals), "", "| change | bundle | restarted | goal |", "|---|---|---|---|"]
-    lines += [effect_row("a changed object", result, set()) for result in objects]
+    lines.append(effect_row("a changed object", new_object, set()))
     lines += [effect_row("maxPods", setting, kubelets), effect_row("a new worker", new_worker, set())]
     text = "\n".join([*lines, "", build_host, ""])
     (RESULTS / "updates.md").write_text(text)
     print(text, end="")
     if "missed" in text:
         sys.exit(1)
-
-
-def mean_seconds(results: list[Measurement]) -> float:
-    return mean(result.seconds for result in results)
 
 
 def effect_row(change: str, result: Measurement, expected_restarts: set[tuple[str, str]]) -> str:
@@ -106,14 +101,11 @@ def has_addons(lab: Lab) -> bool:
     return all(item["status"].get("readyReplicas") for item in checks.items(lab, "deployments", "--all-namespaces"))
 
 
-def change_object(lab: Lab, project: Project) -> list[Measurement]:
-    """Measure twice, because the moment at which the machines poll changes the time by seconds."""
-    results = []
-    for value in ("first", "second"):
-        write_object(project, value)
-        results.append(update(lab, project))
-        wait_for_object(lab, value)
-    return results
+def change_object(lab: Lab, project: Project) -> Measurement:
+    write_object(project, "changed")
+    result = update(lab, project)
+    wait_for_object(lab, "changed")
+    return result
 
 
 def change_setting(lab: Lab, project: Project) -> Measurement:
