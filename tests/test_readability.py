@@ -16,8 +16,8 @@ STANDALONE = "recipes/nodebake/agent/install/fetch.py"  # runs before the payloa
 
 
 @cache
-def _parse(path: Path) -> ast.Module:
-    return ast.parse(path.read_text())
+def _nodes(path: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(path.read_text())))
 
 
 def syntax_nodes(*folders: str) -> Iterator[tuple[str, ast.AST]]:
@@ -25,7 +25,7 @@ def syntax_nodes(*folders: str) -> Iterator[tuple[str, ast.AST]]:
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
             name = path.relative_to(ROOT).as_posix()
-            for node in ast.walk(_parse(path)):
+            for node in _nodes(path):
                 yield name, node
 
 

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from ipaddress import IPv4Network
 from pathlib import Path
 from secrets import token_hex
@@ -379,7 +380,11 @@ def gzipped(data: bytes) -> str:
     return base64.b64encode(gzip.compress(data)).decode()
 
 
-BOMB = gzipped(bytes(400 << 20))
+@cache  # as a constant, it would cost each worker seconds while pytest collects the tests
+def bomb() -> str:
+    return gzipped(bytes(400 << 20))
+
+
 NESTED = gzipped(b"[" * 500_000)
 
 
@@ -387,8 +392,8 @@ NESTED = gzipped(b"[" * 500_000)
     "changes",
     [
         {"data": {"applied": None}},
-        *({"binaryData": {"inventory.json.gz": value}} for value in (None, "x", BOMB, NESTED, gzipped(b"[]"))),
-        *({"binaryData": {"refused.json.gz": value}} for value in (None, "x", BOMB, NESTED, gzipped(b"[]"))),
+        *({"binaryData": {"inventory.json.gz": value}} for value in (None, "x", NESTED, gzipped(b"[]"))),
+        *({"binaryData": {"refused.json.gz": value}} for value in (None, "x", NESTED, gzipped(b"[]"))),
         {"binaryData": {"inventory.json.gz": gzipped(b"[]" * 99)[:-12]}},
         {"binaryData": {"inventory.json.gz": packed(installBy="2027-02-21T12:00:00")}},
         {"binaryData": {"inventory.json.gz": packed(approval="anybody")}},
@@ -396,6 +401,15 @@ NESTED = gzipped(b"[" * 500_000)
     ],
 )
 def test_a_damaged_config_map_is_ignored(changes: Json) -> None:
+    assert_config_map_is_ignored(changes)
+
+
+@pytest.mark.parametrize("key", ["inventory.json.gz", "refused.json.gz"])
+def test_a_config_map_with_a_gzip_bomb_is_ignored(key: str) -> None:
+    assert_config_map_is_ignored({"binaryData": {key: bomb()}})
+
+
+def assert_config_map_is_ignored(changes: Json) -> None:
     config_map = inventory_configmap.config_map(inventory_configmap.InventoryRecord(INVENTORY))
     for part, values in changes.items():
         config_map[part] = {key: value for key, value in {**config_map[part], **values}.items() if value is not None}
@@ -1486,7 +1500,7 @@ def test_a_damaged_inventory_is_replaced(plane: Stand) -> None:
     forged = inventory.parse(document(samples.ha(), generation=10**9))
     whole = inventory_configmap.config_map(inventory_configmap.InventoryRecord(forged))
     hostile = {
-        "a bomb": {**whole, "binaryData": {"inventory.json.gz": BOMB, "refused.json.gz": BOMB}},
+        "a bomb": {**whole, "binaryData": {"inventory.json.gz": bomb(), "refused.json.gz": bomb()}},
         "nested deeply": {**whole, "binaryData": {"inventory.json.gz": NESTED}},
         "empty": {"apiVersion": "v1", "kind": "ConfigMap", "metadata": whole["metadata"]},
     }

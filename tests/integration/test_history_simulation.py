@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import shutil
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 import pytest
 
+from nodebake.builder.tasks import inputs
 from tests.support.history_simulation import Site
 
 SITUATIONS = {
@@ -26,7 +28,10 @@ SITUATIONS = {
 
 
 @pytest.mark.parametrize("sites", [4, pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])])
-def test_the_cluster_only_fast_forwards_and_removes_only_with_consent(tmp_path: Path, sites: int) -> None:
+def test_the_cluster_only_fast_forwards_and_removes_only_with_consent(
+    tmp_path: Path, sites: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inputs, "digest_of_overlays", cache(inputs.digest_of_overlays))  # no event changes them
     outcomes = Counter[str]()
     for seed in range(sites):
         folder = tmp_path / f"seed-{seed}"

@@ -320,7 +320,7 @@ def test_image_archives_beyond_the_limits_are_rejected(tmp_path: Path, monkeypat
         return caught.value.problem
 
     assert "nested" in rejection({**valid, "index.json": b"[" * 100_000})
-    assert "archive bomb" in rejection({**valid, "zeros": bytes(400 << 20)}, compressed=True)
+    assert "archive bomb" in rejection({**valid, "zeros": bytes(20 << 20)}, compressed=True)
     assert "more than 1000 members" in rejection({**valid, **{f"f{number}": b"" for number in range(1000)}})
     index = json.loads(valid["index.json"])
     assert "more than 2000 JSON documents" in rejection(

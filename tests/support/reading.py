@@ -26,7 +26,6 @@ YAML = re.compile(r"/etc/(kubernetes|nodebake/objects)/.*\.(yaml|conf)|(user|met
 INI = re.compile(r"/etc/systemd/.*\.(service|timer|conf)")
 # Digests, and IDs that are made from digests. They change with every byte of an artifact, so replaced() masks them.
 _FOLLOWS = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{16}\b|\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
-_SHORTEST_ID = 16  # characters
 
 
 @lru_cache(maxsize=1024)
@@ -188,15 +187,32 @@ def replaced(tree: Any, changes: Mapping[str, str]) -> Any:
     """
     if isinstance(tree, str):
         return leaf(_swapped(tree, changes))
+    if isinstance(tree, dict):
+        return {_swapped(key, changes): replaced(item, changes) for key, item in tree.items()}
+    if isinstance(tree, tuple) and not any(old in _all_text(tree) for old in changes):
+        return _masked_tuple(tree)
     if isinstance(tree, (list, tuple)):
         return type(tree)([replaced(item, changes) for item in tree])
-    if isinstance(tree, Mapping):
-        return {_swapped(key, changes): replaced(item, changes) for key, item in tree.items()}
     return tree
+
+
+@lru_cache(maxsize=10_000)
+def _all_text(tree: object) -> str:
+    return " ".join(map(_all_text, tree)) if isinstance(tree, tuple) else str(tree)
+
+
+@lru_cache(maxsize=10_000)  # most words are in tuples, and a change concerns few of them
+def _masked_tuple(tree: tuple[Any, ...]) -> tuple[Any, ...]:
+    return tuple(replaced(item, {}) for item in tree)
 
 
 def _swapped(text: str, changes: Mapping[str, str]) -> str:
     """Apply the changes to one text. This runs for each word of each file, so it avoids needless searches."""
-    if any(map(text.__contains__, changes)):
+    if changes and any(map(text.__contains__, changes)):
         text = re.sub("|".join(map(re.escape, changes)), lambda match: changes[match[0]], text)
-    return _FOLLOWS.sub("#", text) if len(text) >= _SHORTEST_ID else text
+    return _masked(text)
+
+
+@lru_cache(maxsize=10_000)
+def _masked(text: str) -> str:
+    return _FOLLOWS.sub("#", text)

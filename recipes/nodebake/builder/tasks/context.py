@@ -61,7 +61,7 @@ class Build:
         default = "locked" if self.host.imported else self.cluster.packages
         return (self.debian or default) == "current"
 
-    @cached_property
+    @property
     def code(self) -> str:
         return source_code()
 

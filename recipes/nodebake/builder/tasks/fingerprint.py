@@ -7,6 +7,7 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from datetime import date, timedelta
+from functools import cache
 from importlib.metadata import version
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -70,6 +71,7 @@ def stamp(path: Path) -> tuple[str, int, int]:
     return str(path), stat.st_size, stat.st_mtime_ns
 
 
+@cache  # a process keeps the code that it has loaded
 def source_code() -> str:
     """Return the digest of the source code, data files and libraries that build the artifacts."""
     libraries = {name: version(name) for name in LIBRARIES}

@@ -68,9 +68,9 @@ def test_the_digest_of_the_source_code_covers_what_the_build_uses(
     file = tmp_path / name
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text("old")
-    before = source_code()
+    before = source_code.__wrapped__()
     file.write_text("new")
-    assert (source_code() != before) is changes
+    assert (source_code.__wrapped__() != before) is changes
 
 
 def test_the_program_that_node_files_contain_is_a_source_file() -> None:
