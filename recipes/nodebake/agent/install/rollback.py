@@ -25,6 +25,7 @@ _PRESERVED_LINES = {
     paths.NODE_ENV: ("APISERVER_AUTHORIZATION=",),  # denies machines
     paths.BOOTSTRAP_KUBECONFIG: ("    token:", "    certificate-authority-data:"),
 }
+_UPLOAD_UNIT = "/etc/systemd/system/nodebake-upload.service"
 _LISTINGS = (paths.SETTINGS, paths.MACHINE_SETTINGS)
 # Patterns of the node files that are rolled back, besides those that the listings name.
 CONFIGURATION = (
@@ -86,6 +87,8 @@ def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
     artifact = previous.copy_to(folder)
     remove_credentials(artifact)  # they are still there if the newest generation is not confirmed
     settings = _listed_settings(previous) | _listed_settings(newest)
+    if artifact.node_files.exists(_UPLOAD_UNIT) and not artifact.node_files.exists(paths.BACKUP_TARGET):
+        settings.discard(paths.BACKUP_TARGET)  # the previous file counted as a credential, so the newest file stays
     for path, source in files_below(newest.node_files.root).items():
         target = artifact.node_files.path(path)
         if not _is_configuration(path, settings):
