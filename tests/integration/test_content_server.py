@@ -238,7 +238,7 @@ def test_a_client_that_does_not_read_loses_its_connection(start: Start) -> None:
     assert len(read_until_closed(connection)) < 32 << 20
 
 
-def test_only_administrators_send_several_requests_on_one_connection(start: Start) -> None:
+def test_only_administrators_keep_their_connection_after_a_download(start: Start) -> None:
     clients = start()
     for user, second_status in ((ADMIN, 200), (NODE, 0), ("", 0)):
         connection = clients.tls(user)

@@ -8,7 +8,7 @@ import json
 import logging
 import ssl
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -18,6 +18,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.errors import AgentError
 
+from ..host.connections import has_expired
 from ..kube.client import Connection
 from .index import parse_entries
 
@@ -60,7 +61,7 @@ def local_client(timeout_s: float = 3600) -> Client:
 
 
 class Client:
-    """A thread-safe client. All methods raise ContentError if a request fails.
+    """A client that is thread-safe, except for poll() and close(). All methods raise ContentError if a request fails.
 
     Args:
         address: IP address of the control plane.
@@ -74,6 +75,8 @@ class Client:
         self._context = context
         self._timeout_s = timeout_s
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._url = f"https://{address}:{CONTENT_PORT}"
+        self._kept: Connection | None = None
 
     def waiting_for(self, size: int) -> Client:
         """Return a client for requests that the service answers only after it has copied `size` bytes."""
@@ -83,38 +86,31 @@ class Client:
 
     def stream(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> Iterator[bytes]:
         """Send a request, and yield the parts of the answer."""
-        url = f"https://{self.address}:{CONTENT_PORT}"
-        log.debug("sending the request %s %s%s", method, url, path)
-        try:
-            with closing(Connection(url, self._context, _CONNECT_TIMEOUT_S)) as connection:
-                connection.connect()
-                connection.sock.settimeout(self._timeout_s)
-                connection.request(method, path, body, self._headers)
-                response = connection.getresponse()
-                if response.status < HTTPStatus.MULTIPLE_CHOICES:
-                    yield from parts_of(response)
-                    if response.length:  # read() does not report that the connection was closed too early
-                        raise http.client.IncompleteRead(b"", response.length)
-                    return
-                message = self._error_message(response)
-        except (OSError, http.client.HTTPException, ValueError) as error:
-            raise ContentError(
-                f"the service nodebake-content on the control plane {self.address} does not answer: {error}"
-            ) from error
-        raise NotFoundError(message) if response.status == HTTPStatus.NOT_FOUND else ContentError(message)
+        with self._reporting_errors(), closing(self._connect()) as connection:
+            yield from self._parts(self._request(connection, method, path, body))
 
     def send(self, method: str, path: str, body: bytes | Iterable[bytes] | None = None) -> bytes:
-        """Send a request, and return the whole answer. Its size is limited, because some peers are not verified."""
-        answer = bytearray()
-        for part in self.stream(method, path, body):
-            answer += part
-            if len(answer) > _MAX_ANSWER_BYTES:
-                raise ContentError(f"cannot read the answer of the control plane {self.address}: it is too large")
-        return bytes(answer)
+        """Send a request, and return the whole answer."""
+        return self._join(self.stream(method, path, body))
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send JSON, and return the answer's JSON."""
         return json.loads(self.send(method, path, json.dumps(body).encode()) or "null")
+
+    def poll(self, path: str, body: object) -> Any:
+        """POST like call(), but keep the connection if the service allows that. The request may arrive twice."""
+        try:
+            with self._reporting_errors(), self._post_on_kept(path, json.dumps(body).encode()) as response:
+                answer = self._join(self._parts(response))
+        except ContentError:
+            self.close()  # otherwise the next request could get a late answer to this request
+            raise
+        return json.loads(answer)
+
+    def close(self) -> None:
+        """Close the connection that poll() has kept."""
+        if self._kept:
+            self._kept.close()
 
     def stored_blobs(self) -> set[str]:
         """Return the digests that a new entry may list without an upload. The store refuses a lost blob."""
@@ -125,6 +121,59 @@ class Client:
 
     def _lost_blobs(self) -> set[str]:
         return set(self.call("GET", "/usage")["lost_blobs"])
+
+    def _post_on_kept(self, path: str, body: bytes) -> http.client.HTTPResponse:
+        try:
+            if self._kept and isinstance(self._kept.sock, ssl.SSLSocket) and not has_expired(self._kept.sock):
+                return self._request(self._kept, "POST", path, body)
+        except OSError as error:
+            if isinstance(error, TimeoutError) and not error.errno:  # with an errno, TCP's keepalive gave up earlier
+                raise
+            log.debug("the kept connection to %s has ended: %s", self.address, error)
+        self.close()
+        self._kept = self._connect()
+        return self._request(self._kept, "POST", path, body)
+
+    def _connect(self) -> Connection:
+        connection = Connection(self._url, self._context, _CONNECT_TIMEOUT_S)
+        connection.connect()
+        connection.sock.settimeout(self._timeout_s)
+        return connection
+
+    def _request(
+        self, connection: Connection, method: str, path: str, body: bytes | Iterable[bytes] | None
+    ) -> http.client.HTTPResponse:
+        log.debug("sending the request %s %s%s", method, self._url, path)
+        connection.request(method, path, body, self._headers)
+        return connection.getresponse()
+
+    def _parts(self, response: http.client.HTTPResponse) -> Iterator[bytes]:
+        if response.status >= HTTPStatus.MULTIPLE_CHOICES:
+            message = self._error_message(response)
+            raise NotFoundError(message) if response.status == HTTPStatus.NOT_FOUND else ContentError(message)
+        yield from parts_of(response)
+        if response.length:  # read() does not report that the connection was closed too early
+            raise http.client.IncompleteRead(b"", response.length)
+
+    def _join(self, parts: Iterable[bytes]) -> bytes:
+        """Return a whole answer. Its size is limited, because some peers are not verified."""
+        answer = bytearray()
+        for part in parts:
+            answer += part
+            if len(answer) > _MAX_ANSWER_BYTES:
+                raise ContentError(f"cannot read the answer of the control plane {self.address}: it is too large")
+        return bytes(answer)
+
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except ContentError:
+            raise
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            raise ContentError(
+                f"the service nodebake-content on the control plane {self.address} does not answer: {error}"
+            ) from error
 
     def _error_message(self, response: http.client.HTTPResponse) -> str:
         try:

@@ -43,7 +43,7 @@ class _CurrentUpdate(NamedTuple):
 
 
 def _slowdown(report: MachineReport) -> int:
-    """Return how many times less often a worker of a large cluster polls. Each report costs a TLS handshake."""
+    """Return how many times less often a worker of a large cluster polls. Each report costs processor time."""
     return 2 if report.phase == Phase.DONE else 1
 
 

@@ -53,7 +53,7 @@ class Peer(NamedTuple):
 
     @property
     def is_trusted(self) -> bool:
-        """Return whether the client may send large requests, and several requests on one connection."""
+        """Return whether the client may send large or slow requests, and occupy a thread between requests."""
         return self.access >= AccessLevel.ADMINISTRATOR
 
 
@@ -89,6 +89,7 @@ class Request:
     def __init__(self, http: HTTPRequest, confirm_peer: Callable[[], Peer]) -> None:
         self._http = http
         self._confirm_peer = confirm_peer
+        self._has_read_body = False
         target = urlsplit(http.uri.decode("latin-1"))
         self.peer = confirm_peer()
         self.method: str = http.method.decode("latin-1")
@@ -172,7 +173,9 @@ class Request:
         if self.peer.is_trusted:
             for _ in self.body:  # clients read the answer only after they have sent everything
                 pass
-        if not self.peer.is_trusted or status >= HTTPStatus.BAD_REQUEST:
+        # A node keeps its connection after a report, but not after a download, whose handler reads no body.
+        may_continue = self.peer.access >= AccessLevel.NODE and self._has_read_body
+        if not may_continue or status >= HTTPStatus.BAD_REQUEST:
             http.close_connection = True  # also keeps cheroot from reading the rest of the body
         https.send_headers(http, status, headers, length)
         if self.method == "HEAD":
@@ -193,6 +196,7 @@ class Request:
                 pass
         elif reader.remaining:
             raise ConnectionResetError("the client has closed the connection before the end of the body")
+        self._has_read_body = True
 
 
 def dispatch(request: Request, routes: Iterable[Route]) -> None:

@@ -42,7 +42,7 @@ class ContentServer(HttpsServer):
         context: The result of tls_context().
         routes: The requests that the server answers.
         check_administrator: Raises RequestError unless its argument is the user name of a current administrator.
-        nodes: User names of the current nodes. They are looked up for each connection, which has one request.
+        nodes: User names of the current nodes. They are looked up for each request.
         limits: Limits for connections. Clients below AccessLevel.ADMINISTRATOR are untrusted.
     """
 
@@ -64,7 +64,8 @@ class ContentServer(HttpsServer):
         peer = self._identify(tls, address)
         confirm_peer = partial(self._confirm, peer)  # a connection may outlast a revocation
         reader = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, self.limits))
-        return Session(reader, lambda http: dispatch(Request(http, confirm_peer), self._routes))
+        node = peer.user if peer.access == AccessLevel.NODE else ""
+        return Session(reader, lambda http: dispatch(Request(http, confirm_peer), self._routes), node)
 
     def _confirm(self, peer: Peer) -> Peer:
         """Return the same client, but without any rights if it is not confirmed as a current administrator."""

@@ -23,6 +23,10 @@ class Limits:
         handshake_s: Seconds for the whole TLS handshake.
         untrusted_request_s: Seconds in which an untrusted client must send its whole request.
         idle_s: Seconds for which a client may neither send nor receive.
+        kept_connections: Connections that wait for a node's next request. They have no thread, and do not count as
+            open. The unit's LimitNOFILE must cover them, and a socket and a file for each open connection.
+        kept_per_node: The same for one node, which leaves a connection behind when it loses power.
+        kept_s: Seconds for which such a connection waits. Each of 5,000 workers reports at least every 100 s.
     """
 
     connections: int = 4096
@@ -30,6 +34,15 @@ class Limits:
     handshake_s: float = 10
     untrusted_request_s: float = 10
     idle_s: float = 60
+    kept_connections: int = 6000
+    kept_per_node: int = 2
+    kept_s: float = 150
+
+
+def has_expired(tls: ssl.SSLSocket) -> bool:
+    """Return whether the peer's verified certificate has expired. TLS checks the date only in the handshake."""
+    certificate = tls.getpeercert()
+    return bool(certificate and ssl.cert_time_to_seconds(str(certificate["notAfter"])) < time.time())
 
 
 class ConcurrencyLimit:
@@ -45,7 +58,7 @@ class ConcurrencyLimit:
         self._lock = threading.Lock()
 
     def acquire(self, address: str) -> bool:
-        """Count one more use by an IP address. Return False instead if a limit is reached."""
+        """Count one more use by an IP address or a node. Return False instead if a limit is reached."""
         with self._lock:
             is_full = self._active.total() >= self._total and address != "127.0.0.1"
             if is_full or self._active[address] >= self._per_address:

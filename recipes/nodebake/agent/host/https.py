@@ -4,6 +4,9 @@ cheroot accepts connections, parses HTTP and decodes request bodies. Two of its 
 the network can connect. Its TLS handshake runs in the only thread that accepts connections, so one silent client would
 block all others. Its pool has a fixed number of threads, which a few slow clients would occupy. Here each connection
 gets its own thread, and that thread performs the handshake.
+
+Thousands of nodes keep a connection for their reports, and a thread for each would need too much memory. Between two
+requests, such a connection waits in cheroot's selector. Then it passes the same limits and checks as a new connection.
 """
 
 from __future__ import annotations
@@ -14,12 +17,15 @@ import ssl
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
 from http import HTTPStatus
+from types import SimpleNamespace
 from typing import NamedTuple
 
 from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
-from .connections import ConcurrencyLimit, Limits
+from .connections import ConcurrencyLimit, Limits, has_expired
 
 log = logging.getLogger(__name__)
 
@@ -28,10 +34,18 @@ _HEADER_COUNT = 100  # a parsed header needs about 20 times the memory of a shor
 
 
 class Session(NamedTuple):
-    """The bytes that one client sends, and the function that answers each of its requests."""
+    """The server's view of one client.
+
+    Attributes:
+        reader: The bytes that the client sends.
+        respond: Answers one request.
+        node: The user name if the client is a node. Each request of a node gets a new session, so a node must wait for
+            the answer before it sends another request.
+    """
 
     reader: io.BufferedReader
     respond: Callable[[HTTPRequest], None]
+    node: str = ""
 
 
 class HttpsServer(HTTPServer):  # type: ignore[misc]
@@ -46,25 +60,30 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
 
     request_queue_size = 1024
     max_request_header_size = HEADER_BYTES
+    keep_alive_conn_limit: int | None = None  # Limits.kept_connections replaces it
 
     def __init__(
         self, name: str, address: tuple[str, int], context: Callable[[], ssl.SSLContext], limits: Limits
     ) -> None:
         super().__init__(address, _Gateway, server_name=name)
         self.requests.min = 0  # start no threads in cheroot's pool
+        self.timeout = limits.kept_s
         self.limits = limits
         self._context = context
         self._open_connections = ConcurrencyLimit(limits.connections, limits.connections_per_address)
+        self._kept_connections = ConcurrencyLimit(limits.kept_connections, limits.kept_per_node)
 
     def open_session(self, tls: ssl.SSLSocket, address: str) -> Session:
         """Return the session of the client at an IP address, after the handshake."""
         raise NotImplementedError
 
-    def process_conn(self, conn: HTTPConnection) -> None:
-        """Start a thread for a new TCP connection, or close the connection if a limit is reached."""
+    def process_conn(self, conn: HTTPConnection | _KeptConnection) -> None:
+        """Start a thread for a new connection or a kept connection's next request. At a limit, close it instead."""
+        if isinstance(conn, _KeptConnection):
+            conn.release()
         address = conn.remote_addr
         if not self._open_connections.acquire(address):
-            log.debug("closing a new connection from %s: too many connections are open", address)
+            log.debug("closing a connection from %s: too many connections are open", address)
             conn.socket.close()
             return
         try:
@@ -78,19 +97,34 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
         """Log cheroot's errors only for debugging, because anybody on the network could fill the journal with them."""
         log.debug("cannot serve an HTTP connection: %s", msg, exc_info=sys.exception() if traceback else None)
 
-    def _serve_connection(self, accepted: HTTPConnection) -> None:
+    def _serve_connection(self, accepted: HTTPConnection | _KeptConnection) -> None:
         address = accepted.remote_addr
         try:
-            accepted.socket.settimeout(self.limits.handshake_s)
-            with self._context().wrap_socket(accepted.socket, server_side=True) as tls:
+            with ExitStack() as cleanup:
+                tls = cleanup.enter_context(self._secure(accepted))
+                if has_expired(tls):
+                    raise ConnectionAbortedError("the client's certificate has expired")
                 tls.settimeout(self.limits.idle_s)
-                connection = _TlsConnection(self, tls, self.open_session(tls, address))
-                while connection.communicate():  # answers one request
-                    pass
+                session = self.open_session(tls, address)
+                connection = _TlsConnection(self, tls, session)
+                is_open = connection.communicate()  # answers one request
+                while is_open and not session.node:
+                    is_open = connection.communicate()
+                if is_open and self._kept_connections.acquire(session.node):
+                    release = partial(self._kept_connections.release, session.node)
+                    self.put_conn(_KeptConnection(tls, address, release))
+                    cleanup.pop_all()
         except OSError as error:
             log.debug("the connection from %s has failed: %s", address, error)
         finally:
             self._open_connections.release(address)
+
+    def _secure(self, accepted: HTTPConnection | _KeptConnection) -> ssl.SSLSocket:
+        """Perform the handshake, unless the connection was kept."""
+        if isinstance(accepted, _KeptConnection):
+            return accepted.socket
+        accepted.socket.settimeout(self.limits.handshake_s)
+        return self._context().wrap_socket(accepted.socket, server_side=True)
 
 
 def header(http: HTTPRequest, name: str) -> str:
@@ -129,10 +163,27 @@ class _TlsConnection(HTTPConnection):  # type: ignore[misc]
     RequestHandlerClass = _BoundedRequest
 
     def __init__(self, server: HttpsServer, tls: ssl.SSLSocket, session: Session) -> None:
-        super().__init__(server, tls)
+        # cheroot's constructor would add unused buffers, and reference cycles that keep them in memory.
+        self.server = server
+        self.socket = tls
         self.respond = session.respond
         self.rfile = session.reader
         self.wfile = _Output(tls)
+
+
+class _KeptConnection:
+    """The least that cheroot's selector needs of a connection. It passes this to process_conn(), or closes it."""
+
+    rfile = SimpleNamespace(has_data=lambda: False)
+
+    def __init__(self, tls: ssl.SSLSocket, address: str, release: Callable[[], None]) -> None:
+        self.socket = tls
+        self.remote_addr = address
+        self.release = release
+
+    def close(self) -> None:
+        self.release()
+        self.socket.close()
 
 
 class _Gateway(Gateway):  # type: ignore[misc]

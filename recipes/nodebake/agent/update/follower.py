@@ -18,9 +18,9 @@ from nodebake.protocol.descent import Head, Relation, relation
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
-from nodebake.protocol.update_round import UpdateRound, report_token
+from nodebake.protocol.update_round import UpdateRound
 
-from ..content.client import Client, ContentError, client_context, local_client
+from ..content.client import Client, ContentError, local_client
 from ..content.index import OFFERED, REBOOT
 from ..helpers.cluster_guard import guard_for
 from ..host import firmware, generations, identity, slots
@@ -38,6 +38,7 @@ from . import activation, assessment, os_trial, prepare, progress, transitions
 from .activation import Activation
 from .assessment import LocalState
 from .catch_up import CatchUp, check_etcd_machine
+from .report_clients import ReportClients
 
 if TYPE_CHECKING:
     from .coordinator import Coordinator
@@ -130,6 +131,7 @@ class Follower:
         self._system = system
         self._machine = machine
         self._monitor = monitor
+        self._clients = ReportClients(system, machine.role)
         self._report = MachineReport()
         self._interval = poll_interval(0)
         self._manifest: tuple[str, UpdateRound] | None = None  # with its digest
@@ -270,13 +272,7 @@ class Follower:
         if self._manifest:
             targets = self._manifest[1].machines.values()
             addresses |= {target.address for target in targets if target.role == "control-plane"}
-        if self._machine.role == "worker":
-            context = client_context(self._system.path(paths.KUBELET_CERTIFICATE))
-            token = ""
-        else:
-            context = client_context()
-            token = report_token(self._system.path(paths.UPDATE_KEY).read_bytes())
-        return [Client(address, context, 10, token) for address in sorted(addresses)]
+        return self._clients.current(addresses)
 
     def _send_report(self, control_plane: Client) -> tuple[float, Rollout | None] | None:
         """Send the last report to a control plane. Return the poll interval and the rollout, or None."""
@@ -284,7 +280,7 @@ class Follower:
         if (problems := self._monitor.problems) is not None:  # for `nodebake status --cluster`
             fields["problems"] = printable("; ".join(problems), MAX_PROBLEM_LENGTH)
         try:
-            answer = control_plane.call("POST", f"/update/reports/{self._machine.node}", fields)
+            answer = control_plane.poll(f"/update/reports/{self._machine.node}", fields)
             if "diagnose" in answer:
                 self._diagnoses.submit(send_diagnosis.send, control_plane, answer["diagnose"], self._machine.node)
             return answer["interval"], Rollout.parse(answer["rollout"]) if answer["rollout"] else None
