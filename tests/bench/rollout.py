@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from math import ceil, inf
 from pathlib import Path
 
@@ -46,13 +46,14 @@ from nodebake.protocol.update_round import Target, UpdateRound
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
+from tests.lab import previous_release
 from tests.support import content, plane
 from tests.support.layout import Running
 
 MACHINES = 5_000
 ACTIVATION_S = 30.0
 BATCH_PERCENT = 10
-_CONNECTIONS = 48  # all machines have the same address here, and one address gets 64 connections
+_CONNECTIONS = 48  # all machines have the same address here, and one address gets 64 requests at a time
 _STUCK_S = 600  # without progress; the deadlines of the rollout itself are up to an hour
 _TOKEN = "the control plane's token"
 
@@ -89,7 +90,7 @@ class SimulatedFollower:
         self.due = max(min(time.monotonic() + delay, self._activation_end), time.monotonic() + 0.1)
 
     def _exchange(self) -> None:
-        answer = self._client.call("POST", f"/update/reports/{self._name}", asdict(self._report))
+        answer = self._client.poll(f"/update/reports/{self._name}", asdict(self._report))
         self._interval = answer["interval"]
         if not answer["rollout"]:
             return
@@ -113,15 +114,34 @@ def main(build_host: str, machines: int) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="rollout-", dir=folder) as temporary:
         programs = flood.obtain_programs(Path(temporary))
-        with plane.begun(Path(temporary), programs, flood.cluster_of(machines)) as (stand, server):
-            server.until_true(lambda: plane.is_ready(stand.admin), "ready")
-            goals, facts = measure(stand, ACTIVATION_S)
+        goals, facts = compare(Path(temporary), programs, machines, ACTIVATION_S)
     lines = [*table.rows(goals), "", f"{machines} workers, one round; {build_host}.", ""]
     text = "\n".join([*lines, *(f"- {name}: {value}" for name, value in facts.items())])
     (folder / "rollout.md").write_text(text + "\n")
     results = {"goals": table.facts(goals), "facts": facts, "admin": build_host}
     (folder / "rollout.json").write_text(json.dumps(results, indent=1) + "\n")
     print(text)
+
+
+def compare(folder: Path, programs: Path, machines: int, activation_s: float) -> tuple[list[Goal], dict[str, str]]:
+    """Measure the working tree and then the previous release, each in a new process with a new cluster."""
+
+    def run_round(name: str, source: Path) -> tuple[list[Goal], dict[str, str]]:
+        (folder / name).mkdir()
+        script = Path(__file__).with_name("rollout_round.py")
+        arguments = map(str, (script, folder / name, programs, machines, activation_s))
+        environment = {**os.environ, "PYTHONPATH": f"{source}/recipes:{source}"}
+        subprocess.run([sys.executable, "-P", *arguments], cwd=source, env=environment, check=True)
+        rows, details = json.loads((folder / name / "result.json").read_text())
+        flood.tell(f"{name}: {details}")
+        return [Goal(**row) for row in rows], details
+
+    previous_release.extract(folder / "source")
+    goals, facts = run_round("current", ROOT)
+    previous_goals, previous_facts = run_round("previous", folder / "source")
+    release = f"release {previous_release.VERSION}"
+    ratio = replace(goals[0], reference=previous_goals[0].measured, limit=0.7, against=release)
+    return [ratio, *goals], facts | {f"{release}, {name}": value for name, value in previous_facts.items()}
 
 
 def measure(stand: plane.Stand, activation_s: float) -> tuple[list[Goal], dict[str, str]]:

@@ -37,6 +37,12 @@ def read(path: str) -> str:
     return _git("show", f"{COMMIT}:{path}").decode()
 
 
+def extract(folder: Path) -> None:
+    """Write all files of the previous release, with its tests, to a new folder."""
+    folder.mkdir()
+    subprocess.run(["tar", "x", "--no-same-permissions"], input=_git("archive", COMMIT), cwd=folder, check=True)
+
+
 @contextmanager
 def installed(project: Project) -> Iterator[None]:
     """Replace a project's Nodebake with the previous release until the block ends. Its sites and build/ stay."""
