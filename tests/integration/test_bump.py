@@ -154,14 +154,14 @@ def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Serve
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("pause", "3.10"), "it already is 3.10"),
+        (("pause", "3.10"), "it is already 3.10"),
         (("tol", "v1.1.0"), "unknown component tol"),
         (("tool", "1.1.0"), "write it like the current one, v1.0.0"),
         (("tool", "v9.9.9"), "cannot find tool v9.9.9"),
         (("tool", "v1.2.0"), "cannot find the Go modules"),
         (("tool", "v1.1.0", "mirror=https://127.0.0.1:1"), "cannot look for tool v1.1.0"),
         (("tool", "v1.1.0", "mirror=http://127.0.0.1:1"), "uses plain HTTP"),
-        (("tool",), "name the component and its new version"),
+        (("tool",), "specify the component and its new version"),
     ],
 )
 def test_an_error_changes_nothing(project: Project, upstream: Server, words: tuple[str, ...], message: str) -> None:

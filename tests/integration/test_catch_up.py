@@ -216,7 +216,7 @@ with opened(System(), [Path('{tmp_path}', name) for name in {names}]) as bundles
     share(bundles)"""
             call(machine, code)
 
-        with pytest.raises(AssertionError, match="name the earlier bundles"):
+        with pytest.raises(AssertionError, match="pass the earlier bundles"):
             stage("newest")
         stage("earlier", "newest")
         assert not blobs.missing(System(machine.root), built.payload.parts)

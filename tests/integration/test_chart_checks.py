@@ -210,7 +210,7 @@ def test_several_values_files_are_merged_as_helm_merges_them(tmp_path: Path) -> 
 MISTAKES = {
     "a password is required": '{{ required "a password is required" .Values.password }}',
     "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
-    "is not the name of an image": job("j", "app name:1"),
+    "is not a valid image name": job("j", "app name:1"),
     "nothing creates the Namespace other": job("j, namespace: other", "app:1"),
     "the add-on metricsServer installs metrics-server too": (
         "apiVersion: apiregistration.k8s.io/v1\nkind: APIService\nmetadata: {name: v1beta1.metrics.k8s.io}"

@@ -240,11 +240,11 @@ def forged() -> bytes:
             {"pem": request_pem("system:node:worker-1", sans=[x509.DNSName("192.168.10.22")])},
             "192.168.10.22 is not the name worker-1",
         ),
-        (SERVING_REQUEST, {"pem": request_pem("system:node:worker-1", sans=[*SERVED, URI])}, "of the type Uniform"),
+        (SERVING_REQUEST, {"pem": request_pem("system:node:worker-1", sans=[*SERVED, URI])}, "of type Uniform"),
         (
             SERVING_REQUEST,
             {"pem": request_pem("system:node:worker-1", sans=[*SERVED, x509.RFC822Name("a@worker-1")])},
-            "of the type RFC822Name",
+            "of type RFC822Name",
         ),
         # Extensions
         (
@@ -1179,7 +1179,7 @@ def test_a_controller_with_an_older_artifact_uses_the_newer_inventory(plane: Sta
     with plane.daemon(plane.artifact(4), node="control-2") as running:
         running.until(
             r"this machine's artifact has generation 4, but the cluster already has generation 5\. To update this"
-            r" machine, copy its newest node\.tar into a folder DIR, and run: sudo nodebake apply"
+            r" machine, copy its newest node\.tar into a directory DIR, and run: sudo nodebake apply"
         )
         eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "by the newer one")
         plane.ask("denied-by-now", kubelets_request(plane, "worker-1", KEY), node="worker-1")

@@ -245,8 +245,9 @@ def test_rekeying_a_control_plane_and_an_administrator_renews_their_files(small:
 
 
 def test_wrong_names_for_rekey_are_reported(small: BuildHost) -> None:
-    assert "ERROR: cannot rekey: no machine, administrator or key is named\n  -> run doit rekey NODE" in small.doit(
-        "rekey", fails=True
+    assert (
+        "ERROR: cannot rekey: no machine, administrator or key was specified\n  -> run doit rekey NODE"
+        in small.doit("rekey", fails=True)
     )
     assert "no node worker-9" in small.doit("rekey", "worker-1", "worker-9", fails=True)
 

@@ -168,7 +168,7 @@ def test_a_snapshot_of_the_only_member_does_not_replace_the_cluster_that_has_gro
 
     eventually(partial(reports, members, "control-2", "there is also"), "the majority reports the conflict")
     assert not any(map(members.set_aside, PLANES))
-    members.waits("control-1", "other members have another history")
+    members.waits("control-1", "other members have a different history")
     members.ready("control-2", "control-3")
     [other] = re.findall(r"--end-cluster ([\w-]+)", refusal(members, "control-2", "control-2"))
     recover(members, "control-2", "control-2", f"--end-cluster={other}")

@@ -28,7 +28,7 @@ from tests.support import samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.members import credentials
 
-INVALID = "sends an invalid answer"
+INVALID = "sends an invalid response"
 URL = "https://10.0.0.1:2380"
 RECORD = MemberRecord("1", Origin("ab", {URL: "1"}, replaces={"cd": 7}), members=(URL,))
 STATE = MemberState("a", {"a": URL}, 1, RECORD, quorum=Quorum("ab", (ListedMember(7, "a", URL),)), ending={"cd": True})
@@ -95,9 +95,9 @@ def test_an_endless_answer_is_cut_off(planes: list[Layout], monkeypatch: pytest.
 
 def test_answers_of_other_clusters_are_rejected(planes: list[Layout]) -> None:
     serve(planes[2], ANSWER)
-    assert ask(planes[2], credentials(planes[0])) == "has no certificate of this cluster"
+    assert ask(planes[2], credentials(planes[0])) == "has no certificate from this cluster"
     serve(planes[1], ANSWER, name="server")
-    assert ask(planes[1], credentials(planes[0])) == "has no certificate of an etcd member"
+    assert ask(planes[1], credentials(planes[0])) == "has no etcd member certificate"
 
 
 def test_only_members_of_this_cluster_get_an_answer(planes: list[Layout]) -> None:

@@ -155,7 +155,7 @@ def test_status_names_a_firewall_that_rolls_no_update_back(prober: Host, hosts: 
     _, problems_before = prober.call(namespaces.verdicts, prober.system)
     hosts[1].run(ONLY_SSH)
     warnings, problems = prober.call(namespaces.verdicts, prober.system)
-    assert any("TCP port 2380 of 192.168.10.2 (for etcd's members)" in warning for warning in warnings)
+    assert any("TCP port 2380 of 192.168.10.2 (for etcd peers)" in warning for warning in warnings)
     assert problems == problems_before
 
 

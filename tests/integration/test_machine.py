@@ -301,7 +301,7 @@ REFUSED: list[tuple[int, str, Callable[[Machine], None], str]] = [
     (66, "thin", nothing, "cannot find layers/debian-"),
     (67, "worker", another_cluster, "signed with the key of another cluster"),
     (67, "worker", another_trust, "which this system does not trust"),
-    (80, "worker", another_card, "no network card has the MAC address 52:54:00:00:10:15 of worker-1"),
+    (80, "worker", another_card, "no network interface has the MAC address 52:54:00:00:10:15 of worker-1"),
     (81, "with a serial", nothing, "serial number is 'VM-1', but worker-1 has 'CZ1900AA01'"),
     (82, "worker", another_address, "does not have the address 192.168.10.21 of worker-1"),
     (83, "arm64", nothing, "this machine is amd64, but the artifact is for arm64"),

@@ -57,4 +57,4 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
         assert "unknown key 'mut'" in project.doit(f"cluster={file}", command, fails=True).stdout
     file.write_text(TEXT.replace("eno1", "eno2"))
     output = project.doit(f"cluster={file}", fails=True).stdout
-    assert "c.yaml:3:54: cannot change the cards of only" in output
+    assert "c.yaml:3:54: cannot change the interfaces of only" in output

@@ -457,7 +457,7 @@ def test_containers_that_are_not_confined(worker: Baked, well: Callable[..., Non
     assert "apparmor_parser is missing, so containers run unconfined. Install AppArmor on this" in warning
     worker.put(APPARMOR, "N\n")  # apparmor=0
     (warning,) = collect.gather(worker.system).warnings
-    assert "AppArmor is off in the kernel" in warning
+    assert "AppArmor is disabled in the kernel" in warning
     worker.put("/run/systemd/container", "systemd-nspawn\n")
     assert collect.gather(worker.system).warnings == []
 

@@ -95,8 +95,8 @@ def test_loaders_below_the_sbat_level_are_refused(tmp_path: Path, shim: bytes, g
 
 
 def test_a_failed_check_is_a_refusal(tmp_path: Path, shim: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "has failed" in secure_boot.refusal(System(tmp_path), shim, is_shim=True, installed=shim)
+    assert "the check failed" in secure_boot.refusal(System(tmp_path), shim, is_shim=True, installed=shim)
     assert "malformed" in refusal(tmp_path, shim, {DBX: bytes(28)})
-    assert "has failed" in refusal(tmp_path, shim[:99], {})
+    assert "the check failed" in refusal(tmp_path, shim[:99], {})
     monkeypatch.setenv("PATH", "/nowhere")
     assert "openssl is not installed" in refusal(tmp_path, shim, {})

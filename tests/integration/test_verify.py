@@ -401,4 +401,4 @@ def test_doit_verify_checks_each_file(rebaking: Project, tmp_path: Path) -> None
     output = rebaking.doit("verify", str(damaged), names[2], fails=True).stdout
     assert output.count("ERROR") == 1 and str(damaged) in output and "Traceback" not in output
     assert f"{names[2]}: worker-2" in output, "an error must not prevent the check of other files"
-    assert "no file is named" in rebaking.doit("verify", fails=True).stdout
+    assert "no file was specified" in rebaking.doit("verify", fails=True).stdout

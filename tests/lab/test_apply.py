@@ -174,7 +174,7 @@ def change_the_cluster(lab: Lab, project: Project) -> None:
 def refuse_wrong_artifacts(subject: Subject) -> None:
     worker = subject.lab.machine("worker-1")
     nodes = subject.later.nodes
-    assert_refused(worker, nodes / "control-1.tar", 80, "no network card has the MAC address")
+    assert_refused(worker, nodes / "control-1.tar", 80, "no network interface has the MAC address")
     damaged = shutil.copyfile(nodes / "worker-1.tar", nodes / "damaged.tar")
     with damaged.open("r+b") as file:  # in a new layer, because the machine reads no part that it has
         offsets = Archive(file, manifest.parse(read_manifest(file))).carried

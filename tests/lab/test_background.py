@@ -122,9 +122,9 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trial]:
 def test_missing_images_are_reported_before_the_build(operator: Trial, tmp_path: Path) -> None:
     seeds = operator.folder.parent / "seeds"
     shutil.rmtree(seeds, ignore_errors=True)  # another test may have built them
-    assert "this folder does not exist" in operator.doit("lab", f"images={tmp_path}/none", fails=True)
+    assert "this directory does not exist" in operator.doit("lab", f"images={tmp_path}/none", fails=True)
     output = operator.doit("lab", f"images={tmp_path}", fails=True)
-    assert "this folder has no image archives" in output and "\n  -> " in output
+    assert "this directory has no image archives" in output and "\n  -> " in output
     assert not seeds.exists()
 
 

@@ -106,7 +106,7 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
         (time_server,) = lab.cluster.ntp
         lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
         lab.namespaces.start(["python3", Path(__file__).with_name("timeserver.py"), time_server])
-        failures = (*WRITING, "cannot continue", "cannot ask", "cannot list")
+        failures = (*WRITING, "cannot continue", "cannot query", "cannot list")
 
         def look(text: str, name: str) -> str:
             output = machine.expect(text, failures=failures)

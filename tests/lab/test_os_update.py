@@ -182,14 +182,14 @@ def test_a_hang_ends_in_the_old_slot(site: Site) -> None:
     with site.blocked_in_trials("systemd-sysusers.service", watchdog_seconds=45):
         site.start()
         site.expect("softdog: Initiating system reboot")
-        site.assert_ends(f"the trial of slot {new} has ended in a hang", old)
+        site.assert_ends(f"the trial of slot {new} ended in a hang", old)
 
 
 def test_an_unhealthy_node_ends_in_the_old_slot(site: Site) -> None:
     old, _ = site.bring_other_image()
     with site.blocked_in_trials("kubelet.service", watchdog_seconds=999):
         site.start(timeout=120)  # also the limit for the drain
-        site.expect("the change has failed")
+        site.expect("the change failed")
         site.expect("restarting this machine")
         site.assert_ends("the machine was not healthy after 120 s", old)
 
@@ -213,7 +213,7 @@ def test_an_update_ends_healthy_after_power_cuts(site: Site) -> None:
     site.cut_power()
     site.assert_ends("a power failure", old)
     site.plane.run("nodebake update resume")
-    site.expect("this machine now starts the operating system")
+    site.expect("this machine now boots the operating system")
     site.cut_power()
     site.assert_ends("finished", new)
 

@@ -90,12 +90,12 @@ def test_missing_requirements_are_reported_before_the_machine_is_changed(bake: B
             machine, f"mv {module} /root && depmod", "mv /root/vxlan.ko* $(dirname " + module + ") && depmod"
         ):
             assert_refused(machine, 94, "has no module vxlan")
-        assert_refused(machine, 95, "the control group controller memory is off")
+        assert_refused(machine, 95, "the cgroup controller memory is disabled")
         machine.crash()
 
         machine.kernel_options = "apparmor=0"
         begin(machine)
-        assert_refused(machine, 97, "AppArmor is off in the kernel", "apparmor=0")
+        assert_refused(machine, 97, "AppArmor is disabled in the kernel", "apparmor=0")
         machine.run("mkdir -p /var/lib/etcd/member && sync")
         machine.crash()
 

@@ -43,7 +43,7 @@ def test_a_machine_with_another_machines_iso_is_refused(bake: Baker) -> None:
         machine.write("/etc/group", machine.read("/etc/group") + "other:x:801:\n")
         machine.insert(lab.build / "seeds" / "worker-1.iso")
         machine.power_on()
-        wait_console(machine, "no network card has the MAC address 52:54:00:00:10:15 of worker-1")
+        wait_console(machine, "no network interface has the MAC address 52:54:00:00:10:15 of worker-1")
         for path in ("/opt/nodebake", "/etc/kubernetes/kubelet.yaml", "/etc/nodebake", "/usr/local/bin/nodebake"):
             assert machine.run(f"test -e {path}", check=False).returncode == 1, f"{path} is there"
         machine.wait(lambda: not machine.run("ls /run/nodebake/media/cidata").stdout, 15, "the ISO is unmounted")

@@ -69,7 +69,7 @@ additionalPrometheusRulesMap:
             for: 15m
             labels: {severity: warning}
             annotations:
-              summary: "{{ $labels.instance }} delivers no current metrics."
+              summary: "{{ $labels.instance }} is not reporting current metrics."
               runbook_url: file:///opt/nodebake/runbook/repair-a-machine-after-an-alert.md
           - alert: NodebakeMachineUnhealthy
             expr: nodebake_healthy == 0
@@ -87,13 +87,13 @@ additionalPrometheusRulesMap:
             for: 15m
             labels: {severity: warning}
             annotations:
-              summary: "A rollout is paused, and waits for an administrator."
+              summary: "A rollout is paused and waiting for an administrator."
               runbook_url: file:///opt/nodebake/runbook/update-the-cluster.md
           - alert: NodebakeBackupOverdue
             expr: abs(nodebake:backup_age:seconds) > 13 * 3600 # a date in the future would hide failures
             labels: {severity: critical}
             annotations:
-              summary: "{{ $labels.instance }} has written no backup of etcd for 13 hours."
+              summary: "{{ $labels.instance }} has written no etcd backup for 13 hours."
               runbook_url: file:///opt/nodebake/runbook/back-up-etcd.md
           - alert: NodebakeBackupNotUploaded
             expr: abs(time() - nodebake_uploaded_backup_timestamp_seconds) > 13 * 3600
@@ -114,7 +114,7 @@ additionalPrometheusRulesMap:
             for: 15m
             labels: {severity: warning}
             annotations:
-              summary: "The database of etcd on {{ $labels.instance }} has reached 70% of its quota."
+              summary: "The etcd database on {{ $labels.instance }} has reached 70% of its quota."
               runbook_url: file:///opt/nodebake/runbook/make-room-in-etcds-database.md
           - alert: NodebakeCertificateExpiring
             expr: nodebake:certificate_expiry:days{renewal="manual"} < 90

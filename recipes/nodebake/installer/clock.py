@@ -29,7 +29,7 @@ def start_synchronizing(settings: Settings, choices: Choices) -> None:
     contents = {Path("/", name): content for name, content in files.items()}
     if all(path.exists() and path.read_bytes() == content for path, content in contents.items()):
         return
-    with reported_as("cannot ask the time servers", "set the clock in the firmware's setup, in UTC"):
+    with reported_as("cannot query the time servers", "set the clock in the firmware setup, in UTC"):
         for path, content in contents.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)

@@ -57,7 +57,7 @@ class Dialogue:
         is_confirmed = self._unconfirmed == (question, answer)
         self._unconfirmed = None
         if answer is None:
-            return "Nothing was chosen: that name is not in the list.\n"
+            return "Nothing was selected: that name is not in the list.\n"
         warning = ""
         if isinstance(answer, Interface):
             warning = "" if answer.has_link else f"{name} has no link.\nTo use it anyway"

@@ -22,10 +22,10 @@ def check_tpm() -> None:
     if not _TPM.exists():
         raise AgentError(
             "cannot encrypt the disk: this machine has no TPM 2.0",
-            "enable the TPM in the firmware's setup. "
+            "enable the TPM in the firmware setup. "
             "Or remove operatingSystem.diskEncryption from the cluster file, and build again",
         )
-    with reported_as("cannot encrypt the disk", "clear the TPM in the firmware's setup"):
+    with reported_as("cannot encrypt the disk", "clear the TPM in the firmware setup"):
         run("/usr/lib/systemd/systemd-tpm2-setup", "--early=yes")  # finds or creates the TPM's storage root key
 
 

@@ -14,7 +14,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.interfaces import Interface, scan
 
 _CLOCK_TOLERANCE = 3600  # seconds: certificates are valid from one hour before the build
-_SET_CLOCK = "set the clock in the firmware's setup, in UTC"
+_SET_CLOCK = "set the clock in the firmware setup, in UTC"
 
 
 class Machine(NamedTuple):

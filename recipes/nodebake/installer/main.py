@@ -67,7 +67,7 @@ def main() -> None:
 
 
 def _show_hardware(console: Console) -> None:
-    console.say("Nodebake: looking at this machine's hardware")
+    console.say("Nodebake: detecting this machine's hardware")
     prompt = (
         "This is an entry for `nodes` in the cluster file. No disk was changed.\n"
         "Power off, or type restart. After a restart, the ISO may install this machine."
@@ -179,7 +179,7 @@ def _machine_problems(machine: Machine, verified: Seed, survey: Survey) -> list[
 def _pass_on(console: Console, esps: Sequence[Esp]) -> None:
     with reported_as("cannot start the installed system", "put its disk first in the firmware's boot order"):
         label = firmware.start_next(esps)
-    console.say(f"Nodebake: no disk was changed. Passing on to the entry '{label}'")
+    console.say(f"Nodebake: no disk was changed. Booting the entry '{label}'")
 
 
 def _verify(console: Console, plan: Plan) -> Plan:

@@ -150,7 +150,7 @@ class Policy(NamedTuple):
         rule = self.rule
         is_external = disk.is_removable or disk.transport in _EXTERNAL
         reasons = {
-            "a data disk of the key disks": disk.path in self.data_disks or _DATA_DISK_LABEL.fullmatch(disk.label),
+            "configured as a data disk": disk.path in self.data_disks or _DATA_DISK_LABEL.fullmatch(disk.label),
             f"not {rule.path}": (self.link_target or rule.path) not in (None, disk.path),
             f"not the serial number {rule.serial}": rule.serial not in (None, disk.serial),
             f"larger than maxSize, {(rule.max_size or 0) / (1 << 30):.1f} GiB": rule.max_size

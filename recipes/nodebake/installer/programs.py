@@ -19,7 +19,7 @@ def run(*command: str | Path, stdin: str = "") -> str:
     result = subprocess.run(command, input=stdin, capture_output=True, text=True, errors="replace")
     if result.returncode:
         reason = " ".join(line.strip() for line in result.stderr.splitlines()[-2:])
-        raise OSError(f"{command[0]} has failed: {reason}")
+        raise OSError(f"{command[0]} failed: {reason}")
     return result.stdout
 
 

@@ -37,4 +37,6 @@ def allowed(rollout: Rollout | None, revision: int, pending: Mapping[str, str]) 
 
 def describe_pending(title: str) -> str:
     """Return the warning of `nodebake status` about a pending removal."""
-    return f"pending removal: {title} has left the cluster file. To see the plan, run: sudo nodebake update BUNDLE"
+    return (
+        f"pending removal: {title} is no longer in the cluster file. To see the plan, run: sudo nodebake update BUNDLE"
+    )

@@ -118,7 +118,7 @@ def _check_name(name: str) -> None:
     if name != expected:
         raise InvalidArchive(f"an image has the name {name!r}, but containerd looks for {expected!r}")
     if not image_names.is_valid(name):  # lists and command lines on the machines contain the name
-        raise InvalidArchive(f"{name!r} is not the name of an image")
+        raise InvalidArchive(f"{name!r} is not a valid image name")
 
 
 def _check_path(member: tarfile.TarInfo) -> None:
@@ -130,7 +130,7 @@ def _check_path(member: tarfile.TarInfo) -> None:
         raise InvalidArchive(f"{member.name} is neither a file nor a directory")
     for path in paths:
         if path.is_absolute() or posixpath.normpath(path).partition("/")[0] == "..":
-            raise InvalidArchive(f"the path or link {member.name} leads out of the archive")
+            raise InvalidArchive(f"the path or link {member.name} points outside the archive")
 
 
 def _link_target(member: tarfile.TarInfo) -> PurePosixPath:
@@ -190,7 +190,7 @@ class _Contents:
             head = head[:2]
         self._kept_bytes += len(head)
         if self._kept_bytes > _MAX_DOCUMENT_BYTES:
-            raise InvalidArchive(f"its JSON documents have more than {_MAX_DOCUMENT_BYTES >> 20} MiB")
+            raise InvalidArchive(f"its JSON documents exceed {_MAX_DOCUMENT_BYTES >> 20} MiB")
         self._files[name] = _File(sha256.hexdigest(), Span(member.offset_data, member.size), head)
 
     def _has(self, name: str) -> bool:

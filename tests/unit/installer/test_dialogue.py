@@ -138,7 +138,7 @@ def test_only_a_disk_that_is_named_twice_in_a_row_is_wiped(installer: Installer)
     installer.expect("for the system:", "test-iso")
     installer.expect("Cannot use test-iso", "used")
     installer.expect("DESTROY all data on this disk, type used again", "yes")
-    installer.expect("Nothing was chosen", "used")
+    installer.expect("Nothing was selected", "used")
     installer.expect("type used again", "linux")
     installer.expect("type linux again")
     installer.disks = [USED, LINUX._replace(serial="SWAPPED")]

@@ -50,9 +50,9 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
             "operatingSystem: {installDisk: {path: /dev/disk/by-path/pci-0000:3b:00.0-nvme-1, wipe: true}}",
             "cannot wipe",
         ),
-        ("operatingSystem: {installDisk: {path: sda}}", "the path of a disk"),
+        ("operatingSystem: {installDisk: {path: sda}}", "a valid disk path"),
         ("operatingSystem: {installDisk: {wipe: true}, type: none}", "has no effect"),
-        (merged(DATA_DISK, "operatingSystem: {installDisk: {path: /dev/sdb}}"), "has this disk too"),
+        (merged(DATA_DISK, "operatingSystem: {installDisk: {path: /dev/sdb}}"), "also listed under disks"),
     ],
 )
 def test_a_mistake_gets_one_error(tmp_path: Path, text: str, problem: str) -> None:
@@ -69,5 +69,5 @@ def test_wiping_needs_a_rule_that_names_one_physical_disk(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("text", [DATA_DISK, "operatingSystem: {installDisk: {path: /dev/sdb}}"])
 def test_a_name_that_the_kernel_assigns_gets_a_warning(tmp_path: Path, text: str) -> None:
-    assert "can be another disk" in str(load(tmp_path, cluster(text)).warnings)
-    assert "can be another disk" not in str(load(tmp_path, cluster(text.replace("sdb", "disk/by-id/b"))).warnings)
+    assert "can be a different disk" in str(load(tmp_path, cluster(text)).warnings)
+    assert "can be a different disk" not in str(load(tmp_path, cluster(text.replace("sdb", "disk/by-id/b"))).warnings)

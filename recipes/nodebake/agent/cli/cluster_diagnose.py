@@ -27,16 +27,16 @@ def add_machines(archive: DiagnosticArchive) -> None:
     names: list[str] = []
     for row in sorted(rows, key=lambda row: (not row.needs_attention, row.role == "worker")):
         if row.health == cluster_status.ReportedHealth.NO_REPORT:
-            archive.record_missing(f"{row.name}: no report. Run there: sudo nodebake diagnose")
+            archive.record_missing(f"{row.name}: no report. Run on that machine: sudo nodebake diagnose")
         else:
             names.append(row.name)
     while names and archive.size < _MAX_BYTES:
         _collect(archive, names[:_BATCH_SIZE])
         del names[:_BATCH_SIZE]
     if names:
-        log.warning("the archive has reached %d MiB, and leaves out %s", _MAX_BYTES >> 20, abbreviate(names))
+        log.warning("the archive has reached %d MiB; omitting %s", _MAX_BYTES >> 20, abbreviate(names))
     for name in names:
-        archive.record_missing(f"{name}: the archive is full. Run there: sudo nodebake diagnose")
+        archive.record_missing(f"{name}: the archive is full. Run on that machine: sudo nodebake diagnose")
 
 
 def _collect(archive: DiagnosticArchive, names: list[str]) -> None:
@@ -57,4 +57,4 @@ def _collect(archive: DiagnosticArchive, names: list[str]) -> None:
             except ContentError as error:
                 awaited[name] = str(error)
     for name, reason in awaited.items():
-        archive.record_missing(f"{name}: {reason}. Run there: sudo nodebake diagnose")
+        archive.record_missing(f"{name}: {reason}. Run on that machine: sudo nodebake diagnose")

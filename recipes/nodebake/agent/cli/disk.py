@@ -22,7 +22,9 @@ def format_disk(mount_point: Path, device: Path) -> None:
     generation = generation_store.newest(system)
     if disk is None or generation is None:
         problem = f"cannot format {device}: this machine has no data disk for {mount_point}"
-        raise UsageError(problem, f"Name a mountPoint of operatingSystem.disks: {', '.join(listed) or 'it is empty'}")
+        raise UsageError(
+            problem, f"Specify a mountPoint from operatingSystem.disks: {', '.join(listed) or 'it is empty'}"
+        )
     disks.format_replacement(system, disk._replace(device=str(device.absolute())))
     services.mount([mount_unit(disk.mount_point)])
     for path, source in generation.files().items():  # such as the kubelet's registry logins

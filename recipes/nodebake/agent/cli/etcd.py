@@ -22,7 +22,7 @@ def backup() -> None:
     if Path(paths.BACKUP_TARGET).exists():
         print(f"Wrote {file}. A timer uploads it. To do that now: sudo nodebake backup upload")
     else:
-        print(f"Wrote {file}. Copy it to a place outside of the cluster.")
+        print(f"Wrote {file}. Copy it to a location outside the cluster.")
 
 
 def upload_backups() -> None:

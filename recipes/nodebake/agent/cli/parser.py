@@ -126,7 +126,7 @@ def _add_status_commands(commands: _Commands) -> None:
         "cli.status:status",
         "show the status",
         help="show problems, progress of first boot, services and certificates",
-        epilog="Exit code: 0 installed and healthy, 1 not installed or not healthy, 2 wrong usage.",
+        epilog="Exit code: 0 installed and healthy, 1 not installed or not healthy, 2 usage error.",
     )
     status.add_argument(
         "--cluster",
@@ -142,7 +142,7 @@ def _add_status_commands(commands: _Commands) -> None:
         help="print one line for each problem. Exit code: 0 no problem, 1 problems",
     )
     diagnose = commands.add(
-        "diagnose", "cli.status:diagnose", "write the archive", help="write an archive for support, without secrets"
+        "diagnose", "cli.status:diagnose", "write the archive", help="write a support archive, without secrets"
     )
     diagnose.add_argument(
         "--cluster", dest="whole_cluster", action="store_true", help="on a control plane: include the other machines"
@@ -168,7 +168,7 @@ def _add_apply_commands(commands: _Commands) -> None:
         help="return to the previous payload and its settings",
         description="Return to the previous payload and its settings. Certificates, keys, tokens and"
         " denials stay the newest.",
-    ).add_argument("--force", action="store_true", help="also if the previous version cannot read etcd's data")
+    ).add_argument("--force", action="store_true", help="proceed even if the previous version cannot read etcd's data")
 
 
 def _add_update_command(commands: _Commands) -> None:
@@ -185,7 +185,7 @@ def _add_update_command(commands: _Commands) -> None:
         metavar="BUNDLE|pause|resume|rollback|abort",
         help="file or device with the bundle from `doit update`, or a command for the current rollout",
     )
-    add("--dry-run", action="store_true", help="distribute and check the bundle, but update no machine")
+    add("--dry-run", action="store_true", help="distribute and check the bundle, but do not update any machine")
     add("--force", action="store_true", help="with resume: delete a blocked drain's pods, or skip failed objects")
     _add_rollout_options(update, "updated")
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
@@ -199,7 +199,7 @@ def _add_reboot_command(commands: _Commands) -> None:
         help="drain and restart all machines of the cluster, in the order of an update",
         epilog="`nodebake update` shows the progress, and can pause, resume and abort the restarts.",
     )
-    reboot.add_argument("--dry-run", action="store_true", help="show the plan, but restart no machine")
+    reboot.add_argument("--dry-run", action="store_true", help="show the plan, but do not restart any machine")
     _add_rollout_options(reboot, "restarted")
 
 
@@ -212,7 +212,7 @@ def _add_rollout_options(parser: argparse.ArgumentParser, participle: str) -> No
         type=_positive,
         default=10,
         metavar="PERCENT",
-        help=f"share of the workers that are {participle} at the same time (default: 10)",
+        help=f"percentage of workers that are {participle} at the same time (default: 10)",
     )
     add(
         "--timeout",
@@ -227,7 +227,7 @@ def _add_rollout_options(parser: argparse.ArgumentParser, participle: str) -> No
         type=_positive,
         default=60,
         metavar="SECONDS",
-        help="time for which the first worker has to stay healthy (default: 60)",
+        help="how long the first worker must stay healthy (default: 60)",
     )
 
 
@@ -250,7 +250,7 @@ def _add_images_commands(commands: _Commands) -> None:
         help="list, add or remove container images that all nodes can pull",
     )
     actions = _Commands(images, "ACTION", required=False)
-    add = actions.add("add", "cli.images:add", "add the images", help="add the images of archives")
+    add = actions.add("add", "cli.images:add", "add the images", help="add images from archives")
     add.add_argument(
         "archives", nargs="+", metavar="FILE", type=Path, help="an image archive: .tar, .tar.gz or .tar.zst"
     )
@@ -260,7 +260,7 @@ def _add_images_commands(commands: _Commands) -> None:
 
 def _add_etcd_commands(commands: _Commands) -> None:
     backup = commands.add(
-        "backup", "cli.etcd:backup", "back up etcd", help=f"write an encrypted backup of etcd to {paths.ETCD_BACKUPS}"
+        "backup", "cli.etcd:backup", "back up etcd", help=f"write an encrypted etcd backup to {paths.ETCD_BACKUPS}"
     )
     actions = _Commands(backup, "ACTION", required=False)
     actions.add("upload", "cli.etcd:upload_backups", "upload backups", help="copy new backups to the backup target")
@@ -273,8 +273,8 @@ def _add_etcd_commands(commands: _Commands) -> None:
         "recover",
         "cli.etcd:recover",
         "recover etcd",
-        help="bring etcd back without a majority, return to a backup, or choose between two clusters",
-        description="List the data on all etcd machines, recommend a candidate, say what would be lost, and ask. "
+        help="recover etcd after losing its majority, restore a backup, or choose between two clusters",
+        description="List the data on all etcd machines, recommend a candidate, show what would be lost, and prompt. "
         "Members keep the data that is replaced.",
     )
     add = recover.add_argument
@@ -291,7 +291,7 @@ def _add_etcd_commands(commands: _Commands) -> None:
         action="append",
         default=[],
         metavar="ID",
-        help="end the etcd cluster with this ID although it has a majority, or writes since a split",
+        help="end the etcd cluster with this ID even if it has a majority, or writes since a split",
     )
     commands.add(
         "repair-etcd",
@@ -303,14 +303,17 @@ def _add_etcd_commands(commands: _Commands) -> None:
 
 
 def _add_disk_commands(commands: _Commands) -> None:
-    actions = commands.add_group("disk", "take a new disk in place of a failed disk")
+    actions = commands.add_group("disk", "replace a failed disk")
     add = actions.add(
-        "format", "cli.disk:format_disk", "format the disk", help="format and mount an empty replacement of a data disk"
+        "format",
+        "cli.disk:format_disk",
+        "format the disk",
+        help="format and mount an empty replacement for a data disk",
     ).add_argument
     add("mount_point", metavar="MOUNT_POINT", type=Path, help="the mountPoint in operatingSystem.disks")
     add("device", metavar="DEVICE", type=Path, help="the empty disk")
     add = actions.add(
-        "mirror", "cli.disk:add_to_mirror", "add the disk", help="rebuild the mirror of the boot disks onto a disk"
+        "mirror", "cli.disk:add_to_mirror", "add the disk", help="rebuild the boot mirror onto a disk"
     ).add_argument
     add("device", metavar="DEVICE", type=Path, help="an empty disk, or the disk that has dropped out")
 
@@ -319,7 +322,9 @@ def _add_retire_command(commands: _Commands) -> None:
     retire = commands.add(
         "retire", "cli.retire:retire", "retire this machine", help="destroy this machine's keys and data"
     )
-    retire.add_argument("--ignore-etcd", action="store_true", help="also if etcd loses its majority or its only copy")
+    retire.add_argument(
+        "--ignore-etcd", action="store_true", help="proceed even if etcd loses its majority or its only copy"
+    )
 
 
 def _add_install_program(commands: _Commands) -> None:
@@ -344,8 +349,8 @@ def _add_controller_program(commands: _Commands) -> None:
     add("--server", required=True, help="this machine's API server, https://host:port")
     add("--authority", type=Path, required=True, help="certificate of the cluster's CA, PEM")
     add("--authority-key", type=Path, default=credentials / "kubernetes-ca.key", help="key of the cluster's CA, PEM")
-    add("--artifact", type=Path, required=True, help="folder with inventory.json and objects/")
-    add("--runtime", type=Path, default=_unit_folder("RUNTIME_DIRECTORY"), help="folder in memory, for certificates")
+    add("--artifact", type=Path, required=True, help="directory with inventory.json and objects/")
+    add("--runtime", type=Path, default=_unit_folder("RUNTIME_DIRECTORY"), help="directory in memory, for certificates")
     add("--node", default=os.environ.get("NODE_NAME", socket.gethostname()), help="this machine's name")
     add("--helm", type=Path, default=paths.PROGRAMS / "helm", help="the program that installs helmCharts")
     add("--forfeit-after", type=float, default=60, help="seconds until another key may use a token if no Node joined")
@@ -383,7 +388,7 @@ def _add_helper_programs(commands: _Commands) -> None:
     audit = commands.add_program("keep-audit", "helpers.copy_audit_log:main", "copy the API server's audit log")
     audit.add_argument("source", type=Path, help="the API server's audit log")
     audit.add_argument("target", type=Path, help="the copy")
-    audit.add_argument("size", nargs="?", type=_positive, default=100 << 20, help="bytes of each file of the copy")
+    audit.add_argument("size", nargs="?", type=_positive, default=100 << 20, help="size of each copied file in bytes")
 
     logs = commands.add_program("send-logs", "helpers.send_logs:main", "send logs to the collector")
     logs.add_argument("server", help="host and port of the collector")
@@ -413,5 +418,5 @@ def _unit_folder(variable: str) -> Path:
 
 def _positive(text: str) -> int:
     if not text.isdecimal() or not int(text):
-        raise argparse.ArgumentTypeError("must be a whole number above 0")
+        raise argparse.ArgumentTypeError("must be a positive integer")
     return int(text)

@@ -32,7 +32,7 @@ def retire(*, ignore_etcd: bool) -> None:
     if not name or sys.stdin.readline().strip() != name:
         raise AgentError("that is not the machine's name", _UNCHANGED)
     if _plan(system, name, ignore_etcd=ignore_etcd) != erasure:
-        raise AgentError("its disks have changed since the question", _UNCHANGED)
+        raise AgentError("its disks changed after the confirmation prompt", _UNCHANGED)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the connection may end when the services stop
     erasure.carry_out(system)
 

@@ -31,9 +31,9 @@ def update(
         _print_progress(as_json=as_json)
         return ExitCode.OK
     if dry_run and argument in ("pause", "resume", "rollback", "abort"):
-        raise UsageError(f"`nodebake update {argument}` has no dry run", "Leave out --dry-run")
+        raise UsageError(f"`nodebake update {argument}` has no dry run", "Remove --dry-run")
     if force and argument != "resume":
-        raise UsageError("only `nodebake update resume` has the option --force", "Leave out --force")
+        raise UsageError("only `nodebake update resume` accepts --force", "Remove --force")
     content = local_content_service()
     from ..update import command  # needs the package cryptography, which only control planes have
 

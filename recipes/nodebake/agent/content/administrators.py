@@ -49,5 +49,5 @@ def check(context: ssl.SSLContext, user: str) -> None:
         raise RequestError(
             HTTPStatus.FORBIDDEN,
             f"access denied: {user} is not a current administrator of the cluster",
-            "Use the certificate of a current kubeconfig. A new kubeconfig works after the cluster was updated",
+            "Use the certificate of a current kubeconfig. A new kubeconfig works after the next cluster update",
         )

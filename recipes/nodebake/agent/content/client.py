@@ -161,7 +161,7 @@ class Client:
         for part in parts:
             answer += part
             if len(answer) > _MAX_ANSWER_BYTES:
-                raise ContentError(f"cannot read the answer of the control plane {self.address}: it is too large")
+                raise ContentError(f"cannot read the response from the control plane {self.address}: it is too large")
         return bytes(answer)
 
     @contextmanager
@@ -172,7 +172,7 @@ class Client:
             raise
         except (OSError, http.client.HTTPException, ValueError) as error:
             raise ContentError(
-                f"the service nodebake-content on the control plane {self.address} does not answer: {error}"
+                f"nodebake-content on the control plane {self.address} does not answer: {error}"
             ) from error
 
     def _error_message(self, response: http.client.HTTPResponse) -> str:
@@ -180,6 +180,6 @@ class Client:
             return str(json.loads(response.read(1 << 16))["errors"][0]["message"])
         except (ValueError, LookupError, TypeError):  # errors of the HTTP server itself have no JSON
             return (
-                f"the service nodebake-content on the control plane {self.address} cannot process the request:"
+                f"nodebake-content on the control plane {self.address} cannot process the request:"
                 f" HTTP status {response.status}"
             )

@@ -33,7 +33,7 @@ def usage(client: Client) -> tuple[str, list[str]]:
     report = client.call("GET", "/usage")
     summary = (
         f"container images and software payloads use {report['used'] / 1e9:.1f} GB"
-        f" of the {report['limit'] / 1e9:.1f} GB that they may use on this control plane"
+        f" of the {report['limit'] / 1e9:.1f} GB allowed on this control plane"
     )
     warnings = []
     if report["used"] > _NEARLY_FULL * report["limit"]:

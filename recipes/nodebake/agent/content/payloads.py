@@ -45,7 +45,7 @@ class PayloadDownloads:
         if not self._downloads.acquire(request.peer.address):
             raise RequestError(
                 HTTPStatus.TOO_MANY_REQUESTS,
-                "cannot send the software payload now: too many downloads from this control plane are running",
+                "cannot send the software payload now: too many downloads are in progress",
                 "Try again later",
             )
         # Thousands of machines download the same few blobs. To find damage, one download at a time is enough.

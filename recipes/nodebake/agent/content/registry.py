@@ -138,7 +138,7 @@ class Registry:
             name = _full_name(request, repository, reference)
             self._check_new_image(name, digest)
             self._store.put(IMAGE + name, digest, self._blobs(digest))
-            log.info("the user %s has added the container image %s (sha256:%s)", request.peer.user, name, digest)
+            log.info("user %s added the container image %s (sha256:%s)", request.peer.user, name, digest)
             self._replication.replicate(IMAGE + name)
         _answer_created(request, f"/v2/{repository}/manifests", digest)
 
@@ -186,7 +186,7 @@ class Registry:
             )
         self._resolve_added(name)
         self._store.put(IMAGE + name, "", ())
-        log.info("the user %s has removed the container image %s", request.peer.user, name)
+        log.info("user %s removed the container image %s", request.peer.user, name)
         self._replication.replicate(IMAGE + name)
         request.answer(HTTPStatus.ACCEPTED)
 

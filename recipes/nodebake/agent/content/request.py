@@ -195,7 +195,7 @@ class Request:
             for _ in reader.read_trailer_lines():  # otherwise the next request would begin with them
                 pass
         elif reader.remaining:
-            raise ConnectionResetError("the client has closed the connection before the end of the body")
+            raise ConnectionResetError("the client closed the connection before the end of the body")
         self._has_read_body = True
 
 

@@ -193,7 +193,7 @@ class Applier:
             self._loaded_stamps = stamps
             self._backoff = _new_backoff()
             log.info(
-                "loaded generation %d (the build number) of the list of machines and the Kubernetes objects from"
+                "loaded generation %d (the build number) of the inventory and the Kubernetes objects from"
                 " this machine's disk",
                 self._desired.inventory.generation,
             )

@@ -35,7 +35,7 @@ def compare(inventory: Inventory, record: InventoryRecord) -> ApplyReport:
         state = (
             f"outdated build: this machine's artifact has generation {inventory.generation}, but the cluster"
             " already has generation"
-            f" {record.generation}. To update this machine, copy its newest node.tar into a folder DIR, and run:"
+            f" {record.generation}. To update this machine, copy its newest node.tar into a directory DIR, and run:"
             " sudo nodebake apply DIR"
         )
         return ApplyReport(inventory.digest, state, warnings=(state,))
@@ -47,7 +47,7 @@ def compare(inventory: Inventory, record: InventoryRecord) -> ApplyReport:
         return ApplyReport(inventory.digest, f"{objects} is being applied")
     if not record.refused:
         return ApplyReport(inventory.digest, f"{objects} is applied")
-    state = f"{objects} is applied, except {len(record.refused)} objects that the API server has refused"
+    state = f"{objects} is applied, except {len(record.refused)} objects that the API server rejected"
     refusals = [describe_refusal(title, reason) for title, reason in record.refused.items()]
     return ApplyReport(inventory.digest, state, warnings=tuple(refusals[:_MAX_WARNINGS]))
 

@@ -192,12 +192,12 @@ class CsrApprover:
         if first_key is not None and self._binding_age(binding.token_id, first_key) < self._forfeit_after:
             return (
                 f"{second_use}: the machine with the first key has {self._forfeit_after:g} s to join the cluster."
-                f" If nobody is installing {binding.node} again, its token was stolen"
+                f" If nobody is reinstalling {binding.node}, its token was stolen"
             )
         if not get_object(self._api, f"{NODES}/{binding.node}", METADATA):
             return None
         return (
-            f"{second_use}: the Node {binding.node} has joined with the first key. To install this machine again, run:"
+            f"{second_use}: the Node {binding.node} has joined with the first key. To reinstall this machine, run:"
             f" sudo nodebake admit {binding.node}. If nobody is installing the machine, its token was stolen"
         )
 

@@ -198,12 +198,12 @@ def _check_token(csr: Csr, kubelet: Kubelet, now: datetime) -> None:
 
 def _check_group(csr: Csr, group: str) -> None:
     if group not in csr.groups:
-        raise _Denial(f"the user who requests the certificate is not in the group {group}")
+        raise _Denial(f"the requester is not in the group {group}")
 
 
 def _check_usages(usages: frozenset[str], required: str) -> None:
     if required not in usages:
-        raise _Denial(f"the key usage {required} is missing in the certificate request")
+        raise _Denial(f"the key usage {required} is missing from the certificate request")
     unexpected = usages - _OPTIONAL_USAGES - {required}
     if unexpected:
         raise _Denial(f"the certificate request has unexpected usages: {printable(', '.join(sorted(unexpected)))}")
@@ -271,16 +271,14 @@ def _check_alternative_names(request: x509.CertificateSigningRequest, kubelet: K
         if isinstance(name, x509.IPAddress):
             if str(name.value) not in kubelet.addresses:
                 raise _Denial(
-                    f"the certificate request has a wrong IP address: {name.value} is not an address of"
+                    f"the certificate request has the wrong IP address: {name.value} is not an address of"
                     f" {kubelet.name} in the cluster file"
                 )
         elif isinstance(name, x509.DNSName):
             if name.value != kubelet.name:
                 raise _Denial(
-                    f"the certificate request has a wrong DNS name: {printable(name.value)} is not the name"
+                    f"the certificate request has the wrong DNS name: {printable(name.value)} is not the name"
                     f" {kubelet.name}"
                 )
         else:
-            raise _Denial(
-                f"the certificate request has an unexpected alternative name of the type {type(name).__name__}"
-            )
+            raise _Denial(f"the certificate request has an unexpected alternative name of type {type(name).__name__}")

@@ -34,7 +34,7 @@ def reason_to_forget(api: Api, name: str, entry: AppliedObject, metadata: Json) 
     if data_objects.holds_data(name):
         return "it may hold data"
     if metadata["uid"] != entry.uid:
-        return "somebody else has created it again"
+        return "someone else has recreated it"
     release = release_of(metadata)
     needs_proof = data_objects.is_always_removed(name) or entry.revision.startswith(RELEASE)
     if release and (not needs_proof or _is_in_release(api, name, release)):
@@ -55,8 +55,8 @@ def delete(api: Api, name: str, entry: AppliedObject, data: DataObjects) -> str:
         return reason
     request_deletion(api, name, entry)
     if "deletionTimestamp" not in metadata:
-        log.info("deleted %s, as the confirmed plan has announced", name)
-    return "its deletion has begun, but has not finished" if find(api, entry) else ""
+        log.info("deleted %s, as listed in the confirmed plan", name)
+    return "its deletion is still in progress" if find(api, entry) else ""
 
 
 def request_deletion(api: Api, name: str, entry: AppliedObject) -> None:

@@ -41,7 +41,7 @@ class Revocations:
 
     def run(self, record: Callable[[], InventoryRecord | None], on_change: Callable[[], None]) -> NoReturn:
         """Correct the administrators' binding, and call `on_change`, whenever the record or the facts change."""
-        retry = RetryLoop("withdraw the rights of revoked administrators", maximum=60)
+        retry = RetryLoop("remove the permissions of revoked administrators", maximum=60)
         handled = None
         while True:
             self._facts = _read_facts()

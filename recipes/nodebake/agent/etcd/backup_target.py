@@ -135,7 +135,7 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     problem = result.problem
     last = last_time(system)
     if not problem and last and abs(now - last) > backups.OVERDUE:
-        problem = f"this machine has uploaded no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
+        problem = f"this machine has uploaded no etcd backup since {last:%Y-%m-%d %H:%M} UTC"
     return line, [f"{problem}. To try again: sudo nodebake backup upload"] if problem else []
 
 

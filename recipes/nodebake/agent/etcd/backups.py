@@ -141,7 +141,7 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     line = f"{len(files)} on this machine, the newest is {files[max(files)]}" if files else "none yet"
     last = last_time(system)
     if last and abs(now - last) > OVERDUE:  # a time in the future would otherwise hide failures until that time
-        overdue = f"this machine has written no backup of etcd since {last:%Y-%m-%d %H:%M} UTC"
+        overdue = f"this machine has written no etcd backup since {last:%Y-%m-%d %H:%M} UTC"
         return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
     return line, []
 

@@ -166,7 +166,7 @@ def run_tool(program: str, *arguments: str | Path) -> str:
     result = subprocess.run([paths.PROGRAMS / program, *arguments], capture_output=True, text=True, env={}, check=False)
     if result.returncode != 0:
         last_line = "".join(result.stderr.splitlines()[-1:])
-        raise EtcdError(f"etcd's program {program} has failed: {last_line}")
+        raise EtcdError(f"{program} failed: {last_line}")
     return result.stdout
 
 
@@ -212,7 +212,7 @@ class Etcd:
             if details.get("code") == _COMPACTED:
                 return {}
             raise EtcdError(
-                f"the etcd member {url} has refused the request {path}: {details.get('message', error.code)}"
+                f"the etcd member {url} rejected the request {path}: {details.get('message', error.code)}"
             ) from error
         except (OSError, http.client.HTTPException, ValueError) as error:
             raise EtcdError(f"the etcd member {url} does not answer: {getattr(error, 'reason', error)}") from error

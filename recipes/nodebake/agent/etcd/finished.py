@@ -57,7 +57,7 @@ def record(etcd: Etcd, finished: Finished) -> None:
     if entry and Finished.parse(base64.b64decode(entry["value"])).generation.number >= finished.generation.number:
         return
     if not _swap(etcd, _FINISHED, json.dumps(finished).encode(), entry.get("mod_revision", "0")):
-        raise EtcdError("cannot record the finished generation in etcd: another machine has written at the same time")
+        raise EtcdError("cannot record the finished generation in etcd: another machine wrote at the same time")
 
 
 def record_installation(etcd: Etcd, name: str, installed: Finished, control_planes: Iterable[str]) -> None:

@@ -113,7 +113,7 @@ def _clear_alarm(etcd: Etcd) -> None:
     if full:
         raise EtcdError(
             f"cannot make etcd accept writes again: the database of {', '.join(full)} is still full",
-            "Deleting still works. Delete objects that nobody needs (kubectl delete csr --all; "
+            "Deleting still works. Delete unneeded objects (kubectl delete csr --all; "
             f"kubectl delete events --all-namespaces --all). Then run: {REPAIR_ETCD}",
         )
     for member_id in alarmed_ids:

@@ -62,9 +62,9 @@ def accept(uid: str) -> bool:
     run(["systemctl", "--no-block", "stop", "kubelet.service"])  # it would end all pods that the other cluster lacks
     if not problem.exists():
         message = (
-            "the kubelet is stopped, because the API belongs to another cluster than the one that this worker has "
+            "the kubelet is stopped, because the API belongs to another cluster than the one this worker has "
             "joined. To bring that cluster back, run on an etcd machine: sudo nodebake recover. "
-            f"Only to end this worker's pods and join the other cluster, run here: sudo rm {joined}"
+            f"Only to stop this worker's pods and join the other cluster, run here: sudo rm {joined}"
         )
         log.error("%s", message)
         write_atomic(problem, message, mode=0o644)

@@ -90,7 +90,7 @@ def warnings(system: System) -> list[str]:
     """Return a warning if a batch has waited for five minutes."""
     with suppress(OSError, ValueError):  # the batch has just been dropped, or the queue is empty
         if time.time() - min(system.path(paths.LOG_QUEUE).glob("[0-9]*")).stat().st_mtime > 5 * 60:
-            return [f"logs do not reach the collector. Read {paths.RUNBOOK}/send-logs-to-a-collector.md"]
+            return [f"logs are not reaching the collector. Read {paths.RUNBOOK}/send-logs-to-a-collector.md"]
     return []
 
 
@@ -149,7 +149,7 @@ def _send(queue: Queue, connection: ssl.SSLSocket) -> None:
         connection.setblocking(False)
         with suppress(ssl.SSLWantReadError):
             if not connection.recv():
-                raise OSError("the collector has closed the connection")
+                raise OSError("the collector closed the connection")
         connection.setblocking(True)
         while sent and time.monotonic() - sent[0][0] > _KEEP_S:
             queue.drop_through(sent.popleft()[1])

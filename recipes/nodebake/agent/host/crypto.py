@@ -29,7 +29,7 @@ def decrypt(encrypted: bytes, key: Path) -> bytes:
     if result.returncode != 0:
         raise UpdateError(
             "cannot decrypt the node files (certificates and settings) in the update bundle:"
-            f" the machine's key {key.name} does not fit",
-            "Copy the machine's node.tar from the build host into a folder DIR, and run there: sudo nodebake apply DIR",
+            f" the machine's key {key.name} does not match",
+            "Copy the machine's node.tar from the build host to a directory DIR and run there: sudo nodebake apply DIR",
         )
     return result.stdout

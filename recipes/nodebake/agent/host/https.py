@@ -115,7 +115,7 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
                     self.put_conn(_KeptConnection(tls, address, release))
                     cleanup.pop_all()
         except OSError as error:
-            log.debug("the connection from %s has failed: %s", address, error)
+            log.debug("the connection from %s failed: %s", address, error)
         finally:
             self._open_connections.release(address)
 

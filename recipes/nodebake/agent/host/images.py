@@ -115,7 +115,7 @@ def _import(system: System, catalog: Catalog, name: str) -> str:
     except (OSError, EOFError, ValueError, zlib.error) as error:
         return f"one of its files in {paths.BLOBS} is missing or damaged ({error})"
     if result.code != 0:
-        return result.error or result.text.strip()[-200:] or "ctr has failed"
+        return result.error or result.text.strip()[-200:] or "ctr failed"
     return "" if _pinned_images(system).get(name) == "complete" else f"one of its files in {paths.BLOBS} is damaged"
 
 

@@ -70,7 +70,7 @@ def warnings(system: System, mirror: Mirror) -> list[str]:
     faults = [f"the boot mirror is degraded: {mirror}"] if mirror.is_degraded else []
     record = system.text(paths.MIRROR_RECORD) or ""
     if len(record.split()) != sum(half.is_complete for half in mirror.halves):
-        faults.append("the firmware has not noted which boot disks are up to date")
+        faults.append("the firmware has not recorded which boot disks are up to date")
     return [f"{fault}. {REMEDY}" for fault in faults]
 
 

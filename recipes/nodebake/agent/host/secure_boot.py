@@ -37,7 +37,7 @@ def refusal(system: System, loader: bytes, *, is_shim: bool, installed: bytes) -
             return "a newer shim has revoked its version (SBAT)"
         return _signature_refusal(system, loader, is_shim=is_shim)
     except (OSError, ValueError, IndexError, struct.error) as error:
-        return f"the check has failed: {error}"
+        return f"the check failed: {error}"
 
 
 def _is_trusted(system: System, loader: bytes) -> bool:

@@ -150,7 +150,7 @@ def copy_esp(system: System, source: Path, device: str) -> None:
             copy.parent.mkdir(parents=True, exist_ok=True)
             files.fsync(shutil.copyfile(original, copy))
             if _digest_on_disk(copy) != _digest_on_disk(original):
-                raise UpdateError(f"cannot copy {copy.name} to {device}: the disk returns other bytes", "Replace it")
+                raise UpdateError(f"cannot copy {copy.name} to {device}: the disk returns different data", "Replace it")
 
 
 @contextmanager
@@ -241,7 +241,7 @@ def _replace_if_different(target: Path, content: bytes) -> bool:
     new_file.write_bytes(content)
     files.fsync(new_file)
     if _digest_on_disk(new_file) != digest:
-        raise UpdateError(f"cannot replace {target.name}: the disk returns other bytes than were written")
+        raise UpdateError(f"cannot replace {target.name}: the disk returns different data than was written")
     with ExitStack() as stack:
         if target.exists():  # an open file keeps its clusters, to which the folder on the disk still points
             stack.enter_context(target.open("rb"))

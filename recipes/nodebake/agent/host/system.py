@@ -199,7 +199,7 @@ def run_checked(*command: str) -> str:
     """Run a program that may take minutes. Return its output, or raise AgentError."""
     result = run(command, seconds=900, errors=True)
     if result.code != 0:
-        raise AgentError(f"{' '.join(command)} has failed: {result.error or result.text.strip()}")
+        raise AgentError(f"{' '.join(command)} failed: {result.error or result.text.strip()}")
     return result.text
 
 

@@ -102,7 +102,7 @@ def _enable(system: System, name: str, keys: list[str]) -> None:
 
 
 def _lock(system: System, name: str) -> None:
-    log.info("locking the account %s, which the cluster file no longer has", name)
+    log.info("locking the account %s, which is no longer in the cluster file", name)
     if entry := _table(system, "/etc/passwd").get(name):
         _run(system, "usermod", "--expiredate", _EXPIRED, name)
         _set_password(system, name, "!")
@@ -138,6 +138,6 @@ def _run(system: System, program: str, *arguments: str, data: bytes | None = Non
     if result.code != 0:
         raise InstallError(
             ExitCode.USER_IN_USE,
-            f"cannot change the accounts: {program} has failed: {result.error or result.text.strip()}",
+            f"cannot change the accounts: {program} failed: {result.error or result.text.strip()}",
             f"fix the problem that {program} reports on this machine, or change users in the cluster file",
         )

@@ -51,7 +51,7 @@ def check(system: System, node_files: System) -> None:
     for disk in moved + _added(node_files, system):
         if disk.mount_point in SERVICE_FOLDERS and system.exists(paths.NODE_JSON):
             reason = "a running machine cannot move this directory to or from a disk"
-            raise _refusal(disk, reason, "undo the change of disks, or install this machine again from its new ISO")
+            raise _refusal(disk, reason, "undo the change of disks, or reinstall this machine from its new ISO")
     devices = set()
     for disk in _as_chosen(system, listed(node_files)):
         device = _device(system, disk)
@@ -59,7 +59,7 @@ def check(system: System, node_files: System) -> None:
             remedy = f"attach that disk, and reboot. To continue WITHOUT its data: {disk.format_command}"
             raise _refusal(disk, "the disk with the data is missing", remedy)
         if device.resolve() in devices:
-            raise _refusal(disk, "another entry of disks names the same disk", "remove one from the cluster file")
+            raise _refusal(disk, "another entry in disks names the same disk", "remove one from the cluster file")
         devices.add(device.resolve())
         _check_mount_point(system, disk, is_empty=disk in new and _needs_format(system, disk))
 
@@ -180,7 +180,7 @@ def _needs_format(system: System, disk: Disk) -> bool:
     if not tags:
         if not is_encrypted and slots.running(system) and system.exists("/dev/mapper/root"):
             reason = f"the boot disk is encrypted, but {paths.RECOVERY_KEY}, the key for data disks, is missing"
-            raise _refusal(disk, reason, "install this machine again from its new ISO")
+            raise _refusal(disk, reason, "reinstall this machine from its new ISO")
         if shutil.which(f"mkfs.{disk.filesystem}") is None:
             raise _refusal(disk, f"mkfs.{disk.filesystem} is missing", "install e2fsprogs or xfsprogs on this machine")
         return True
@@ -195,7 +195,7 @@ def _needs_format(system: System, disk: Disk) -> bool:
     content = tags.get("TYPE") or tags.get("PTTYPE")
     expected = f"{expected_type} with the label {disk.label}"
     reason = f"it is not empty, but has {content} with the label '{tags.get('LABEL', '')}'. Expected: {expected}"
-    remedy = "name another device"
+    remedy = "specify another device"
     if content == expected_type == disk.filesystem and disk.mount_point not in SERVICE_FOLDERS:
         remedy += ", or keep the data by giving the file system that label"
     raise _refusal(disk, reason, f"{remedy}. To DESTROY the data: blkdiscard --force --zeroout {device}")
@@ -238,7 +238,7 @@ def _format(system: System, disk: Disk) -> None:
 def _run(disk: Disk, *command: str) -> None:
     result = run(command, seconds=3600, errors=True)
     if result.code != 0:
-        reason = f"{' '.join(command)} has failed: {result.error or result.text.strip()}"
+        reason = f"{' '.join(command)} failed: {result.error or result.text.strip()}"
         raise _refusal(disk, reason, "check the hardware of this machine: dmesg | tail")
 
 

@@ -43,7 +43,7 @@ def activate(system: System, reason: Reason, title: str, *, seconds: int) -> Non
     held = generation_store.linked(system, paths.HELD_ARTIFACT)
     artifact = held if reason.goes_back else generation_store.prepared(system)
     if artifact is None:
-        raise transient_unit.NotStartedError(f"cannot begin the {reason}: its files are no longer on the machine")
+        raise transient_unit.NotStartedError(f"cannot start the {reason}: its files are no longer on the machine")
     if code := transient_unit.run_in_unit(system, _command(system, artifact, reason), title, seconds=seconds):
         raise _failure(system, "; ".join(health.find_problems(system)) or f"exit code {code}", "nodebake-apply")
 
@@ -64,6 +64,6 @@ def _failure(system: System, symptom: str, unit: str) -> InstallError:
     result = json.loads(system.text(_RESULT) or "{}")
     return InstallError(
         next((code for code in ExitCode if code == result.get("code")), ExitCode.FAILURE),
-        result.get("problem", f"the installation has failed: {symptom}"),
+        result.get("problem", f"the installation failed: {symptom}"),
         result.get("remedy", f"Read the log on that machine: journalctl -u {unit}"),
     )

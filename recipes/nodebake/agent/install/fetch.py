@@ -149,7 +149,7 @@ class PayloadDownload:
             is_resumed: bool = response.status == HTTPStatus.PARTIAL_CONTENT
             if is_resumed and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                 self._path.unlink()
-                raise OSError("the server sent another range of bytes than requested")
+                raise OSError("the server sent a different byte range than requested")
             self._write_body(response, offset if is_resumed else 0)
         return is_resumed
 
@@ -188,7 +188,7 @@ def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, pat
         if not is_resumed:
             raise _wrong_file(f"the SHA-256 digest {digest} instead of {sha256}")
         log.warning(
-            "the resumed download of the software payload has a wrong SHA-256 digest; downloading the whole file again"
+            "the resumed download of the software payload has the wrong SHA-256; downloading the whole file again"
         )
 
 

@@ -175,7 +175,7 @@ def hold(system: System) -> None:
     """Keep the healthy generation with its credentials, as the target of Reason.REVERT, or raise InstallError."""
     healthy = linked(system, paths.HEALTHY_ARTIFACT)
     if healthy is None or not system.exists(paths.INSTALLED):
-        problem = "cannot keep this machine's state: it is not installed completely"
+        problem = "cannot keep this machine's state: it is not fully installed"
         raise InstallError(ExitCode.FAILURE, problem, "Run on that machine: sudo nodebake status")
     refresh(healthy)
     set_link(paths.HELD_ARTIFACT, healthy)
@@ -229,7 +229,7 @@ def lock(system: System, *, wait: bool) -> Iterator[None]:
             fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             problem = "cannot check the artifact: an installation is running"
-            raise InstallError(ExitCode.DISK_ERROR, problem, "wait until it ends: sudo nodebake status") from None
+            raise InstallError(ExitCode.DISK_ERROR, problem, "wait until it finishes: sudo nodebake status") from None
         yield
 
 

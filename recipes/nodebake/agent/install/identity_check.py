@@ -43,7 +43,7 @@ def check(system: System, node_files: System) -> None:
     macs = {(system.text(card) or "").strip() for card in cards}
     for mac in expected.get("MACS", "").lower().split():
         if mac not in macs:
-            reason = f"no network card has the MAC address {mac} of {machine.node}"
+            reason = f"no network interface has the MAC address {mac} of {machine.node}"
             raise unmet(ExitCode.WRONG_MAC_ADDRESS, reason, _OWN_ISO.format("mac"))
     serial = (system.text("/sys/class/dmi/id/product_serial") or "").rstrip("\n")
     if expected.get("SERIAL", "") not in ("", serial):
@@ -90,7 +90,7 @@ def _wait_for_address(system: System, node_files: System, address: str, node: st
         ExitCode.MISSING_IP_ADDRESS,
         "\n  ".join(lines),
         f"check the cable. For another interface, see {paths.RUNBOOK}/choose-an-interface-or-disk.md."
-        " For a new address, install the machine again",
+        " For a new address, reinstall the machine",
     )
 
 

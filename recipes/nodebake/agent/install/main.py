@@ -155,7 +155,7 @@ def _roll_back(system: System, *, force: bool) -> None:
 
 
 def _nothing_to_activate(problem: str) -> InstallError:
-    remedy = "copy the node.tar of the version that you want to a folder on this machine, and run:"
+    remedy = "copy the node.tar of the version that you want to a directory on this machine, and run:"
     return InstallError(ExitCode.NO_MEDIA, problem, f"{remedy} sudo nodebake apply DIR")
 
 

@@ -92,7 +92,7 @@ def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], obj
     if not peers and not gateway and _uplink(new, address) not in ({}, _uplink(old, address)):
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
-            "cannot change the uplink: neither a gateway nor another control plane answers, so a trial proves nothing",
+            "cannot change the uplink: neither a gateway nor another control plane answers, so it cannot be tested",
             f"restore the network settings in the cluster file. Or change {PERMANENT} on this machine's console,"
             f" and run there: sudo netplan apply && sudo rm {paths.APPLIED_NETWORK}",
         )
@@ -116,7 +116,7 @@ def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], obj
         _wait_until_connected(find_problem, sleep)  # the pod network's routes need the old address
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
-            f"cannot change the network: {problem}. The machine has returned to its previous network settings",
+            f"cannot change the network: {problem}. The machine has reverted to its previous network settings",
             "correct the network settings in the cluster file, or prepare the switches and routers first",
         )
 
@@ -146,7 +146,7 @@ def _netplan_apply() -> str | None:
     """Apply netplan's files, and return the problem if that fails."""
     result = run(["netplan", "apply"], seconds=120, errors=True)
     if result.code != 0:
-        return f"netplan apply has failed: {result.error or result.text.strip()}"
+        return f"netplan apply failed: {result.error or result.text.strip()}"
     run(["ip", "-4", "neighbour", "flush", "all"])  # an answer from before the change proves nothing
     return None
 

@@ -64,4 +64,4 @@ def _record(system: System, units: set[str]) -> None:
 def _systemctl(*arguments: str) -> None:
     result = run(["systemctl", *arguments], seconds=120, errors=True)
     if result.code != 0:
-        log.warning("WARNING: systemctl %s has failed: %s", " ".join(arguments), result.error or result.text.strip())
+        log.warning("WARNING: systemctl %s failed: %s", " ".join(arguments), result.error or result.text.strip())

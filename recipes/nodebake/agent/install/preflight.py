@@ -131,7 +131,7 @@ def _check_node_name(system: System, name: str) -> None:
         raise unmet(
             ExitCode.WRONG_NODE_NAME,
             f"this machine is the node {installed_name}, but the artifact is for {name}",
-            f"use the ISO or node.tar of {installed_name}. To rename the machine, reinstall its Linux first",
+            f"use the ISO or node.tar of {installed_name}. To rename the machine, reinstall its operating system first",
         )
 
 
@@ -232,8 +232,8 @@ def _check_cgroup_controllers(system: System) -> None:
         if controller not in enabled:
             raise unmet(
                 ExitCode.MISSING_CGROUP_CONTROLLER,
-                f"the control group controller {controller} is off in the kernel, and the kubelet needs it",
-                "remove cgroup_disable= and systemd.unified_cgroup_hierarchy= from the kernel's command line, and"
+                f"the cgroup controller {controller} is disabled in the kernel, and the kubelet needs it",
+                "remove cgroup_disable= and systemd.unified_cgroup_hierarchy= from the kernel command line, and"
                 " reboot this machine",
             )
 
@@ -244,8 +244,8 @@ def _check_apparmor(system: System) -> None:
         command_line = (system.text("/proc/cmdline") or "").strip()
         raise unmet(
             ExitCode.APPARMOR_OFF,
-            "AppArmor is off in the kernel, so containers would run unconfined",
-            f"remove apparmor=, lsm= and security= from the kernel's command line ({command_line}),"
+            "AppArmor is disabled in the kernel, so containers would run unconfined",
+            f"remove apparmor=, lsm= and security= from the kernel command line ({command_line}),"
             " and reboot this machine",
         )
 
@@ -263,7 +263,7 @@ def _check_key_rotation(system: System, artifact: Artifact, *, is_update: bool) 
     if is_forbidden or (refusal and is_in_service and not is_update):
         raise unmet(
             ExitCode.BAD_SIGNATURE,
-            "the artifact was built for another round of the key rotation than the round that this machine is in."
+            "the artifact was built for a different key rotation round than this machine is in."
             " Its keys would lock other machines out of the cluster",
             "run `sudo nodebake update BUNDLE` on a control plane, or build the artifact for the cluster's current"
             f" round. See {paths.RUNBOOK}/replace-the-clusters-keys.md",
@@ -277,7 +277,7 @@ def _check_etcd_data(system: System, machine: identity.Machine) -> None:
     if system.exists(paths.ETCD_MEMBER_DATA) and etcd_data_owner(machine) not in (recorded_owner, installed_owner):
         raise unmet(
             ExitCode.FOREIGN_ETCD_DATA,
-            f"{paths.ETCD_DATA} contains data of another machine or cluster",
+            f"{paths.ETCD_DATA} contains data from another machine or cluster",
             f"if nobody needs this data, delete it on this machine: rm -rf {paths.ETCD_MEMBER_DATA}."
             " Otherwise install on another disk",
         )
@@ -290,7 +290,7 @@ def _check_ports(system: System, units: list[str]) -> None:
             if daemon.unit in units and port in used_ports:
                 raise unmet(
                     ExitCode.PORT_IN_USE,
-                    f"{daemon.name} needs port {port}, but another program listens on that port",
+                    f"{daemon.name} needs port {port}, but another program is listening on that port",
                     f"stop and disable the other program. To find it on this machine: ss -tlnp 'sport = :{port}'",
                 )
 

@@ -77,7 +77,7 @@ def check_public_certificate(previous: Artifact, newest: Artifact) -> None:
         raise InstallError(
             ExitCode.NO_MEDIA,
             "cannot roll back: the previous API server needs the key of publicCertificate, which an update has removed",
-            "write the previous settings into the cluster file again, and update the cluster",
+            "restore the previous settings in the cluster file, and update the cluster",
         )
 
 

@@ -35,7 +35,7 @@ def create_users(sysusers_file: Path) -> None:
     if result.code != 0:
         raise InstallError(
             ExitCode.USER_IN_USE,
-            f"cannot create the system users: systemd-sysusers has failed: {result.text.strip()}",
+            f"cannot create the system users: systemd-sysusers failed: {result.text.strip()}",
             "fix the problem that systemd-sysusers reports on this machine",
         )
 
@@ -63,7 +63,7 @@ def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
     if kernel_units and run(["systemctl", "restart", *kernel_units], seconds=120).code != 0:
         raise InstallError(
             ExitCode.MISSING_KERNEL_MODULE,
-            "cannot load kernel modules or set kernel parameters: systemd-modules-load or systemd-sysctl has failed",
+            "cannot load kernel modules or set kernel parameters: systemd-modules-load or systemd-sysctl failed",
             "read the reason on this machine: journalctl -b -u systemd-modules-load -u systemd-sysctl",
         )
     for verb, units in (("try-restart", impact.restarted), ("try-reload-or-restart", impact.reloaded)):
@@ -181,7 +181,7 @@ def _disable_swap() -> None:
     if run(["swapoff", "-a"], seconds=600).code != 0:
         raise InstallError(
             ExitCode.SWAP_ON,
-            "cannot turn off swap: swapoff -a has failed",
+            "cannot turn off swap: swapoff -a failed",
             "check on this machine that the swapped data fits into memory: swapon --show; free -m",
         )
     run(["systemctl", "--quiet", "mask", "swap.target"])
@@ -193,6 +193,6 @@ def _systemctl(*arguments: str, seconds: float = 120) -> None:
     if result.code != 0:
         raise InstallError(
             ExitCode.SYSTEMD_ERROR,
-            f"cannot start the services: systemctl {' '.join(arguments[:2])} has failed: {result.text.strip()}",
+            f"cannot start the services: systemctl {' '.join(arguments[:2])} failed: {result.text.strip()}",
             "list the failed units on this machine: systemctl --failed",
         )

@@ -35,7 +35,7 @@ def upload_from_iso(system: System) -> None:
         raise InstallError(
             error.exit_code,
             f"cannot accept the volume with the label nodebake: {error.problem.removeprefix('cannot accept ')}",
-            "detach that volume from this machine, or replace it by an intact copy of this cluster's payloads.iso",
+            "detach that volume from this machine, or replace it with an intact copy of this cluster's payloads.iso",
         ) from error
     except ContentError as error:
         raise InstallError(

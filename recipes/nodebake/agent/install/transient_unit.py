@@ -72,7 +72,7 @@ def run_in_unit(
     except BlockingIOError:
         raise NotStartedError(
             "cannot change this machine: another apply or rollback is running",
-            f"Wait until that command ends, or stop it on this machine: sudo systemctl stop {_UNIT}",
+            f"Wait until that command finishes, or stop it on this machine: sudo systemctl stop {_UNIT}",
         ) from None
     except OSError as error:
         raise NotStartedError(f"cannot start the installation in the unit {_UNIT}: {error}") from error
@@ -107,7 +107,7 @@ def _log_failure(code: int, started: float) -> None:
     since = f"--since=@{started:.6f}"  # --invocation needs systemd 257
     journalctl = ["journalctl", "--quiet", f"--identifier={_UNIT}", since, "--output=cat"]
     lines = subprocess.run(journalctl, capture_output=True, text=True).stdout.splitlines()[-_LOG_LINES:]
-    log.error("the installation has stopped with exit code %d. Its log ends with:", code, extra={"details": lines})
+    log.error("the installation stopped with exit code %d. Its log ends with:", code, extra={"details": lines})
     if code not in FIRST_BOOT_REASONS:
         log.error(
             "the installation was interrupted. If it had already changed this machine, it continues in the background."

@@ -66,7 +66,7 @@ def _downgrade(name: str, installed: str, wanted: str) -> InstallError:
     return InstallError(
         ExitCode.UNSAFE_VERSION,
         f"cannot change {name} from {installed} to {wanted}: the older version may not understand the cluster's data",
-        f"to return to a backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
+        f"to restore a backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
     )
 
 
@@ -74,5 +74,5 @@ def _skipped_version(name: str, installed: str, wanted: str) -> InstallError:
     return InstallError(
         ExitCode.UNSAFE_VERSION,
         f"cannot change {name} from {installed} to {wanted}: an update must not skip a minor version",
-        "apply one artifact for each minor version in between, or install this machine again from its newest ISO",
+        "apply one artifact for each minor version in between, or reinstall this machine from its newest ISO",
     )

@@ -115,8 +115,8 @@ def _remove_obsolete_folder(system: System, folder: Path, obsolete: Iterable[str
     if any(folder.iterdir()):
         raise InstallError(
             ExitCode.DISK_ERROR,
-            f"cannot write the file {folder}: a folder with this name contains files that Nodebake has not installed",
-            f"move the folder out of the way on this machine: mv {folder} {folder}.old",
+            f"cannot write the file {folder}: a directory with this name contains files that Nodebake did not install",
+            f"move the directory out of the way on this machine: mv {folder} {folder}.old",
         )
     folder.rmdir()
 

@@ -15,13 +15,13 @@ _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 class Gauge(Enum):
     """A metric with its help text. Times are seconds since 1970."""
 
-    COLLECTION_TIMESTAMP_SECONDS = "Time at which the agent has collected these metrics."
+    COLLECTION_TIMESTAMP_SECONDS = "Time at which the agent collected these metrics."
     HEALTHY = "1 if the machine's units run and their health endpoints answer, otherwise 0."
     BOOT_MIRROR_DEGRADED = "1 if only one of the machine's two boot disks has all data, otherwise 0."
     GENERATION = "Generation of the machine's node files."
     HIGHEST_GENERATION = "Highest generation that the machine has had."
     ROLLOUT_STATE = "1 for the state of the last rollout that the machine has received, 0 for the other states."
-    LAST_BACKUP_TIMESTAMP_SECONDS = "Time of the machine's newest backup of etcd, or of the installation without one."
+    LAST_BACKUP_TIMESTAMP_SECONDS = "Time of the machine's newest etcd backup, or of the installation without one."
     UPLOADED_BACKUP_TIMESTAMP_SECONDS = "Time of the newest uploaded backup, or of the installation without one."
     ETCD_SIZE_BYTES = "Size of the database file of the machine's etcd member."
     ETCD_QUOTA_BYTES = "Size at which etcd refuses writes."

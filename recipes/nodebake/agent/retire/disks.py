@@ -89,7 +89,7 @@ def plan(system: System, backup_target: str | None) -> DiskErasure:
                 f"Nothing was changed. Copy the backups to another machine, and run: sudo umount {backup_target}",
             )
     kept += [_describe(disk) for disk in disks if disk not in chosen]
-    lines = ["Kind of erasure: one pass of zeros, which is read back. It does not reach a drive's spare blocks."]
+    lines = ["Erasure method: one pass of zeros, which is read back. It does not reach a drive's spare blocks."]
     for device in chosen:
         is_encrypted = any(part["fstype"] == "crypto_LUKS" for part in _tree(device))
         lines.append(f"  overwrite: {_describe(device)}{', with its encryption keys' if is_encrypted else ''}")

@@ -79,7 +79,7 @@ def plan(system: System, backup_target: str | None) -> FolderErasure:
     mounts = _mounts()
     target = system.path(backup_target).resolve() if backup_target and system.exists(backup_target) else None
     folders = []
-    lines = ["Kind of erasure: files only. Forensic tools may recover keys and data from the disks."]
+    lines = ["Erasure method: files only. Forensic tools may recover keys and data from the disks."]
     for folder in filter(Path.is_dir, dict.fromkeys(candidates)):
         filesystem = next(mounts[path] for path in (folder, *folder.parents) if path in mounts)
         if target and folder.is_relative_to(target):
@@ -90,7 +90,7 @@ def plan(system: System, backup_target: str | None) -> FolderErasure:
         else:
             lines.append(f"  NOT erased: {folder}, which is on {filesystem}")
     lines += [f"  NOT erased: the unmounted disk for {name}" for name in disks if not system.path(name).is_mount()]
-    lines.append("  NOT erased: mounts below these folders, and Linux with its settings, accounts and journal")
+    lines.append("  NOT erased: mounts below these directories, and Linux with its settings, accounts and journal")
     return FolderErasure(folders, target, lines)
 
 

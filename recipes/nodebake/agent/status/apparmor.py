@@ -22,8 +22,8 @@ def warnings(system: System) -> list[str]:
         return []
     if not is_enabled(system):
         return [
-            "AppArmor is off in the kernel, so containers run unconfined. Remove apparmor=, lsm= and security= "
-            "from the kernel's command line, and reboot this machine"
+            "AppArmor is disabled in the kernel, so containers run unconfined. Remove apparmor=, lsm= and security= "
+            "from the kernel command line, and reboot this machine"
         ]
     if system.exists(_PARSER) is False:
         return [

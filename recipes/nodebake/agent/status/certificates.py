@@ -95,7 +95,7 @@ def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
         not_before = _parse_date(fields["notBefore"])
         not_after = _parse_date(fields["notAfter"])
     except (KeyError, ValueError, OverflowError):
-        return Certificate(path, subject, problem="is damaged: the dates of its validity cannot be read")
+        return Certificate(path, subject, problem="is damaged: its validity dates cannot be read")
     warning_period = WARNING_PERIOD
     if path.startswith(paths.KUBELET_PKI):
         warning_period = (not_after - not_before) * KUBELET_WARNING_FRACTION

@@ -170,20 +170,20 @@ def _check_operating_system(system: System, status: Status) -> None:
         status.warnings += mirror.warnings(system, status.boot_mirror)
     if current and current.unloadable_slot:
         status.warnings.append(
-            f"the boot loader could not load slot {current.unloadable_slot}, and has started slot {current.slot}."
+            f"the boot loader could not load slot {current.unloadable_slot} and booted slot {current.slot}."
             f" Read {paths.RUNBOOK}/update-the-operating-system.md"
         )
     if current and (device := system.text(os_image.IMAGE_SOURCE)):
         status.warnings.append(
-            f"os.img in slot {current.slot} is damaged, and the machine has started with the copy on {device.strip()}."
+            f"os.img in slot {current.slot} is damaged, and the machine booted from the copy on {device.strip()}."
             f" Read {paths.RUNBOOK}/update-the-operating-system.md"
         )
     if warning := system.text(paths.LOADER_WARNING):
         status.warnings.append(warning)
     if slots.is_on_trial(system):
-        status.warnings.append("the operating system is on trial: a restart returns to the previous one")
+        status.warnings.append("the operating system is on trial: a reboot reverts to the previous one")
     elif not _has_kernel_args(system, current):
-        remedy = "Only `nodebake update` changes them" if current else "Set them in this Linux's own boot loader"
+        remedy = "Only `nodebake update` changes them" if current else "Set them in this machine's boot loader"
         status.warnings.append(f"the kernel was not started with the cluster file's kernelArgs. {remedy}")
 
 

@@ -44,7 +44,7 @@ def warnings(latency_ms: float | None) -> list[str]:
     """Return a warning if the latency is too high for etcd, which waits for its disk at every write."""
     if latency_ms is not None and latency_ms >= MAX_LATENCY_MS:
         return [
-            f"etcd's disk is slow: a synchronous write took {latency_ms} ms on average at the installation, and etcd"
+            f"etcd's disk is slow: a synchronous write took {latency_ms} ms on average during installation, and etcd"
             f" needs less than {MAX_LATENCY_MS} ms. Use a local SSD with few other writes"
         ]
     return []

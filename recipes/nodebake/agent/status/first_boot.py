@@ -137,7 +137,7 @@ def explain_unfinished(progress: FirstBoot) -> str:
         )
     step = progress.current
     if step is None:
-        return "this machine is not installed completely: first boot has not finished"
+        return "this machine is not fully installed: first boot has not finished"
     if step.state == StepState.FAILED:
         return f"first boot has failed in its step '{step.name}': {step.text}"
     return f"first boot has not finished: its step '{step.name}' is {step.state}"

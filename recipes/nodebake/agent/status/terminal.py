@@ -68,7 +68,7 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
     if status.cluster_objects:
         page.add_list("cluster objects", [status.cluster_objects])
     if status.backups:
-        page.add_list("backups of etcd", [status.backups])
+        page.add_list("etcd backups", [status.backups])
     if status.backup_target:
         page.add_list("backup target", [status.backup_target])
     page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])

@@ -87,7 +87,7 @@ _ACTION_DESCRIPTIONS: Mapping[Action, str] = {
 _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
     ActivationPhase.SAVING: "keeping this machine's current generation, in case the change fails",
     ActivationPhase.APPLYING: "making the change, and waiting until this machine is healthy",
-    ActivationPhase.REVERTING: "the change has failed, restoring this machine's previous state",
+    ActivationPhase.REVERTING: "the change failed; restoring this machine's previous state",
     ActivationPhase.DONE: "finished, and this machine is healthy",
     ActivationPhase.FAILED: "failed",
 }
@@ -251,7 +251,7 @@ def _describe(error: Exception) -> str:
     """Return the reason for the machine's report. Log the traceback if the error is a defect."""
     if isinstance(error, (AgentError, OSError)):
         return str(error)[:_MAX_REASON]
-    log.error("the activation has failed with an unexpected error", exc_info=error)
+    log.error("the activation failed with an unexpected error", exc_info=error)
     return f"unexpected error: {error!r}"[:_MAX_REASON]
 
 
@@ -362,10 +362,10 @@ def _revert(system: System, activation: Activation) -> str:
         if activation.os_version:
             os_trial.abandon(system)
             if os_trial.running_version(system) == activation.os_version:  # the slot was committed
-                return "The machine keeps the change, with which it has been healthy before"
+                return "The machine keeps the change, because it was healthy with it earlier"
         return _REVERTED if activation.keeps_files else _restore_files(system, activation)
     except Exception as error:
-        return f"The automatic rollback has failed too: {_describe(error)}. Run on that machine: sudo nodebake status"
+        return f"The automatic rollback also failed: {_describe(error)}. Run on that machine: sudo nodebake status"
 
 
 def _restore_files(system: System, activation: Activation) -> str:

@@ -56,7 +56,7 @@ def opened(system: System, files: Sequence[Path]) -> Iterator[list[Bundle]]:
         if machine.node not in bundles[0].manifest.machines:
             raise UsageError(
                 f"cannot apply {bundles[0].manifest.generation}: the update bundle does not list {machine.node}",
-                "Use the newest bundle. If the machine was removed from the cluster or denied, switch it off",
+                "Use the newest bundle. If the machine was removed from the cluster or denied, power it off",
             )
         yield bundles
 
@@ -77,7 +77,7 @@ def stage(system: System, bundles: Sequence[Bundle]) -> Artifact:
         raise InstallError(
             ExitCode.NO_MEDIA,
             f"cannot find {min(wanted.values()).name}: the bundle works only from generation {manifest.base} on",
-            "name the earlier bundles in the same command. Or build a full bundle: doit update include=all",
+            "pass the earlier bundles to the same command. Or build a full bundle: doit update include=all",
         )
     return artifact
 

@@ -60,7 +60,7 @@ def assess(rollout: Rollout, manifest: UpdateRound, local: LocalState) -> Machin
         if is_irreversible:
             return _refusal(
                 "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data."
-                f" To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md"
+                f" To restore the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md"
             )
         return _assess_rollback(manifest, local)
     if _has_files(manifest, local) and not manifest.new_os(local.name, local.os_version):

@@ -114,7 +114,7 @@ def wait_until_current() -> None:
         if not problem:
             return
         time.sleep(1 + retries.failed(UpdateError(problem, "To see the machine's state, run: sudo nodebake status")))
-    raise UpdateError("cannot start the API server yet: this machine has new keys or settings", "systemd tries again")
+    raise UpdateError("cannot start the API server yet: this machine has new keys or settings", "systemd will retry")
 
 
 def _wait_until_accepted(system: System) -> None:
@@ -146,4 +146,4 @@ def _wait_until_accepted(system: System) -> None:
         time.sleep(delays.next_delay())
     report(system, "")
     if generations.running(system) != generation:  # the next start imports the new container images first
-        raise UpdateError("cannot start the kubelet yet: this machine has new files", "systemd tries again")
+        raise UpdateError("cannot start the kubelet yet: this machine has new files", "systemd will retry")

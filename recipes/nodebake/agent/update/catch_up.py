@@ -146,7 +146,7 @@ class CatchUp:
                 self._install(offer)
             except (AgentError, OSError) as error:
                 self._due = time.monotonic() + _RETRY_S
-                remedy = f"If this lasts, install the machine from a newer ISO. {behind.ADVICE}"
+                remedy = f"If this persists, install the machine from a newer ISO. {behind.ADVICE}"
                 self._report(f"this machine cannot catch up with {offer.manifest.generation}: {error}. {remedy}")
         elif not is_worker:
             self._report("")
@@ -197,14 +197,14 @@ class CatchUp:
             obstacle = f"The machine has failed to catch up ({error})"
         remedy = (
             "Copy the newest update bundle to this machine, and run: sudo nodebake apply BUNDLE."
-            " If the machine was removed from the cluster or denied, switch it off"
+            " If the machine was removed from the cluster or denied, power it off"
         )
         self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
 
     def _install(self, offer: Offer) -> None:
         name = self._machine.node
         manifest = offer.manifest
-        log.warning("this machine is behind, and installs %s from the control planes", manifest.generation)
+        log.warning("this machine is behind; installing %s from the control planes", manifest.generation)
         peers = offers.control_planes(self._system, self._machine)
         self._before_install()
         if self._system.exists(paths.NEW_MACHINE):

@@ -208,7 +208,7 @@ def _check_may_start(system: System, manifest: UpdateRound, previous: Rollout | 
     if previous is not None and previous.is_running:
         raise UpdateError(
             f"cannot start another update: the {previous.title} is running",
-            "Wait until that update has finished, or end it first: sudo nodebake update abort",
+            "Wait until that update has finished, or abort it first: sudo nodebake update abort",
         )
     machine = identity.identity(system)
     if machine.node not in manifest.machines:
@@ -222,7 +222,7 @@ def _check_may_reboot(previous: Rollout | None) -> None:
     if previous is not None and (previous.is_running or previous.state in PAUSED_STATES):
         raise UpdateError(
             f"cannot restart the machines: the {previous.title} has not finished",
-            "Let that rollout finish, or end it first: sudo nodebake update abort",
+            "Let that rollout finish, or abort it first: sudo nodebake update abort",
         )
 
 

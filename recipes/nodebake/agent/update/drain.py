@@ -70,7 +70,7 @@ class NodeDrain:
                 log.debug("leaving the pod %s on %s: no other Node has a replica", metadata["name"], self._name)
                 continue
             if is_forced and self._is_stuck(metadata):
-                log.debug("not waiting for the pod %s on %s: it does not terminate", metadata["name"], self._name)
+                log.debug("not waiting for the pod %s on %s: it is not terminating", metadata["name"], self._name)
                 continue
             terminating = f"waiting for the pod {metadata['namespace']}/{metadata['name']} to terminate"
             if is_forced or "deletionTimestamp" not in metadata:
@@ -181,7 +181,7 @@ def _remove_pod(api: Api, metadata: Json, *, is_forced: bool) -> str:
             api.call("POST", f"{path}/eviction", {**eviction, "deleteOptions": options})
     except ApiError as error:
         if error.status == HTTPStatus.TOO_MANY_REQUESTS:
-            return f"cannot evict the pod {title}: its PodDisruptionBudget allows no eviction now"
+            return f"cannot evict the pod {title}: its PodDisruptionBudget allows no disruptions"
         if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
             return f"cannot evict the pod {title}: {printable(error, 300)}"
     return ""

@@ -34,7 +34,7 @@ def problem(system: System, keys: Keys, cluster: Finished | None) -> str:
             return (
                 f"the API server is out of service: the control plane {peer.address} has not confirmed that it accepts"
                 " this machine's new keys. If you are restoring a site, apply the same bundles there."
-                " Otherwise, if this lasts, reinstall this machine from an ISO for the cluster's current"
+                " Otherwise, if this persists, reinstall this machine from an ISO for the cluster's current"
                 f" round (round=0 before the update). See {paths.RUNBOOK}/replace-the-clusters-keys.md"
             )
     return ""

@@ -49,7 +49,7 @@ def blocker(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str:
     report = reports[names[0]]
     return (
         f"waiting for {abbreviate(names)} ({report.reason or report.phase}): every Node needs the new keys before the "
-        f"key rotation continues. To continue without {names[0]}, which then has to be installed again: "
+        f"key rotation continues. To continue without {names[0]}, which then has to be reinstalled: "
         f"kubectl delete node {names[0]}"
     )
 
@@ -88,7 +88,7 @@ def _replace_tokens(api: Api, rotation_id: str) -> Iterator[str]:
     remove_token = {"metadata": {"annotations": {_ROTATION_ANNOTATION: rotation_id}}, "data": {"token": None}}
     for path, last_rotation_id in secrets.items():
         if last_rotation_id != rotation_id:
-            yield "replacing the service account tokens in Secrets by tokens signed with the new key"
+            yield "replacing the service account tokens in Secrets with tokens signed with the new key"
             # kube-controller-manager then signs a new token. A tenant can prevent that with an immutable Secret.
             yield from _patch(api, path, remove_token, is_optional=True)
     for _ in range(_TOKEN_RELOAD_S):
@@ -128,7 +128,7 @@ def _patch(api: Api, path: str, change: Json, *, is_optional: bool = False) -> I
             if isinstance(error, ApiError) and error.status == HTTPStatus.NOT_FOUND:
                 return
             if is_optional and _is_invalid(error):
-                log.warning("cannot rewrite the object %s: %s. Create it again", path, printable(error, 300))
+                log.warning("cannot rewrite the object %s: %s. Recreate it", path, printable(error, 300))
                 return
             yield f"cannot rewrite the object {path} for the key rotation: {printable(error, 300)}; trying again"
             time.sleep(2)

@@ -68,7 +68,7 @@ def request(system: System, current: RunningOs, digests: Mapping[str, str], seco
         slots.write_other(system, current, {name: download_path(system, digest) for name, digest in digests.items()})
         if damaged := slots.damaged_files(system, current.other_slot, digests):
             raise UpdateError(
-                f"cannot write {damaged[0]} into slot {current.other_slot}: the disk returns other bytes",
+                f"cannot write {damaged[0]} into slot {current.other_slot}: the disk returns different data",
                 "Check that machine's disk: sudo dmesg",
             )
     slots.request_trial(system, current, seconds)
@@ -90,14 +90,14 @@ def explain_fallback(system: System, current: RunningOs, digests: Mapping[str, s
     slot = current.other_slot
     reasons = [f"the boot loader cannot load slot {slot}"] if current.unloadable_slot else []
     reasons += [f"{name} in slot {slot} is damaged" for name in slots.damaged_files(system, slot, digests)]
-    return ", and ".join(reasons) or f"the trial of slot {slot} has ended in a hang, a crash or a power failure"
+    return ", and ".join(reasons) or f"the trial of slot {slot} ended in a hang, a crash or a power failure"
 
 
 def accept(system: System) -> None:
     """Keep the running operating system."""
     slots.extend_trial(system)
     slots.commit(system)
-    log.info("this machine now starts the operating system %s", running_version(system))
+    log.info("this machine now boots the operating system %s", running_version(system))
 
 
 def update_loaders(system: System) -> bool:

@@ -94,7 +94,7 @@ def reboot_warnings(
     if essential := [name for name in rebooting if counts[roles[name]] < fewest_machines.get(roles[name], 0)]:
         yield f"the Kubernetes API is down during the restart of {abbreviate(essential)}"
     if own_name in rebooting:
-        yield f"this command ends when {own_name} restarts, and the rollout continues. To follow it: nodebake update"
+        yield f"this command exits when {own_name} restarts, and the rollout continues. To follow it: nodebake update"
 
 
 def removed_apis(metrics: str, version: str) -> list[str]:
@@ -149,11 +149,11 @@ def _drain_warnings(api: Api) -> Iterator[str]:
         if budget["status"]["expectedPods"] and not budget["status"]["disruptionsAllowed"]
     ]
     if exhausted_budgets:
-        yield f"drains will wait for PodDisruptionBudgets that allow no eviction now: {abbreviate(exhausted_budgets)}"
+        yield f"drains will wait for PodDisruptionBudgets that allow no disruptions: {abbreviate(exhausted_budgets)}"
     pods = api.items("/api/v1/pods", fieldSelector="status.phase=Running")
     unmanaged_pods = [_qualified_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]
     if unmanaged_pods:
-        yield f"drains will delete pods that no controller creates again: {abbreviate(unmanaged_pods)}"
+        yield f"drains will delete pods that no controller will recreate: {abbreviate(unmanaged_pods)}"
 
 
 def _qualified_name(item: Json) -> str:

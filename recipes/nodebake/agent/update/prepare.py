@@ -54,7 +54,7 @@ def download(control_planes: Sequence[Client], path: str, sha256: str, key: Path
             return content
         last_error = ContentError(
             f"cannot download the update: the control plane {control_plane.address} still serves another update",
-            "The machine tries again by itself",
+            "The machine retries automatically",
         )
     raise last_error
 
@@ -164,7 +164,7 @@ def _downloading(
     except InstallError as error:
         if error.exit_code not in (ExitCode.NO_MEDIA, ExitCode.CORRUPT_ARTIFACT):
             raise
-        raise ContentError(error.problem, "The machine tries again by itself") from error
+        raise ContentError(error.problem, "The machine retries automatically") from error
 
 
 def lacks(control_plane: Client, part: Part) -> bool:

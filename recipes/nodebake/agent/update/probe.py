@@ -76,9 +76,7 @@ class Probe:
             return HealthProblem(f"the probe pod {name} does not start: {_describe(new_probes[0])}")
         else:
             command = f"kubectl -n {NAMESPACE} describe daemonset {PROBE}"
-            return HealthProblem(
-                f"the cluster has given this node no probe pod (to see why: {command})", is_local=False
-            )
+            return HealthProblem(f"no probe pod was scheduled on this node (to see why: {command})", is_local=False)
         return None
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 _PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
     Phase.PREPARING: "is downloading and checking the update",
     Phase.REFUSED: "has refused the update",
-    Phase.READY: "has checked the update, and waits for its turn to install it",
+    Phase.READY: "has checked the update and is waiting for its turn to install it",
     Phase.ACTIVATING: "is installing the update",
     Phase.EMULATING: "runs the new Kubernetes version, but still emulates the previous version",
     Phase.STALE: "has the new keys, but has not yet renewed its kubelet's certificates and its pods' tokens",
@@ -35,19 +35,19 @@ _REBOOT_DESCRIPTIONS: Mapping[Phase, str] = {
     **_PHASE_DESCRIPTIONS,
     Phase.PREPARING: "has not reported yet",
     Phase.REFUSED: "has refused to restart",
-    Phase.READY: "waits for its turn to restart",
+    Phase.READY: "is waiting for its turn to restart",
     Phase.ACTIVATING: "is restarting",
-    Phase.FAILED: "has failed to restart and to become healthy",
+    Phase.FAILED: "has failed to restart and become healthy",
 }
 _PENDING_PHASES = (Phase.PREPARING, Phase.READY, Phase.ACTIVATING, Phase.STALE)
 _OUTDATED_S = 120
 _PAUSE_REMEDY = (
-    "The rollout is paused for the reason above, and changes no further machine. On a control plane, continue with "
+    "The rollout is paused for the reason above; no more machines will be changed. On a control plane, continue with "
     "`sudo nodebake update resume`, undo the update with `sudo nodebake update rollback`, end the rollout with "
     "`sudo nodebake update abort`, or apply a corrected update bundle."
 )
 _REBOOT_PAUSE_REMEDY = (
-    "No further machine restarts. On a control plane, continue with `sudo nodebake update resume`, or end the rollout "
+    "No more machines restart. On a control plane, continue with `sudo nodebake update resume`, or end the rollout "
     "with `sudo nodebake update abort`."
 )
 
@@ -114,7 +114,7 @@ def as_lines(system: System, rollout: Rollout | None) -> list[str]:
     if rollout.counts:
         lines.append("machines: " + ", ".join(f"{count} {phase}" for phase, count in rollout.counts.items()))
     if rollout.is_active:
-        lines.append(f"no progress for {rollout.waited:.0f} s; this wait ends after {rollout.deadline} s")
+        lines.append(f"no progress for {rollout.waited:.0f} s; timing out after {rollout.deadline} s")
     if rollout.state in PAUSED_STATES:
         lines.append(_REBOOT_PAUSE_REMEDY if rollout.is_reboot else _PAUSE_REMEDY)
     age = _age_seconds(system)
@@ -127,7 +127,7 @@ def as_lines(system: System, rollout: Rollout | None) -> list[str]:
 
 def follow(system: System, started: Rollout) -> bool:
     """Print each change while a rollout is running. Return whether the rollout has succeeded."""
-    print("The rollout continues if you end this command. To see its progress, on any machine: nodebake update")
+    print("The rollout continues if you interrupt this command. To see its progress, on any machine: nodebake update")
     started_at = time.monotonic()
     last_summary = ""
     total = 0

@@ -88,7 +88,7 @@ def _wait_for_helm(api: Api, rollout: Rollout, wanted: Collection[str]) -> Gener
     yield from _forget_objects(api)
     for name, entry in object_record.get(api).entries.items():
         if entry.revision in names:
-            failures[name] = "Helm has left it behind"
+            failures[name] = "Helm left it behind"
     return failures
 
 

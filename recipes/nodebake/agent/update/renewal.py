@@ -120,7 +120,7 @@ def _openssl(*arguments: str, data: bytes = b"") -> bytes:
     result = run(["openssl", *arguments], data=data)
     if result.code != 0:
         raise UpdateError(
-            f"cannot create a certificate request for the kubelet: `openssl {arguments[0]}` has failed",
+            f"cannot create a certificate request for the kubelet: `openssl {arguments[0]}` failed",
             "Check that OpenSSL works on that machine: openssl version",
         )
     return result.text.encode()

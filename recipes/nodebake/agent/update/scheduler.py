@@ -59,8 +59,10 @@ _NOT_REBOOTED = {
     "offline, not restarted": (Phase.OFFLINE, Phase.LOST),
     "not restarted because of an error": (Phase.REFUSED, Phase.FAILED),
 }
-_FORCE_REMEDY = "in spite of disruption budgets and grace periods: sudo nodebake update resume --force"
-_SKIP_REMEDY = "To continue without what is not applied, also with the removals: sudo nodebake update resume --force"
+_FORCE_REMEDY = "regardless of disruption budgets and grace periods: sudo nodebake update resume --force"
+_SKIP_REMEDY = (
+    "To continue without the unapplied objects, and still run the removals: sudo nodebake update resume --force"
+)
 _MAX_NAMES = 5
 _MAX_WARNINGS = 1000  # characters
 

@@ -34,7 +34,7 @@ def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
         possible = [command for command in commands if (rollout.state, command) in TRANSITIONS]
         raise UpdateError(
             f'cannot run `nodebake update {trigger}`: the rollout is in the state "{rollout.state}"',
-            f"These commands are possible in this state: sudo nodebake update {'|'.join(possible)}",
+            f"Commands available in this state: sudo nodebake update {'|'.join(possible)}",
         )
     state = TRANSITIONS[rollout.state, trigger]
     if state in (RolloutState.FINISHED, RolloutState.ROLLING_BACK, RolloutState.ABORTED):
@@ -100,12 +100,12 @@ def roll_back(rollout: Rollout, reports: Collection[MachineReport]) -> Rollout:
     if Assignment.FINALIZE in rollout.assignments.values() or any(report.is_irreversible for report in reports):
         raise UpdateError(
             "cannot roll back: a new minor version has stored data that the previous Kubernetes or etcd cannot read",
-            f"To return to the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
+            f"To restore the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
         )
     return _end_drains(rolling_back)
 
 
-def abort(rollout: Rollout, reason: str = "an administrator has ended the rollout") -> Rollout:
+def abort(rollout: Rollout, reason: str = "an administrator aborted the rollout") -> Rollout:
     """End a rollout for good. Each machine keeps what it runs, and completes an activation that it has begun."""
     remedy = "" if rollout.is_reboot else f". {_START_AGAIN}"
     aborted = move(rollout, Trigger.ABORT, f"aborted: {reason}{remedy}")

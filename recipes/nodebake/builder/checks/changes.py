@@ -281,9 +281,11 @@ class _Comparison:
             if set(old.split()).isdisjoint(new.split()):
                 machines.setdefault((old, new), []).append(name)
         key = "machineNetwork.interface"
-        remedy = f"restore the old value, or follow {PROCEDURES}. A card that was chosen at the console can be accepted"
+        remedy = f"restore the old value, or follow {PROCEDURES}. An interface chosen at the console can be accepted"
         for (old, new), names in machines.items():
-            problem = f"cannot change the cards of {join_ranges(names)} from {old} to {new}: an update must keep one"
+            problem = (
+                f"cannot change the interfaces of {join_ranges(names)} from {old} to {new}: an update must keep one"
+            )
             yield key, BakeError(problem, where=self._place_of_network(names[0], key), remedy=remedy)
 
     def _place_of_network(self, name: str, key: str) -> Location:

@@ -81,7 +81,7 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
                 raise BakeError(
                     f"cannot install the release {chart.title}: the add-on {addon.key} installs {addon.component} too",
                     where=chart.where,
-                    remedy=f"switch addons.{addon.key} off in the cluster file, or remove the chart",
+                    remedy=f"disable addons.{addon.key} in the cluster file, or remove the chart",
                 )
         upgraded = []
         with suppress(BakeError):  # for an upgrade, many charts must look up their passwords in the cluster
@@ -106,7 +106,7 @@ def _check_owners(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> 
             raise BakeError(
                 f"cannot install the chart: its {kinds.title(manifest.content)} is also in {owners[title]}",
                 where=manifest.where,
-                remedy="remove the other object, or rename or switch off the chart's object in the values",
+                remedy="remove the other object, or rename or disable the chart's object in the values",
             )
         annotations = manifest.content["metadata"].get("annotations")
         if not isinstance(annotations, dict) or "helm.sh/hook" not in annotations:
@@ -153,7 +153,7 @@ def _render(
             timeout=_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
-        problem = f"cannot render the release {chart.title}: Helm has not finished within {_TIMEOUT_S} seconds"
+        problem = f"cannot render the release {chart.title}: Helm did not finish within {_TIMEOUT_S} seconds"
         raise BakeError(problem, where=chart.where, remedy="look for a loop in the chart's templates") from None
     if result.returncode != 0:
         message = re.sub(r"(?ms).*?^Error: |\s*Use --debug flag.*", "", result.stderr.decode(errors="replace")).strip()

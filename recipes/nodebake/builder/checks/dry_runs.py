@@ -118,7 +118,7 @@ class DryRun(ABC):
         except OSError as error:
             raise self._unusable(error.strerror or str(error)) from error
         except subprocess.TimeoutExpired as error:
-            raise self._unusable(f"it did not end within {_TIMEOUT_S} s") from error
+            raise self._unusable(f"it did not finish within {_TIMEOUT_S} s") from error
         return result.stdout.decode(errors="replace")
 
     def _unusable(self, reason: str) -> BakeError:

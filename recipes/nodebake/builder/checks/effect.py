@@ -216,8 +216,7 @@ def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, 
             yield (
                 manifest,
                 "storage-driver",
-                "may be a storage driver that runs programs of the machine, and Nodebake installs no iscsiadm or"
-                " mount.nfs",
+                "may be a storage driver that runs host binaries, and Nodebake installs no iscsiadm or mount.nfs",
                 "Install what the driver needs with the operating system, such as open-iscsi and nfs-common",
             )
         volumes = [item.get("spec") or {}] if item["kind"] == "PersistentVolume" else pod.get("volumes") or ()

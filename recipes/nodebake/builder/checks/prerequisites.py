@@ -126,7 +126,7 @@ def _hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
                 f"cannot apply {_describe([manifest])}: it is a Helm hook ({hook}), but would be applied at once",
                 where=manifest.where,
                 remedy="list the chart in helmCharts instead, or render it with helm template --no-hooks. If the"
-                f" application needs this object from the beginning, remove its annotation {_HOOK}",
+                f" application needs this object from the start, remove its annotation {_HOOK}",
             )
 
 
@@ -162,7 +162,7 @@ def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
     remedy = "add the CustomResourceDefinition to extraObjects (helm template needs --include-crds)"
     for addon in addons.ALL:
         if kind in addon.kinds.get(api_version, "").split():
-            return f"switch on addons.{addon.key} in the cluster file, or {remedy}"
+            return f"enable addons.{addon.key} in the cluster file, or {remedy}"
     same_group = sorted(pair for pair in supply.kinds if pair[0].partition("/")[0] == api_version.partition("/")[0])
     for similar in difflib.get_close_matches(kind, [name for _, name in same_group], n=1, cutoff=0.8):
         versions = " or ".join(version for version, name in same_group if name == similar)

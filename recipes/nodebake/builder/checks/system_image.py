@@ -43,7 +43,7 @@ def unusable(program: Fetched, missing: Iterable[str], environment: str, cluster
     return BakeError(
         f"cannot use {program.name} {program.origin.version}: {environment} lacks {', '.join(missing)}",
         where=locations.parse(cluster.file).place(*loc),
-        remedy=f"Set another {'.'.join(loc)}. Outside of containers, operatingSystem.extraPackages can add a library.",
+        remedy=f"Set another {'.'.join(loc)}. Outside containers, operatingSystem.extraPackages can add a library.",
     )
 
 

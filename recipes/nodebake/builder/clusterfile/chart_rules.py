@@ -30,7 +30,7 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
             yield Finding(f"helmCharts contains the release {title} twice", "Rename or remove one of them.", loc)
         titles.add(title)
         if len(entry.name) > _LONGEST_NAME:
-            problem = f"Helm allows at most {_LONGEST_NAME} characters in the name of a release"
+            problem = f"Helm allows at most {_LONGEST_NAME} characters in a release name"
             yield Finding(problem, "Shorten the name.", (*loc, "name"))
         yield from _source(entry, loc)
 
@@ -43,7 +43,7 @@ def _source(entry: ChartEntry, loc: Loc) -> Iterator[Finding]:
         return
     if not _VERSION.fullmatch(entry.version or ""):
         problem = f"the chart {entry.chart} needs one exact version"
-        yield Finding(problem, "Write it like version: 1.4.0, without a range.", (*loc, "version"))
+        yield Finding(problem, "Use a value like version: 1.4.0, without a range.", (*loc, "version"))
     if entry.repo and not re.fullmatch(r"[\w.-]+", entry.chart):
         problem = "with repo, chart must be the name of a chart in that repository"
         yield Finding(problem, "Write only the name, like podinfo, or remove repo.", (*loc, "chart"))

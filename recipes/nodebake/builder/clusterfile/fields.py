@@ -170,29 +170,35 @@ def _quote(text: str) -> str:
     return f'"{text}"' if len(text) <= 60 else f'"{text[:57]}..."'
 
 
-_WORD: Final = "Use at most 63 {}, with a letter or digit first and last."
+_WORD: Final = "Use at most 63 {}, starting and ending with a letter or digit."
 _label = _pattern(_LABEL, "an RFC 1123 label", _WORD.format("lower-case letters, digits and '-'"))
 label_value = _pattern(f"({_LABEL_VALUE})?", "a label value", _WORD.format("letters, digits, '-', '_' and '.'"))
-quantity = _pattern(r"[1-9][0-9]{0,14}(\.[0-9]{1,9})?([KMGTPE]i|[kMGTPE])?", "a size", "Write it like 100Gi or 500G.")
+quantity = _pattern(
+    r"[1-9][0-9]{0,14}(\.[0-9]{1,9})?([KMGTPE]i|[kMGTPE])?", "a size", "Use a value like 100Gi or 500G."
+)
 _SERIAL: Final = "[A-Za-z0-9]([A-Za-z0-9 ._:/+#()-]{0,126}[A-Za-z0-9._:/+#()-])?"
-serial = _pattern(_SERIAL, "a serial number", "Write what `dmidecode -s system-serial-number` prints.")
-disk_model = _pattern("[!-~]([ -~]{0,126}[!-~])?", "a disk model", "Write what `lsblk -o NAME,MODEL` prints.")
-disk_serial = _pattern(_SERIAL, "a serial number", "Write what the installer or `lsblk -o NAME,SERIAL` prints.")
+serial = _pattern(_SERIAL, "a serial number", "Use the output of `dmidecode -s system-serial-number`.")
+disk_model = _pattern("[!-~]([ -~]{0,126}[!-~])?", "a disk model", "Use the model that `lsblk -o NAME,MODEL` prints.")
+disk_serial = _pattern(
+    _SERIAL, "a serial number", "Use the serial number that the installer or `lsblk -o NAME,SERIAL` prints."
+)
 # The names that the kernel and the pod network use are not network cards.
 _CARD: Final = r"(?!(all|default|lo|cni0|flannel\.1)$)[A-Za-z0-9]"
-_CARD_REMEDY: Final = "Write it like eno1, with at most 15 characters."
-link_name = _pattern(_CARD + "[A-Za-z0-9._-]{0,14}", "the name of a network card", _CARD_REMEDY)
-interface_name = _pattern(_CARD + "[A-Za-z0-9._*?-]{0,14}", "the name of a network card", _CARD_REMEDY)
-flag_name = _pattern("[a-z][a-z0-9-]*", "the name of a flag", "Write it like event-ttl, without dashes before it.")
+_CARD_REMEDY: Final = "Use a value like eno1, with at most 15 characters."
+link_name = _pattern(_CARD + "[A-Za-z0-9._-]{0,14}", "a network interface name", _CARD_REMEDY)
+interface_name = _pattern(_CARD + "[A-Za-z0-9._*?-]{0,14}", "a network interface name", _CARD_REMEDY)
+flag_name = _pattern("[a-z][a-z0-9-]*", "a flag name", "Use a value like event-ttl, without leading dashes.")
 
 
 def flag_value(value: object) -> str:
     """Return the value of a flag as it is written."""
     if isinstance(value, dict | list):
-        raise Malformed("the value of a flag cannot be a list or a mapping", 'Write one text, like "a,b" or "a=true".')
+        raise Malformed(
+            "the value of a flag cannot be a list or a mapping", 'Use a single string, like "a,b" or "a=true".'
+        )
     if isinstance(value, AmbiguousScalar):
         if value.meaning == "nothing":
-            raise Malformed("the flag has no value", 'Write true, or "" for an empty text.')
+            raise Malformed("the flag has no value", 'Write true, or "" for an empty string.')
         return value.raw
     return str(value).lower() if isinstance(value, bool) else str(value)
 
@@ -202,7 +208,7 @@ def kubernetes_version(text: str) -> str:
     match = re.fullmatch(r"v([0-9]+\.[0-9]+)\.(0|[1-9][0-9]{0,3})", text)
     if match is None:
         remedy = "Write v and three numbers, like v1.36.8."
-        raise Malformed(f"{_quote(text)} is not a release of Kubernetes", remedy)
+        raise Malformed(f"{_quote(text)} is not a Kubernetes release", remedy)
     supported = [minor.name for minor in kubernetes.SUPPORTED]
     if match[1] not in supported:
         remedy = f"Write a release of {', '.join(supported[:-1])} or {supported[-1]}."
@@ -212,7 +218,7 @@ def kubernetes_version(text: str) -> str:
 
 def not_empty(text: str) -> str:
     if not text.strip():
-        raise Malformed("the text is empty", "Write a value, or remove the key.")
+        raise Malformed("the value is empty", "Write a value, or remove the key.")
     return text
 
 
@@ -236,7 +242,7 @@ def node_name(text: str) -> str:
 
 def cluster_name(text: str) -> str:
     if text in BUILD_FOLDERS:
-        raise Malformed(f"Nodebake itself uses the folder build/{text}", "Choose another name.")
+        raise Malformed(f"Nodebake itself uses the directory build/{text}", "Choose another name.")
     return name(text)
 
 
@@ -289,7 +295,7 @@ def subnet(text: str) -> IPv4Network:
 def destination(text: str) -> IPv4Network:
     """Parse the network that a static route leads to."""
     if text in ("0.0.0.0/0", "default"):  # as Talos and netplan write it
-        remedy = "Remove the route, and write its router as gateway in machineNetwork."
+        remedy = "Remove the route, and set its router as gateway under machineNetwork."
         raise Malformed("the default route cannot be one of the routes", remedy)
     return subnet(text)
 
@@ -307,7 +313,7 @@ def interface(text: str) -> IPv4Interface:
     ip, _, prefix = text.partition("/")
     parsed = address(ip)
     if not re.fullmatch("[1-9]|[12][0-9]|3[0-2]", prefix):
-        raise Malformed(f"{_quote(text)} has no prefix length", f"Write it like {ip}/24.")
+        raise Malformed(f"{_quote(text)} has no prefix length", f"Use a value like {ip}/24.")
     return IPv4Interface((parsed, int(prefix)))
 
 
@@ -355,10 +361,10 @@ def mac(text: str) -> str:
     """Parse a unicast MAC address, and return it in lower case with colons."""
     parsed = text.lower().replace("-", ":")
     if not re.fullmatch("[0-9a-f]{2}(:[0-9a-f]{2}){5}", parsed):
-        raise Malformed(f"{_quote(text)} is not a MAC address", 'Write it like "52:54:00:00:10:11", in quotes.')
+        raise Malformed(f"{_quote(text)} is not a MAC address", 'Use a value like "52:54:00:00:10:11", in quotes.')
     if int(parsed[:2], 16) & 1 or parsed == "00:00:00:00:00:00":
         raise Malformed(
-            f"{text} is a multicast address or zero, not the address of a network card",
+            f"{text} is a multicast address or zero, not the address of a network interface",
             "Copy it from the machine again.",
         )
     return parsed
@@ -431,10 +437,10 @@ def mount_path(text: str) -> str:
     """Parse the absolute path of a volume on a machine."""
     if len(text) > 1024 or not re.fullmatch(r"(/(?!\.\.?(/|$))[A-Za-z0-9._-]{1,255})+", text):
         remedy = "Write an absolute path like /srv/data, with letters, digits and ._- only, and without '..'."
-        raise Malformed(f"{_quote(text)} is not a path for a volume", remedy)
+        raise Malformed(f"{_quote(text)} is not a valid volume path", remedy)
     for path in _SYSTEM_PATHS:
         if f"{text}/".startswith(f"{path}/") or path.startswith(f"{text}/"):
-            raise Malformed(f"{text} would hide or expose {path} of the machine", "Use a path like /srv/data.")
+            raise Malformed(f"{text} would hide or expose {path} on the machine", "Use a path like /srv/data.")
     return text
 
 
@@ -454,8 +460,8 @@ def mount_path_or_false(value: object) -> str | None:
 
 def user_name(text: str) -> str:
     if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", text) or text in _SYSTEM_USERS:
-        remedy = "Choose another name of at most 32 lower-case letters, digits, '-' and '_', with a letter first."
-        reason = "an account or a group of the system" if text in _SYSTEM_USERS else "not a POSIX user name"
+        remedy = "Choose another name of at most 32 lower-case letters, digits, '-' and '_', starting with a letter."
+        reason = "a system account or group" if text in _SYSTEM_USERS else "not a POSIX user name"
         raise Malformed(f"{_quote(text)} is {reason}", remedy)
     return text
 
@@ -463,7 +469,7 @@ def user_name(text: str) -> str:
 def ssh_key(text: str) -> str:
     """Parse a line of authorized_keys without options."""
     if "PRIVATE KEY" in text:
-        raise Malformed("this is a private key", "Give the public key (the .pub file), and replace the key pair.")
+        raise Malformed("this is a private key", "Specify the public key (the .pub file), and replace the key pair.")
     try:
         kind, key, *_ = text.split()
         base64.b64decode(key, validate=True)  # cryptography skips characters that are not base64
@@ -484,7 +490,7 @@ def url(text: str) -> str:
 
 def host_of_url(text: str) -> str:
     """Return the host of an http(s) URL. Credentials are refused, because they would end up in logs and manifests."""
-    remedy = "Write it like https://mirror.example.internal/path."
+    remedy = "Use a value like https://mirror.example.internal/path."
     try:
         parts = urlsplit(text)
         valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
@@ -502,7 +508,7 @@ def host_of_url(text: str) -> str:
 def registry_user(text: str) -> str:
     """Parse a user name for HTTP Basic authentication (RFC 7617), which ends at the first colon."""
     if ":" in text or not text.isprintable() or not text.strip():
-        raise Malformed(f"{_quote(text)} is not a user name", "Write the password into passwordFile.")
+        raise Malformed(f"{_quote(text)} is not a user name", "Put the password in passwordFile.")
     return text
 
 
@@ -520,6 +526,6 @@ def image_name(text: str) -> str:
     """Parse registry/repository with a tag, a digest or both, which is how containerd names an image."""
     name = re.fullmatch(_IMAGE_NAME, text)
     if not name:
-        raise Malformed(f"{_quote(text)} is not the name of an image", "Write it like registry.example/team/app:1.0.")
+        raise Malformed(f"{_quote(text)} is not a valid image name", "Use a value like registry.example/team/app:1.0.")
     registry_host(name[1])
     return text

@@ -18,7 +18,7 @@ _REFUSED: Final = {
         r"nodebake.*|.*\bnodebake\.\w+=.*|root(flags|fstype|hash)?|r[ow]|(rd)?init|(no)?initrd"
         r"|luks.*|fstab|mount\.usr.*|systemd\.volatile"
     ),
-    "a failed start must end without an operator": (
+    "a failed boot must not wait for an operator": (
         r"panic|softlockup_panic|softdog\..*|fsck\.repair|systemd\.(watchdog_device|crash_action)"
     ),
     "the machine would not start its services": r"single|[sS]|emergency|rescue|systemd\.(unit|run|confirm_spawn)",
@@ -42,7 +42,7 @@ def parse(text: object) -> str:
         if re.fullmatch(f"({pattern})(=.*)?", argument):
             raise Malformed(f"cannot pass {text} to the kernel: {reason}", "Remove it.")
     if text.startswith("console=") and not re.fullmatch(_CONSOLE, text):
-        raise Malformed("this is not a supported console", 'Write it like "console=ttyS1,115200", in quotes.')
+        raise Malformed("this is not a supported console", 'Use a value like "console=ttyS1,115200", in quotes.')
     return text
 
 

@@ -20,7 +20,7 @@ from nodebake.builder.util.hashing import sha256_of
 def read(path: Path, architectures: Collection[str], earlier: Iterable[LocalPackage]) -> LocalPackage:
     """Return the package in a file. Raise Malformed if it is damaged, repeated, or for none of the architectures."""
     if ":" in str(path):  # apt takes the rest for an architecture, and resolves no dependency
-        raise Malformed(f"cannot add {path}: apt ignores a path with a colon", "Rename the file or its folder.")
+        raise Malformed(f"cannot add {path}: apt ignores a path with a colon", "Rename the file or its directory.")
     try:
         with path.open("rb") as file:
             control = DebFile(fileobj=file).debcontrol()

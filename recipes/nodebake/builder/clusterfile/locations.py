@@ -89,7 +89,7 @@ def parse(file: Path) -> Document:
         data = file.read_bytes()
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        remedy = "Give the path of a cluster file that you can read."
+        remedy = "Specify the path of a cluster file that you can read."
         raise BakeError(f"cannot read the file: {reason}", where=file, remedy=remedy) from None
     try:
         text = data.decode("utf-8-sig")
@@ -186,7 +186,7 @@ class _Parser:
             remedy = "Write the keys out."
         elif key.raw in siblings:
             first = siblings[key.raw].key or key
-            problem = f"duplicate key {key.raw}: the first is in line {first.line}"
+            problem = f"duplicate key {key.raw}: the first is on line {first.line}"
             remedy = "Merge the two into one." if siblings[key.raw].children else "Remove one of them."
         raise BakeError(problem, where=Location(self._file, key.line, key.column), remedy=remedy)
 

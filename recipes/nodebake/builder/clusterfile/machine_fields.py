@@ -46,9 +46,9 @@ def file_path(text: str) -> str:
     # The agent's temporary copy of a file has a name that begins with a dot, and is five characters longer.
     if len(text) > 1024 or not re.fullmatch(r"(/[A-Za-z0-9_][A-Za-z0-9._@:+-]{0,199})+", text):
         remedy = "Write an absolute path like /etc/motd, with letters, digits and ._@:+- only, and no hidden names."
-        raise Malformed("this is not a path for a file", remedy)
+        raise Malformed("this is not a valid file path", remedy)
     if not text.startswith(_FOLDERS):
-        raise Malformed(f"cannot write {text}: it is outside of {', '.join(_FOLDERS)}", "Choose a path in one of them.")
+        raise Malformed(f"cannot write {text}: it is outside {', '.join(_FOLDERS)}", "Choose a path in one of them.")
     names = [text, f"{text}/", *map(str, PurePosixPath(text).parents)]
     for remedy, patterns in _OWNED.items():
         for pattern in patterns.split():
@@ -59,17 +59,17 @@ def file_path(text: str) -> str:
 
 def permissions(text: object) -> int:
     if not isinstance(text, str):  # Talos writes 0644 as 0o644 or 420, so quotes alone would not correct the value
-        raise Malformed("the mode must be text", 'Write an octal mode in quotes, like "0644" or "0755".')
+        raise Malformed("the mode must be a string", 'Write an octal mode in quotes, like "0644" or "0755".')
     if not re.fullmatch("0?[4-7][0145][0145]", text):
         remedy = 'Write an octal mode like "0644" or "0755", with which root can read and only root can write.'
-        raise Malformed("these are not permissions for a file", remedy)
+        raise Malformed("this is not a valid file mode", remedy)
     return int(text, 8)
 
 
 def service(text: str) -> str:
     """Parse the name of a systemd service, and return it with its suffix."""
     if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9._@-]{0,199}", text):
-        raise Malformed("this is not the name of a service", "Write it like containerd or rsyslog.service.")
+        raise Malformed("this is not a valid service name", "Use a value like containerd or rsyslog.service.")
     if re.search(r"\.(target|mount|socket|timer|path|slice)$", text) or text.startswith("nodebake-"):
         raise Malformed(f"an update cannot restart {text}", "Name the service that reads the file.")
     return f"{text.removesuffix('.service')}.service"
@@ -80,7 +80,7 @@ def unit(text: str) -> str:
     word = "[A-Za-z0-9][A-Za-z0-9._:-]{0,89}"
     if not re.fullmatch(rf"{word}(@{word})?\.(service|timer|socket|path|mount|automount)", text):
         raise Malformed(
-            "this is not the name of a unit", "Write it with its suffix, like inventory.timer, and without escapes."
+            "this is not a valid unit name", "Write it with its suffix, like inventory.timer, and without escapes."
         )
     try:
         file_path(f"{UNIT_FOLDER}/{text}")
@@ -91,20 +91,22 @@ def unit(text: str) -> str:
 
 def sysctl_name(text: str) -> str:
     if not re.fullmatch(r"(abi|debug|dev|fs|kernel|net|sunrpc|user|vm)(\.[A-Za-z0-9_-]{1,64}){1,8}", text):
-        raise Malformed("this is not the name of a kernel parameter", "Write it like net.core.rmem_max, with dots.")
+        raise Malformed("this is not a valid kernel parameter name", "Use a value like net.core.rmem_max, with dots.")
     return text
 
 
 def sysctl_value(value: object) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int) or not re.fullmatch("[!-~][ -~]*", str(value)):
-        raise Malformed("this is not the value of a kernel parameter", "Write a number, or one line in quotes.")
+        raise Malformed("this is not a valid kernel parameter value", "Write a number, or one line in quotes.")
     return str(value)
 
 
 def kernel_module(text: str) -> str:
     if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9_-]{0,54}", text):
-        remedy = "Write it like nvme_tcp. Put its options into a file in /etc/modprobe.d, with operatingSystem.files."
-        raise Malformed("this is not the name of a kernel module", remedy)
+        remedy = (
+            "Use a value like nvme_tcp. Put its options into a file in /etc/modprobe.d, with operatingSystem.files."
+        )
+        raise Malformed("this is not a valid kernel module name", remedy)
     return text
 
 
@@ -113,7 +115,7 @@ def debian_package(text: str) -> str:
         return text
     # apt reads a final "-" as a request to remove the package.
     if not re.fullmatch("[a-z0-9][a-z0-9+.-]{0,98}[a-z0-9+]", text):
-        raise Malformed("this is not the name of a Debian package", "Write it like nvme-cli or debs/agent.deb.")
+        raise Malformed("this is not a valid Debian package name", "Use a value like nvme-cli or debs/agent.deb.")
     if text.startswith("linux-image-") or text.endswith("dkms"):
         raise Malformed(f"cannot add {text}: the kernel is fixed", "Add compiled modules as a .deb file.")
     return text
@@ -121,7 +123,7 @@ def debian_package(text: str) -> str:
 
 def device(text: str) -> str:
     if len(text) > 255 or not re.fullmatch(r"/dev(/[A-Za-z0-9][A-Za-z0-9._:@+-]*)+", text):
-        raise Malformed("this is not the path of a disk", "Write it like /dev/disk/by-path/pci-0000:3b:00.0-nvme-1.")
+        raise Malformed("this is not a valid disk path", "Use a value like /dev/disk/by-path/pci-0000:3b:00.0-nvme-1.")
     return text
 
 

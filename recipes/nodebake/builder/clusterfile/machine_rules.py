@@ -39,7 +39,7 @@ def _are_nested(first: str, second: str) -> bool:
 
 
 def _unstable_name(device: str, loc: Loc) -> Finding:
-    problem = f"{device} can be another disk at each start, so the machine may format the wrong empty disk"
+    problem = f"{device} can be a different disk on each boot, so the machine may format the wrong empty disk"
     remedy = "Use the disk's link in /dev/disk/by-id or /dev/disk/by-path."
     return Finding(problem, remedy, loc, warning=f"unstable-disk-name:{device}")
 
@@ -97,7 +97,7 @@ class MachineRules:
         if self._spec.type == "none":
             finding = Finding("installDisk has no effect with operatingSystem.type: none", "Remove it.", place)
         elif rule.path in [disk.device for disk in (*self._spec.disks, *entry.disks)]:
-            problem = f"cannot install on {rule.path}: the key disks has this disk too"
+            problem = f"cannot install on {rule.path}: it is also listed under disks"
             finding = Finding(problem, "Give the operating system its own disk.", (*place, "path"))
         elif rule.max_size and rule.max_size < rule.min_size:
             finding = Finding("no disk can match: maxSize is below minSize", "Raise maxSize.", (*place, "maxSize"))
@@ -137,7 +137,7 @@ class MachineRules:
         for at, item in enumerate(entry.files):
             files += self._file(item, files, (*loc, "files", at))
         if entry.files and (size := sum(len(file.data) for file in files)) > MAX_BYTES:
-            problem = f"the files of one machine may have {MAX_BYTES} bytes together, got {size}"
+            problem = f"the files of one machine may total at most {MAX_BYTES} bytes, got {size}"
             self.findings.append(Finding(problem, "Put large files into a container image.", (*loc, "files")))
         authorities = list(base.trusted_cas)
         for at, name in enumerate(entry.trusted_cas):
@@ -168,7 +168,9 @@ class MachineRules:
         elif sum(map(kernel_args.is_serial_console, added)) > 1:
             self.findings.append(Finding("a machine can have only one serial console", "Remove the others.", loc))
         elif added and len(" ".join(arguments)) > kernel_args.MAX_LENGTH:
-            problem = f"the kernel arguments of one machine may have {kernel_args.MAX_LENGTH} characters together"
+            problem = (
+                f"the kernel arguments of one machine may have at most {kernel_args.MAX_LENGTH} characters in total"
+            )
             self.findings.append(Finding(problem, "Put module options into a file in /etc/modprobe.d.", loc))
         return arguments
 
@@ -192,7 +194,7 @@ class MachineRules:
         try:
             certificates = x509.load_pem_x509_certificates(data) if data is not None else []
         except (ValueError, x509.InvalidVersion):
-            remedy = "Give the certificate of the CA in PEM format."
+            remedy = "Specify the certificate of the CA in PEM format."
             self.findings.append(Finding(f"{name} is not a PEM certificate", remedy, loc))
             return []
         return [certificate.public_bytes(Encoding.PEM) for certificate in certificates]

@@ -26,10 +26,10 @@ def manifests_in(folder: Path, cluster_file: Path) -> list[Path]:
     """
     try:
         if cluster_file.resolve().is_relative_to(folder.resolve()):  # the secret store and build/ may be there too
-            raise Malformed("it contains the cluster file", "Move the manifests into a folder of their own.")
+            raise Malformed("it contains the cluster file", "Move the manifests into a directory of their own.")
         files = list(_walk(folder))
     except OSError as error:
-        raise Malformed(f"{error.filename}: {error.strerror}", "Make the folder readable.") from error
+        raise Malformed(f"{error.filename}: {error.strerror}", "Make the directory readable.") from error
     if not files:
         raise Malformed("it contains no manifest", f"Add files that end in {', '.join(_SUFFIXES)}, or remove it.")
     return files
@@ -41,9 +41,9 @@ def _walk(folder: Path) -> Iterator[Path]:
             continue
         if path.name in _RENDERED_BY:
             remedy = f"Write the output of `{_RENDERED_BY[path.name]}` to a file, and name that file."
-            raise Malformed(f"{path} shows that its folder must be rendered first", remedy)
+            raise Malformed(f"{path} shows that its directory must be rendered first", remedy)
         if path.is_dir() and path.is_symlink():  # it could form a loop
-            raise Malformed(f"{path} is a link to a folder", "Remove the link, and add its target to extraObjects.")
+            raise Malformed(f"{path} is a link to a directory", "Remove the link, and add its target to extraObjects.")
         if path.is_dir():
             yield from _walk(path)
         elif path.suffix in _SUFFIXES:

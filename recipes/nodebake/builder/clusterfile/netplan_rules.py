@@ -16,7 +16,7 @@ from nodebake.protocol import netplan
 
 # The settings of a device that Nodebake reads before netplan has checked them
 _TYPES: Final = {"addresses": list, "interfaces": list, "routes": list, "match": dict, "nameservers": dict, "mtu": int}
-_TYPE_NAMES: Final = {list: "a list", dict: "a mapping", int: "a number", str: "a text"}
+_TYPE_NAMES: Final = {list: "a list", dict: "a mapping", int: "a number", str: "a string"}
 
 
 def merged(spec: ClusterFile, entry: MachineEntry) -> dict[str, Any]:
@@ -50,7 +50,7 @@ def unusable(value: Any, path: Loc = ()) -> Iterator[Finding]:
     elif path == ("version",):
         expected = int
     if path == ("network",):
-        yield Finding("netplan must not have the key network", "Write its content directly below netplan.", path)
+        yield Finding("netplan must not have the key network", "Write its content directly under netplan.", path)
     elif expected and not isinstance(value, expected):
         yield Finding(f"the value must be {_TYPE_NAMES[expected]}", "Follow the manual page netplan(5).", path)
     elif key == "openvswitch" or (key == "renderer" and value == "NetworkManager"):
@@ -101,7 +101,7 @@ def _check_uplink(config: Mapping[str, Any], top: str) -> Iterator[Finding]:
                 yield Finding(problem, "Remove activation-mode.", (kind, name, "activation-mode"))
             if netplan.is_on(device, "optional") and (cards == [name] or netplan.renamed_mac(device)):
                 # The installer does not look for an optional card. cloud-init fails if a card to rename is missing.
-                problem = f"{name} cannot be optional: without that card, the machine gets no network"
+                problem = f"{name} cannot be optional: without that interface, the machine gets no network"
                 remedy = "Remove optional." if cards == [name] else "Remove set-name or optional."
                 yield Finding(problem, remedy, (kind, name, "optional"))
 

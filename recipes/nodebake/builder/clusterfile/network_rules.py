@@ -55,8 +55,8 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
     named_at = (*(loc if entry.machine_network.interface else ()), "machineNetwork", "interface")
     if Link(netplan.AUTOMATIC_CARD) in node.network.links and spec.operating_system.type == "none":
         mac = "macs" if isinstance(entry, Pool) else "mac"
-        remedy = f"Add {mac}:, or interface: eno1 in machineNetwork. For machines with a single card, e* works."
-        yield Finding(f"{entry.name} does not say which network card to use", remedy, loc)
+        remedy = f"Add {mac}:, or interface: eno1 in machineNetwork. For machines with a single interface, e* works."
+        yield Finding(f"{entry.name} does not specify which network interface to use", remedy, loc)
     yield from _check_device(node.network, [], named_at)
     for at, extra in enumerate(entry.extra_networks):
         where = (*loc, "extraNetworks", at)
@@ -111,7 +111,9 @@ def _check_addresses(entry: NodeEntry | Pool, extra: ExtraNetwork, loc: Loc) -> 
         problem = f"an extra network of {entry.name} needs {key}, and no other address"
         yield Finding(problem, "Write address in a node, and firstAddress in a pool.", loc)
     elif not int(extra.subnet[0]) < int(first) <= int(extra.subnet[-1]) - count:
-        problem = f"{entry.name} needs {count} host addresses from {first} on, but {extra.subnet} does not have them"
+        problem = (
+            f"{entry.name} needs {count} host addresses starting at {first}, but {extra.subnet} does not have them"
+        )
         yield Finding(problem, f"Choose another {key}, or widen subnet.", (*loc, key))
 
 
@@ -124,7 +126,7 @@ def _check_device(network: Network, earlier: Sequence[Network], loc: Loc) -> Ite
         remedy = f"Set interface to one of {', '.join(virtual)}, or add {name}: {{}} to ethernets."
         yield Finding(f"netplan does not define {name}, which gets the address", remedy, loc)
     if name in groups and not earlier and not groups[name].get("interfaces"):
-        yield Finding(f"{name} has no network card", f"Add interfaces to {name}.", loc)
+        yield Finding(f"{name} has no physical interface", f"Add interfaces to {name}.", loc)
     for group, device in groups.items():
         if name in device.get("interfaces", ()):
             yield Finding(f"{name} cannot have an address: it is part of {group}", f"Write interface: {group}.", loc)
@@ -132,7 +134,7 @@ def _check_device(network: Network, earlier: Sequence[Network], loc: Loc) -> Ite
         patterns = [] if other.netplan_json else [link.name for link in other.links]
         if any(fnmatchcase(name, pattern) for pattern in (other.device, *patterns)):
             problem = f"{name} is already in use for {other.addresses[0].network}"
-            yield Finding(problem, "Name another card, or a VLAN that netplan defines.", loc)
+            yield Finding(problem, "Specify another interface, or a VLAN that netplan defines.", loc)
     if stack.keys() & groups.keys() and netplan.is_on(stack[name], "dhcp4"):
         top_group = next(stack[member] for member in stack if member in groups)
         if "macaddress" not in stack[name] | top_group and not any(link.mac for link in network.links):

@@ -77,7 +77,9 @@ def _key(file: Path, certificate: x509.Certificate) -> bytes:
         raise _Refused(f"cannot read a private key from {file.name}", remedy, "keyFile") from None
     if not matches:
         problem = f"{file.name} is not the key of the certificate {certificate.subject.rfc4514_string()!r}"
-        raise _Refused(problem, "Give the matching key, and put the server's certificate first in certFile.", "keyFile")
+        raise _Refused(
+            problem, "Specify the matching key, and put the server's certificate first in certFile.", "keyFile"
+        )
     is_rsa = isinstance(key, rsa.RSAPrivateKey) and key.key_size >= 2048
     is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES)
     if not is_rsa and not is_ecdsa:

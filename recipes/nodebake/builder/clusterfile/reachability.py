@@ -124,7 +124,7 @@ def _servers(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[_Server
         users.setdefault((*owner, "machineNetwork", "nameservers"), []).append(machine)
     for loc, group in users.items():
         for at, address in enumerate(group[0].node.network.nameservers):
-            yield _Server("name server", [address], (*loc, at), group)
+            yield _Server("DNS server", [address], (*loc, at), group)
     if syslog := spec.monitoring.syslog:
         yield _Server("log collector", [_host(syslog.server.host)], ("monitoring", "syslog", "server"), machines)
     for at, upstream in enumerate(spec.networking.dns_upstream):

@@ -142,62 +142,64 @@ def _group(section: type[Section], description: str) -> Any:
 
 
 class Networking(Section):
-    pod_subnet: Subnet = Field(IPv4Network("10.244.0.0/16"), description="Network of the pods")
-    service_subnet: Subnet = Field(IPv4Network("10.96.0.0/16"), description="Network of the Services' ClusterIPs")
+    pod_subnet: Subnet = Field(IPv4Network("10.244.0.0/16"), description="Pod network CIDR")
+    service_subnet: Subnet = Field(IPv4Network("10.96.0.0/16"), description="Service network CIDR, for ClusterIPs")
     dns_domain: DnsName = Field("cluster.local", description="The cluster's own DNS domain")
     node_cidr_mask_size: int = Field(
-        24, alias="nodeCIDRMaskSize", ge=16, le=28, description="Prefix length of the pod network of each node"
+        24, alias="nodeCIDRMaskSize", ge=16, le=28, description="Prefix length of each node's pod subnet"
     )
     pod_network: Literal["flannel", "none"] = Field(
-        "flannel", description="Network of the pods. none: install your own with extraObjects"
+        "flannel", description="Pod network plugin. none: install your own with extraObjects"
     )
     flannel_backend: Literal["vxlan", "host-gw"] = Field(
         "vxlan", description="How flannel sends packets. host-gw: all machines must be in one network"
     )
     dns_upstream: list[Upstream] = Field(
-        [], max_length=MAX_UPSTREAMS, description="DNS servers that CoreDNS asks for names outside the cluster"
+        [], max_length=MAX_UPSTREAMS, description="DNS servers that CoreDNS queries for names outside the cluster"
     )
 
 
 class RouteEntry(Section):
-    to: Destination = Field(description="The network that the route leads to")
-    via: Address = Field(description="Address of the router")
+    to: Destination = Field(description="Destination network")
+    via: Address = Field(description="Next-hop address")
 
 
 class ExtraNetwork(Section):
-    subnet: Subnet = Field(description="Network of the addresses")
+    subnet: Subnet = Field(description="Subnet in CIDR notation")
     address: Address | None = Field(None, description="In a node: its address in this network")
     first_address: Address | None = Field(None, description="In a pool: the address of its first machine")
-    interface: LinkName = Field(description="The network card, or the device of netplan, that gets the address")
+    interface: LinkName = Field(description="The network interface or netplan device that gets the address")
 
 
 class NetworkSettings(Section):
     """The network of machines. Keys of a node or pool take precedence over those of the cluster."""
 
-    subnet: Subnet | None = Field(None, description="Network of the machines' addresses", examples=["192.168.10.0/24"])
+    subnet: Subnet | None = Field(None, description="Machine subnet in CIDR notation", examples=["192.168.10.0/24"])
     gateway: Address | None = Field(None, description="Address of the default gateway")
-    nameservers: list[Address] | None = Field(None, max_length=MAX_ITEMS, description="DNS servers of the machines")
-    search: list[DnsName] | None = Field(None, max_length=MAX_ITEMS, description="DNS search domains of the machines")
-    mtu: int | None = Field(None, ge=1280, le=9216, description="Maximum size of packets (MTU) in bytes")
+    nameservers: list[Address] | None = Field(None, max_length=MAX_ITEMS, description="DNS servers for the machines")
+    search: list[DnsName] | None = Field(None, max_length=MAX_ITEMS, description="DNS search domains for the machines")
+    mtu: int | None = Field(None, ge=1280, le=9216, description="MTU in bytes")
     interface: InterfaceName | None = Field(
-        None, description="What gets the address: a network card, a pattern like e*, or a device of netplan"
+        None, description="Interface that gets the address: a name, a pattern like e*, or a netplan device"
     )
-    netplan: dict[str, Any] = Field({}, description="Bonds, VLANs, bridges and more: what netplan has below network")
+    netplan: dict[str, Any] = Field(
+        {}, description="Bonds, VLANs, bridges and more: the contents of netplan's network key"
+    )
     routes: list[RouteEntry] = Field([], max_length=MAX_ITEMS, description="Static routes")
 
 
 class MachineNetwork(NetworkSettings):
-    ntp: list[Host] = Field([], max_length=MAX_ITEMS, description="Time servers of the machines")
+    ntp: list[Host] = Field([], max_length=MAX_ITEMS, description="Time servers for the machines")
 
 
 class Daemon(Section):
-    extra_args: dict[FlagName, FlagValue] = Field({}, description="Flags of the program, without dashes before them")
+    extra_args: dict[FlagName, FlagValue] = Field({}, description="Command-line flags, without leading dashes")
 
 
 class BackupTargetEntry(Section):
     path: MountPath | None = Field(None, description="Mount point on the control planes and etcd machines")
     url: Url | None = Field(None, description="S3 bucket, as https://HOST/BUCKET or https://HOST/BUCKET/PREFIX")
-    region: Name = Field("us-east-1", description="Region of the bucket")
+    region: Name = Field("us-east-1", description="Bucket region")
     username: RegistryUser | None = Field(None, description="Access key ID for the bucket")
     password_file: Text | None = Field(None, description="File whose first line is the secret access key")
 
@@ -240,7 +242,7 @@ class PublicCertificateEntry(Section):
 
 class ApiServer(Daemon):
     cert_sans: list[SubjectName] = Field(
-        [], alias="certSANs", description="More names for the API servers' certificates"
+        [], alias="certSANs", description="Additional names for the API servers' certificates"
     )
     public_certificate: PublicCertificateEntry | None = Field(
         None, description="Your own certificate for the API's public names"
@@ -268,19 +270,19 @@ class FileEntry(Section):
 
 class DiskEntry(Section):
     device: Device = Field(description="The whole disk. It is formatted only if it is empty")
-    filesystem: Literal["ext4", "xfs"] = Field("ext4", description="Type of the file system")
+    filesystem: Literal["ext4", "xfs"] = Field("ext4", description="File system type")
     mount_point: DiskMountPath = Field(description="Where the disk is mounted")
 
 
 class InstallDisk(Section):
     path: Device | None = Field(None, description="The whole disk, such as a link in /dev/disk/by-path")
-    serial: DiskSerial | None = Field(None, description="Serial number of the disk")
-    model: DiskModel | None = Field(None, description="Model of the disk, or a pattern like DELLBOSS*")
-    smallest: bool = Field(False, description="Whether the smallest of several suitable disks is taken")
-    min_size: DiskSize | None = Field(None, description="Smaller disks are not suitable. At least 8Gi")
-    max_size: DiskSize | None = Field(None, description="Larger disks are not suitable")
-    mirror: bool = Field(False, description="Whether two suitable disks are taken, as RAID 1")
-    wipe: bool = Field(False, description="Whether the disk that serial or path names is overwritten if it has data")
+    serial: DiskSerial | None = Field(None, description="Disk serial number")
+    model: DiskModel | None = Field(None, description="Disk model, or a pattern like DELLBOSS*")
+    smallest: bool = Field(False, description="Whether to use the smallest suitable disk")
+    min_size: DiskSize | None = Field(None, description="Minimum disk size. At least 8Gi")
+    max_size: DiskSize | None = Field(None, description="Maximum disk size")
+    mirror: bool = Field(False, description="Whether to use two suitable disks as RAID 1")
+    wipe: bool = Field(False, description="Whether to overwrite the disk selected by serial or path if it has data")
 
 
 class SystemSettings(Section):
@@ -294,7 +296,7 @@ class SystemSettings(Section):
     trusted_cas: list[Text] = Field(
         [], alias="trustedCAs", max_length=MAX_ITEMS, description="PEM files with CAs that the machines trust"
     )
-    disks: list[DiskEntry] = Field([], max_length=MAX_ITEMS, description="Disks for data, on machines with a kubelet")
+    disks: list[DiskEntry] = Field([], max_length=MAX_ITEMS, description="Data disks, on machines with a kubelet")
     install_disk: InstallDisk | None = Field(
         None, description="The disk for the operating system. The rule of a node or pool replaces the cluster's"
     )
@@ -307,50 +309,56 @@ class MachineMedia(Section):
 class MachineEntry(Section):
     """Keys that nodes and pools have in common. A setting that the cluster has too has the same path here."""
 
-    name: Name = Field(description="Name of the node (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
+    name: Name = Field(description="Node name (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
     role: Role = Field(description="Role of the machine in the cluster")
-    arch: Arch | None = Field(None, description="Processor architecture, if it differs from the cluster's")
+    arch: Arch | None = Field(None, description="CPU architecture, if it differs from the cluster's")
     media: MachineMedia | None = Field(None, description="The installation media, if they differ from the cluster's")
     machine_network: NetworkSettings = _group(NetworkSettings, "Network settings that differ from the cluster's")
     operating_system: SystemSettings = _group(SystemSettings, "Settings that are added to the cluster's")
     storage: LabelValue | None = Field(None, description="Value of the label node-restriction.kubernetes.io/storage")
-    labels: dict[LabelKey, LabelValue] = Field({}, description="Labels of the Node")
+    labels: dict[LabelKey, LabelValue] = Field({}, description="Node labels")
     taints: list[Taint] | None = Field(
         None, description="Taints as key=value:Effect. They replace the taint of a control plane"
     )
     volumes: list[Volume] = Field([], description="Local PersistentVolumes")
-    extra_networks: list[ExtraNetwork] = Field([], max_length=MAX_ITEMS, description="Networks on other cards or VLANs")
-    kubelet: Kubelet = _group(Kubelet, "Settings of the kubelet, merged into the cluster's")
+    extra_networks: list[ExtraNetwork] = Field(
+        [], max_length=MAX_ITEMS, description="Networks on other interfaces or VLANs"
+    )
+    kubelet: Kubelet = _group(Kubelet, "Kubelet settings, merged into the cluster's")
 
 
 class NodeEntry(MachineEntry):
-    name: NodeName = Field(description="Name of the node (RFC 1123 subdomain)")
+    name: NodeName = Field(description="Node name (RFC 1123 subdomain)")
     address: Address = Field(description="Address of the machine in subnet")
-    extra_addresses: list[Interface] = Field([], description="More addresses on the same card, with their prefix")
-    mac: Mac | None = Field(None, description="MAC address of the machine's network card, in quotes")
+    extra_addresses: list[Interface] = Field(
+        [], description="Additional addresses on the same interface, with their prefix"
+    )
+    mac: Mac | None = Field(None, description="MAC address of the machine's network interface, in quotes")
     serial: Serial | None = Field(None, description="DMI serial number, checked at first boot")
     denied: bool = Field(False, description="Whether API servers refuse this machine")
 
 
 class Pool(MachineEntry):
     count: int = Field(ge=1, le=MAX_WORKERS, description="Number of machines, including those in removed")
-    first_address: Address = Field(description="Address of the first machine; the others follow without a gap")
+    first_address: Address = Field(description="Address of the first machine; the others are consecutive")
     macs: list[Mac] | None = Field(None, description="MAC addresses in order, one for each machine")
     serials: list[Serial] | None = Field(None, description="DMI serial numbers in order, one for each machine")
-    removed: list[Name] = Field([], description="Machines that have left. The others keep their names and addresses")
+    removed: list[Name] = Field(
+        [], description="Machines removed from the pool. The others keep their names and addresses"
+    )
 
 
 class UserEntry(Section):
     name: UserName = Field(description="Login name, the same on every machine")
     ssh_authorized_keys: list[SshKey] = Field([], description="Public keys, one line each")
-    password_hash: PasswordHash | None = Field(None, description="Hash of the password for the console")
+    password_hash: PasswordHash | None = Field(None, description="Password hash for console login")
 
 
 class RegistryEntry(Section):
     host: RegistryHost = Field(description="Name of the registry in image references")
     mirrors: list[Url] = Field([], max_length=MAX_ITEMS, description="URLs tried in order before the registry itself")
-    ca: Text | None = Field(None, description="PEM file with the certificate of the registry's CA")
-    username: RegistryUser | None = Field(None, description="User name at the registry")
+    ca: Text | None = Field(None, description="PEM file with the registry's CA certificate")
+    username: RegistryUser | None = Field(None, description="User name for the registry")
     password_file: Text | None = Field(None, description="File whose first line is the password. All nodes get it")
     machines_pull: Literal["missing", "all"] | None = Field(
         None, description="missing: the artifacts include this registry's images; all: the artifacts leave them out"
@@ -367,8 +375,8 @@ def _expand_image(value: object) -> object:
 
 
 class ManifestEntry(Section):
-    path: Text = Field(description="A manifest, or a folder with manifests")
-    namespace: Name | None = Field(None, description="Namespace of the objects that need one and name none")
+    path: Text = Field(description="A manifest, or a directory with manifests")
+    namespace: Name | None = Field(None, description="Default namespace for namespaced objects")
     ignore_images: list[Text] = Field([], description="Images that the machines do not need. * matches any text")
 
 
@@ -421,10 +429,10 @@ class OperatingSystem(SystemSettings):
 class ClusterMedia(Section):
     type: Media = Field("full", description="What a machine's ISO contains. full: everything; thin: no payload")
     install_by: InstallBy = Field(
-        timedelta(days=90), description="Until when machines can join: a date, or days or weeks"
+        timedelta(days=90), description="Deadline for machines to join: a date, or days or weeks"
     )
     payload_server: PayloadServer | None = Field(
-        None, description="URL of the folder from which machines with thin media download the payload"
+        None, description="URL of the directory from which machines with thin media download the payload"
     )
     iso_passphrase: bool = Field(
         False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
@@ -434,26 +442,26 @@ class ClusterMedia(Section):
 class Access(Section):
     machine_users: list[UserEntry] = Field([], description="Accounts for logging in to the machines")
     cluster_admins: list[UserName] = Field(
-        ["admin"], min_length=1, description="Administrators of the cluster, each with a kubeconfig"
+        ["admin"], min_length=1, description="Cluster administrators, each with a kubeconfig"
     )
     ssh_host_keys: Literal["machine", "baked"] = Field(
         "machine", description="Who generates the SSH host keys. machine: each machine; baked: the build host"
     )
     approval: Approval = Field(
         "inventory",
-        description="Who gets a certificate. inventory: machines in this file; group: everybody with a valid token",
+        description="Who gets a certificate. inventory: machines in this file; group: anyone with a valid token",
     )
     denied: list[NodeName] = Field([], description="Names of machines that API servers refuse")
 
 
 class Certificates(Section):
     key_type: KeyType = Field("ecdsa-p256", description="Type of generated keys")
-    validity: ValidityEntry = _group(ValidityEntry, "Lifetimes of certificates")
+    validity: ValidityEntry = _group(ValidityEntry, "Certificate lifetimes")
 
 
 class Kubernetes(Section):
     version: Annotated[KubernetesVersion | None, _AS_WRITTEN] = Field(
-        None, description="Version of Kubernetes, if it differs from the version that Nodebake pins"
+        None, description="Kubernetes version, if it differs from the version that Nodebake pins"
     )
     control_plane_endpoint: ControlPlaneEndpoint | None = Field(
         None, description="host:port at which clients outside the cluster reach the API servers"
@@ -468,13 +476,13 @@ class Kubernetes(Section):
         alias="virtualIP",
         description="Address that keepalived assigns to one load balancer or control plane at a time",
     )
-    api_server: ApiServer = _group(ApiServer, "Settings of the API servers")
-    controller_manager: Daemon = _group(Daemon, "Settings of the controller-manager")
-    scheduler: Daemon = _group(Daemon, "Settings of the scheduler")
-    etcd: Etcd = _group(Etcd, "Settings of etcd")
+    api_server: ApiServer = _group(ApiServer, "API server settings")
+    controller_manager: Daemon = _group(Daemon, "Controller manager settings")
+    scheduler: Daemon = _group(Daemon, "Scheduler settings")
+    etcd: Etcd = _group(Etcd, "etcd settings")
     kube_proxy: Annotated[
         KubeProxy | None, BeforeValidator(_expand_kube_proxy, json_schema_input_type=bool | KubeProxy)
-    ] = _group(KubeProxy, "Settings of kube-proxy, or false for none")
+    ] = _group(KubeProxy, "kube-proxy settings, or false to disable it")
 
 
 class ClusterKubelet(Kubelet):
@@ -486,18 +494,18 @@ class Addons(Section):
     network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Needs flannel")
     metrics_server: bool = Field(True, description="Whether the cluster has metrics for kubectl top and autoscaling")
     local_storage: MountPathOrFalse = Field(
-        "/srv/volumes", description="Folder on each node for the volumes of the default StorageClass, or false"
+        "/srv/volumes", description="Directory on each node for the volumes of the default StorageClass, or false"
     )
     storage_classes: list[DnsName] = Field([], description="StorageClasses for local volumes")
     service_addresses: list[Addresses] = Field(
-        [], max_length=MAX_ITEMS, description="Unused addresses of the nodes' network, for LoadBalancer Services"
+        [], max_length=MAX_ITEMS, description="Unused addresses in the node network, for LoadBalancer Services"
     )
     ingress: bool = Field(False, description="Whether the cluster has a controller for Ingress and the Gateway API")
 
 
 class Syslog(Section):
     server: SyslogServer = Field(description="Name or address in the collector's certificate, with a port unless 6514")
-    ca: Text = Field(description="PEM file with the certificate of the collector's CA")
+    ca: Text = Field(description="PEM file with the collector's CA certificate")
 
 
 class Monitoring(Section):
@@ -510,8 +518,8 @@ class Monitoring(Section):
 class DownloadHostEntry(Section):
     host: RegistryHost = Field(description="Name of a server or registry, with its port unless that is 443")
     mirror: Url | None = Field(None, description="URL that the build host contacts instead of this host")
-    ca: Text | None = Field(None, description="PEM file with the certificate of this host's CA")
-    username: RegistryUser | None = Field(None, description="User name at this host")
+    ca: Text | None = Field(None, description="PEM file with this host's CA certificate")
+    username: RegistryUser | None = Field(None, description="User name for this host")
     password_file: Text | None = Field(None, description="File whose first line is the password. No machine gets it")
 
 
@@ -530,26 +538,26 @@ class ClusterFile(Section):
 
     model_config = ConfigDict(title="Nodebake cluster file", json_schema_extra={"examples": [_EXAMPLE]})
 
-    api_version: Literal["nodebake/v1"] = Field(description="Version of the format of this file")
-    name: ClusterName = Field(description="Name of the cluster (RFC 1123 label)")
-    arch: Arch = Field("amd64", description="Processor architecture")
+    api_version: Literal["nodebake/v1"] = Field(description="File format version")
+    name: ClusterName = Field(description="Cluster name (RFC 1123 label)")
+    arch: Arch = Field("amd64", description="CPU architecture")
     machine_network: MachineNetwork = _group(MachineNetwork, "Network settings that all machines share")
-    nodes: list[NodeEntry] = Field([], description="Machines, one by one")
+    nodes: list[NodeEntry] = Field([], description="Individual machines")
     pools: list[Pool] = Field([], description="Groups of machines that differ only in name and address")
     operating_system: OperatingSystem = _group(OperatingSystem, "The operating system of all machines")
     media: ClusterMedia = _group(ClusterMedia, "The installation media")
     access: Access = _group(Access, "Who can log in, administer the cluster, and join it")
     certificates: Certificates = _group(Certificates, "Keys and certificates")
-    kubernetes: Kubernetes = _group(Kubernetes, "The version of Kubernetes, its control plane, and kube-proxy")
+    kubernetes: Kubernetes = _group(Kubernetes, "Kubernetes version, control plane and kube-proxy settings")
     versions: dict[str, Text] = Field(
         {},
-        description="Versions of the components besides Kubernetes, in place of those that Nodebake pins",
+        description="Overrides for the pinned versions of components other than Kubernetes",
         json_schema_extra={"propertyNames": {"enum": list(SERIES)}},
     )
-    kubelet: ClusterKubelet = _group(ClusterKubelet, "Settings of all kubelets")
+    kubelet: ClusterKubelet = _group(ClusterKubelet, "Settings for all kubelets")
     networking: Networking = _group(Networking, "Networks inside the cluster")
-    addons: Addons = _group(Addons, "Optional components of the cluster")
-    monitoring: Monitoring = _group(Monitoring, "The connection to your monitoring")
+    addons: Addons = _group(Addons, "Optional cluster components")
+    monitoring: Monitoring = _group(Monitoring, "Integration with your monitoring")
     images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
         Field([], description="Images for your workloads: archives, or references with a tag or digest")
     )
@@ -557,7 +565,7 @@ class ClusterFile(Section):
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"
     )
     extra_objects: list[ManifestEntryOrPath] = Field(
-        [], description="Your own manifests, which the cluster applies: files or folders"
+        [], description="Your own manifests, which the cluster applies: files or directories"
     )
     helm_charts: list[ChartEntry] = Field([], description="Helm charts, which the cluster installs with Helm")
     downloads: Downloads = _group(Downloads, "What the build host downloads, and from where")
@@ -610,7 +618,7 @@ def in_order(errors: list[BakeError]) -> BakeErrors:
 
 # pydantic's type of error -> what the value must be, and the remedy.
 _TYPES: Final = {
-    "string_type": ("text", 'Write "{}", with quotes.'),
+    "string_type": ("a string", 'Write "{}", with quotes.'),
     "int_type": ("a whole number", "Write digits only, without quotes or leading zeros."),
     "bool_type": ("true or false", "Write true or false."),
     "list_type": ("a list", "Write [{}], or one line for each item, beginning with '- '."),
@@ -618,7 +626,7 @@ _TYPES: Final = {
 }
 # The end of a key's path -> the remedy, for keys and values that are usual in other installers' files.
 _TRANSLATIONS: Final = {
-    ("apiVersion",): f"Begin the file with the line apiVersion: {API_VERSION}",
+    ("apiVersion",): f"Start the file with the line apiVersion: {API_VERSION}",
     ("packages",): "Use operatingSystem.extraPackages to add some, or downloads.debianVersions to lock them.",
     ("downloads", "packages"): "Did you mean downloads.debianVersions?",
     ("etcd", "version"): "Did you mean versions.etcd, at the top level of the file?",
@@ -671,7 +679,7 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
         expected = context["expected"].replace("'", "")
         close = difflib.get_close_matches(raw, re.split(", | or ", expected), n=1)
         problem = f"{name} must be {expected}, got {_describe(node, raw)}"
-        remedy = f"Did you mean {close[0]}?" if close else translation or "Write one of these words."
+        remedy = f"Did you mean {close[0]}?" if close else translation or "Use one of these values."
     elif kind == "model_type":
         problem = f"{name} must be a mapping, got {_describe(node, raw)}"
         remedy = _group_remedy(loc, raw)

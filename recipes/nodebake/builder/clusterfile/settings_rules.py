@@ -131,7 +131,7 @@ def _section(component: str, fields: Mapping[str, Any], loc: Loc) -> Iterator[Fi
         if remedy := remedy_if_owned(component, name):
             yield Finding(f"cannot set {name}: Nodebake manages this setting", remedy, (*loc, name), key=True)
         elif loc[-1] == "extraArgs" and _FILE_FLAG.fullmatch(name):
-            problem = f"cannot set {name}: Nodebake cannot check flags that name a file or folder"
+            problem = f"cannot set {name}: Nodebake cannot check flags that name a file or directory"
             yield Finding(problem, "Remove it.", (*loc, name), key=True)
         else:
             for path, leaf in _leaves(value, (name,)):

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 _NEEDED: Final = "Remove it: the cluster depends on Nodebake's value."
 _CREDENTIALS: Final = "Remove it: Nodebake sets up the certificates and keys, and who is trusted."
 _HEADER: Final = "Remove it: Nodebake writes apiVersion and kind."
-_NO_DAEMON: Final = "Remove it: the program would end at once."
+_NO_DAEMON: Final = "Remove it: the program would exit immediately."
 _UPDATES: Final = "Remove it: updates set the emulated version."
 _EMULATION: Final = "emulated-version emulation-forward-compatible min-compatibility-version"
 _DELEGATION: Final = (
@@ -157,7 +157,7 @@ REQUIRED: Final = (
         "apiServer",
         "runtime-config",
         _without_item(rf"({_STABLE_APIS})\s*=\s*{_FALSE}"),
-        "Switch off only alpha and beta versions: the cluster and its admission policies need the stable APIs.",
+        "Disable only alpha and beta versions: the cluster and its admission policies need the stable APIs.",
     ),
     Rule(
         "apiServer",
@@ -226,7 +226,7 @@ REQUIRED: Final = (
         "kubelet",
         "allowedUnsafeSysctls",
         r"(kernel[./](shm|msg|sem|domainname)|fs[./]mqueue[./]|net[./]|user[./])[a-z0-9_./-]*\*?",
-        "Write a parameter that each pod has for itself, like net.core.somaxconn or kernel.msg*.",
+        "Use a namespaced sysctl, like net.core.somaxconn or kernel.msg*.",
     ),
     Rule(
         "kubeProxy",
@@ -298,11 +298,13 @@ WEAKENING: Final = (
     Rule("kubelet", "seccompDefault", "false", _cis("4.2.14")),
     Rule("kubeProxy", "metricsBindAddress", r"0\.0\.0\.0(:.*)?", _cis("4.3.1")),
     Rule("apiServer controllerManager scheduler", "tls-min-version", "VersionTLS1[01]", "allows obsolete TLS"),
-    Rule("etcd", "listen-metrics-urls", r".*0\.0\.0\.0.*", "shows etcd's metrics to the network without a credential"),
+    Rule(
+        "etcd", "listen-metrics-urls", r".*0\.0\.0\.0.*", "exposes etcd's metrics to the network without authentication"
+    ),
     Rule(
         "authentication",
         "jwt.claimMappings.groups.prefix jwt.claimMappings.username.prefix",
         "",
-        "lets the issuer choose any name, also system:masters or that of a node",
+        "lets the issuer choose any name, including system:masters or that of a node",
     ),
 )

@@ -78,7 +78,7 @@ FLANNEL_NODES: Final = 1_000
 # In the pod network of each node: the network's own address, the broadcast address and the bridge.
 RESERVED_PER_NODE: Final = 3
 _T = TypeVar("_T")
-_DIVIDE: Final = "Divide them into several clusters."
+_DIVIDE: Final = "Split them into several clusters."
 
 
 def load(path: Path, *, now: datetime) -> Cluster:
@@ -639,7 +639,9 @@ class _Rules:
         max_pods = spec.kubelet.max_pods
         total = nodes * max_pods
         if self.machine_count > 1 and not spec.machine_network.ntp:
-            problem = "no time server. The control planes keep each other's clocks together, but not the real time"
+            problem = (
+                "no time server. The control planes keep their clocks in sync with each other, but not with real time"
+            )
             self.warn("no-time-server", f"{problem}. Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
         if not spec.access.machine_users:
             self.warn(
@@ -671,7 +673,7 @@ class _Rules:
         ca = self._file(entry.ca, *loc, "ca") if entry.ca else None
         if ca and b"-----BEGIN CERTIFICATE-----" not in _head(ca):
             self.error(
-                f"{entry.ca} is not a PEM certificate", "Give the certificate of the CA in PEM format.", *loc, "ca"
+                f"{entry.ca} is not a PEM certificate", "Specify the certificate of the CA in PEM format.", *loc, "ca"
             )
         password = self._password_file(entry, loc)
         self._check_login(entry, loc)
@@ -689,7 +691,7 @@ class _Rules:
         password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
         if password and not _head(password).partition(b"\n")[0].strip():
             problem = f"the first line of {entry.password_file} is empty"
-            self.error(problem, "Write the password in the first line.", *loc, "passwordFile")
+            self.error(problem, "Write the password on the first line.", *loc, "passwordFile")
         return password
 
     def _backup_target(self) -> BackupTarget | None:
@@ -780,7 +782,7 @@ class _Rules:
                 try:
                     files = manifests_in(folder, self.document.file)
                 except fields.Malformed as error:
-                    self.error(f"cannot use the folder {entry.path}: {error.problem}", error.remedy, *loc)
+                    self.error(f"cannot use the directory {entry.path}: {error.problem}", error.remedy, *loc)
                     continue
                 names = [str(entry.path / file.relative_to(folder)) for file in files]
             for name in names:
@@ -830,7 +832,7 @@ class _Rules:
             reason = "it is not a regular file" if path.exists() else "there is no such file"
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
-        remedy = "Give the path of a readable file, relative to the cluster file."
+        remedy = "Specify the path of a readable file, relative to the cluster file."
         self.error(f"cannot read {text}: {reason}", remedy, *loc)
         return None
 

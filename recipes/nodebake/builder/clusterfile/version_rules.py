@@ -18,7 +18,7 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
             yield from _version(spec, name, version)
         elif name == "kubernetes":
             remedy = "Write kubernetes: {version: VERSION}."
-            yield Finding("the version of Kubernetes has a key of its own", remedy, ("versions", name), key=True)
+            yield Finding("the Kubernetes version has its own key", remedy, ("versions", name), key=True)
         else:
             close = difflib.get_close_matches(name, SERIES, n=1)
             remedy = f"Did you mean {close[0]}?" if close else f"Write one of {', '.join(SERIES)}."

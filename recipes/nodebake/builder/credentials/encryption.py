@@ -34,7 +34,9 @@ _GIT_LINES = {
 }
 _RECIPIENTS = "age-recipients"  # one of the encrypted files; has the recipients of the next encryption, one per line
 TEMPORARY_SUFFIX = ".new"  # suffix of a file's name while the file is being written
-_RECIPIENT_REMEDY = "give age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
+_RECIPIENT_REMEDY = (
+    "specify age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
+)
 
 
 class Key:
@@ -75,7 +77,7 @@ class Key:
         raise BakeError(
             f"cannot decrypt the secret store: wrong {'passphrase' if for_passphrase else 'key'}, or damaged file",
             where=where,
-            remedy="type the right passphrase, or add key=FILE. If the file is damaged, restore it from a backup",
+            remedy="enter the correct passphrase, or add key=FILE. If the file is damaged, restore it from a backup",
         )
 
     def passphrase(self, where: Path, *, new: bool = False) -> str:
@@ -94,7 +96,7 @@ class Key:
             else:
                 self._passphrase = self._content(where).split(b"\n")[0].rstrip(b"\r").decode(errors="backslashreplace")
             if not self._passphrase:
-                remedy = "write the passphrase in the first line of this file" if self.file else "type a passphrase"
+                remedy = "write the passphrase on the first line of this file" if self.file else "type a passphrase"
                 raise BakeError("the passphrase is empty", where=self.file or where, remedy=remedy)
         return self._passphrase
 
@@ -111,7 +113,7 @@ class Key:
             raise BakeError(
                 "cannot encrypt for an SSH private key",
                 where=self.file,
-                remedy=f"give the public key: doit encrypt {shlex.quote(str(self.file))}.pub",
+                remedy=f"specify the public key: doit encrypt {shlex.quote(str(self.file))}.pub",
             )
         return [str(identity.to_public()) for identity in identities]
 
@@ -131,7 +133,7 @@ class Key:
             raise BakeError(
                 "cannot find a usable key in this file",
                 where=self.file,
-                remedy="give a file from age-keygen, or an SSH private key (Ed25519, RSA) without a passphrase",
+                remedy="specify a file from age-keygen, or an SSH private key (Ed25519, RSA) without a passphrase",
             )
         return identities
 
@@ -145,13 +147,15 @@ class Key:
                     self._read = stream.read()
             except OSError as error:
                 raise BakeError(
-                    f"cannot read the key: {error.strerror}", where=self.file, remedy="give another file with key=FILE"
+                    f"cannot read the key: {error.strerror}",
+                    where=self.file,
+                    remedy="specify another file with key=FILE",
                 ) from error
             if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
                 raise BakeError(
                     "other users of this computer can read the key",
                     where=self.file,
-                    remedy=f"run chmod go= {shlex.quote(str(self.file))}. If somebody copied the key, replace it",
+                    remedy=f"run chmod go= {shlex.quote(str(self.file))}. If someone copied the key, replace it",
                 )
         return self._read
 
@@ -176,7 +180,7 @@ def _ask_passphrase(where: Path, new: bool) -> str:
     except (EOFError, KeyboardInterrupt):
         raise BakeError("no passphrase was typed", where=where, remedy="type it, or add key=FILE") from None
     if repeated != passphrase:
-        raise BakeError("the two passphrases differ", where=where, remedy="run the command again")
+        raise BakeError("the passphrases do not match", where=where, remedy="run the command again")
     return passphrase
 
 
@@ -313,7 +317,9 @@ def prepare(directory: Path) -> None:
         directory.chmod(0o700)  # the umask may have removed permissions
     status = directory.stat()
     if not stat.S_ISDIR(status.st_mode):
-        raise BakeError("the secret store must be a folder", where=directory, remedy="give a folder with secrets=DIR")
+        raise BakeError(
+            "the secret store must be a directory", where=directory, remedy="specify a directory with secrets=DIR"
+        )
     _check_owner(status, directory, directory)
     _check_git_files(directory)
     if status.st_mode & 0o077 and (directory / ENCRYPTED).exists():
@@ -327,9 +333,9 @@ def _check_git_files(directory: Path) -> None:
         path = directory / name
         if path.exists() and not set(path.read_text(encoding="utf-8", errors="replace").splitlines()) <= set(lines):
             raise BakeError(
-                f"cannot use this folder as the secret store: its {name} has lines that Nodebake did not write",
+                f"cannot use this directory as the secret store: its {name} has lines that Nodebake did not write",
                 where=path,
-                remedy=f"give a folder of its own with secrets=DIR. If this folder is the store, remove its {name}",
+                remedy=f"use a separate directory with secrets=DIR. If this directory is the store, remove its {name}",
             )
 
 
@@ -362,7 +368,7 @@ def open_files(directory: Path, key: Key) -> PlainFiles:
             raise BakeError(
                 f"this unencrypted file differs from the {name} in {ENCRYPTED}",
                 where=directory / name,
-                remedy="find out which of the two belongs to the cluster, and move the other file to another folder",
+                remedy="find out which of the two belongs to the cluster, and move the other file to another directory",
             )
     _remove(plain, leftovers)
     return encrypted
@@ -439,7 +445,7 @@ def _check_private(status: os.stat_result, path: Path, directory: Path) -> None:
         raise BakeError(
             "other users of this computer can read the secret store",
             where=path,
-            remedy=f"run chmod -R go= {shlex.quote(str(directory))}, and find out whether somebody copied the secrets",
+            remedy=f"run chmod -R go= {shlex.quote(str(directory))}, and find out whether someone copied the secrets",
         )
 
 

@@ -33,7 +33,7 @@ def read_key(file: Path, identity: bytes) -> str:
             blocks = _ARMOR.findall(stream.read(_MAX_BYTES))
         key: bytes = pyrage.decrypt(base64.b64decode(blocks[-1]), [_parse(identity)]) if blocks and identity else b""
     except OSError as error:
-        remedy = "name a machine of the cluster file, or a copy of recovery-key.age"
+        remedy = "specify a machine of the cluster file, or a copy of recovery-key.age"
         raise BakeError(f"cannot read this file: {error.strerror}", where=file, remedy=remedy) from error
     except (pyrage.DecryptError, ValueError):
         key = b""
@@ -41,7 +41,7 @@ def read_key(file: Path, identity: bytes) -> str:
         raise BakeError(
             "cannot decrypt the recovery key: the text is damaged, or belongs to another cluster",
             where=file,
-            remedy="copy it again, with the lines BEGIN and END. For another cluster, add cluster=FILE",
+            remedy="copy it again, with the BEGIN and END lines. For another cluster, add cluster=FILE",
         )
     return key.decode()
 

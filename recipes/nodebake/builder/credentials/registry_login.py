@@ -31,6 +31,6 @@ def credentials(
         raise BakeError(
             f"the password for {registry.host} is empty",
             where=where or registry.password_file,
-            remedy=f"write the password in the first line of {registry.password_file}",
+            remedy=f"write the password on the first line of {registry.password_file}",
         )
     return registry.username, password

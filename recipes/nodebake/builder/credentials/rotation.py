@@ -42,5 +42,5 @@ def in_round(secrets: Secrets, number: int) -> Secrets:
         BakeError: The cluster's keys were never rotated.
     """
     if secrets.previous is None:
-        raise BakeError("cannot build for a round: the cluster's keys were never replaced", remedy="leave out round=")
+        raise BakeError("cannot build for a round: the cluster's keys were never replaced", remedy="remove round=")
     return rounds(secrets)[secrets.previous.keys.number + number]

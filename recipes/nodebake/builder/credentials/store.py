@@ -639,9 +639,9 @@ def _check_authorities(
     if are_kept and lifetime != cluster.validity.ca:
         days = lifetime.days
         raise BakeError(
-            f"validity.ca must stay {days}d, got {cluster.validity.ca.days}d: the CA certificates exist already",
+            f"validity.ca must stay {days}d, got {cluster.validity.ca.days}d: the CA certificates already exist",
             where=cluster.file,
-            remedy=f"write ca: {days}d below validity, or replace the CAs: doit rekey ca",
+            remedy=f"write ca: {days}d under validity, or replace the CAs: doit rekey ca",
         )
     if record.end <= now:
         raise BakeError(
@@ -728,11 +728,11 @@ def _read_record(files: PlainFiles, cluster: Cluster) -> _Record | None:
         raise BakeError(
             f"this secret store belongs to the cluster {record.cluster}, but the cluster file describes {cluster.name}",
             where=files.directory,
-            remedy=f"write name: {record.cluster} in the cluster file, or give another folder with secrets=DIR",
+            remedy=f"write name: {record.cluster} in the cluster file, or specify another directory with secrets=DIR",
         )
     if record.keyType != cluster.key_type:
         raise BakeError(
-            f"keyType must stay {record.keyType}, got {cluster.key_type}: the cluster's keys exist already",
+            f"keyType must stay {record.keyType}, got {cluster.key_type}: the cluster's keys already exist",
             where=cluster.file,
             remedy=f"write certificates.keyType: {record.keyType}. {_create_new_cluster(files.directory)}",
         )
@@ -787,8 +787,8 @@ def _digest(content: object) -> str:
 def _create_new_cluster(directory: Path) -> str:
     """Return the remedy that always works, and what it costs."""
     return (
-        f"To create a new cluster, move the folder {shlex.quote(str(directory))} away, and the .id and .history "
-        "files too. Machines of the old cluster must then be installed again"
+        f"To create a new cluster, move the directory {shlex.quote(str(directory))} away, and the .id and .history "
+        "files too. Machines of the old cluster must then be reinstalled"
     )
 
 
@@ -796,7 +796,7 @@ def _damaged(files: PlainFiles, name: str, problem: str) -> BakeError:
     return BakeError(
         f"{name} in the secret store {problem}",
         where=files.directory / name,
-        remedy=f"restore the whole folder from a backup. {_create_new_cluster(files.directory)}",
+        remedy=f"restore the whole directory from a backup. {_create_new_cluster(files.directory)}",
     )
 
 

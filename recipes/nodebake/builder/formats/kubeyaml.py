@@ -194,7 +194,7 @@ def _tagged(tag: str, text: str) -> str | int | float | bool | None:
         return text
     value = scalar(text)
     if type(value) not in _TYPES[tag]:
-        raise ValueError(f"the value does not fit its tag !!{tag.removeprefix(_TAG)}")
+        raise ValueError(f"the value does not match its tag !!{tag.removeprefix(_TAG)}")
     return value
 
 
@@ -213,7 +213,7 @@ def _key(value: Any) -> str:
         text = next(candidate for candidate in candidates if struct.pack("f", float(candidate)) == single)
         return f"{Decimal(text):f}" if -4 <= int(text.partition("e")[2]) < 6 else text
     if not isinstance(value, str):
-        raise ValueError("a key must be text")
+        raise ValueError("a key must be a string")
     return value
 
 

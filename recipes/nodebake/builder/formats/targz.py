@@ -195,5 +195,5 @@ def checked(files: Iterable[File]) -> list[File]:
     for path in by_path:
         for folder in folders_of(path):
             if folder in by_path:
-                raise BakeError("a path on the machine is both a file and a folder", where=folder)
+                raise BakeError("a path on the machine is both a file and a directory", where=folder)
     return [file for _, file in sorted(by_path.items())]

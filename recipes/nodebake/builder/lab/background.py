@@ -50,7 +50,7 @@ def check(cluster: Cluster, images: Path | None) -> None:
         raise LabError(
             f"cannot boot the cluster: the lab supports only amd64, not {', '.join(unsupported)}",
             where=cluster.file,
-            remedy="name another cluster file with cluster=FILE",
+            remedy="specify another cluster file with cluster=FILE",
         )
     host_routes.check(cluster)
     if images is not None:
@@ -65,14 +65,14 @@ def archives(folder: Path) -> list[Path]:
     """
     if not folder.is_dir():
         raise LabError(
-            "cannot load images: this folder does not exist",
+            "cannot load images: this directory does not exist",
             where=folder,
-            remedy="name a folder with image archives: images=DIR",
+            remedy="specify a directory with image archives: images=DIR",
         )
     paths = sorted(path for path in folder.iterdir() if path.name.endswith(ARCHIVES))
     if not paths:
         raise LabError(
-            f"cannot load images: this folder has no image archives ({', '.join(f'*{end}' for end in ARCHIVES)})",
+            f"cannot load images: this directory has no image archives ({', '.join(f'*{end}' for end in ARCHIVES)})",
             where=folder,
             remedy="create them with docker save, or remove images=",
         )
@@ -126,7 +126,7 @@ def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None
     )
     commands = {
         f"{lab}/shell {cluster.nodes[0].name} [COMMAND ...]": "open a shell on a machine, or run a command there",
-        f"{lab}/run COMMAND ...": "run a program of this host on the machines' network, which has no way out",
+        f"{lab}/run COMMAND ...": "run a host command on the machines' isolated network",
         f"{lab}/load ARCHIVE ...": "load image archives (docker save) on all nodes",
         "doit lab:down": "stop the lab and remove its machines' disks",
     }
@@ -236,7 +236,7 @@ def restart_rebooted(lab: Lab) -> bool:
                 machine.power_on()
                 restarted = True
             except (BakeError, OSError) as error:
-                log(f"cannot switch {machine.name} on again: {error}")
+                log(f"cannot power on {machine.name} again: {error}")
     return restarted
 
 
@@ -271,7 +271,7 @@ def boot(lab: Lab) -> None:
             nodes = _nodes(lab, "--request-timeout=3s")  # a starting API server would block much longer
         for name, machine in lab.machines.items():
             if not machine.is_on and not machine.wants_reboot:
-                raise WentOff(f"the machine went off\n{machine.console[-2000:]}", where=name)
+                raise WentOff(f"the machine powered off\n{machine.console[-2000:]}", where=name)
             step = progress.step(machine.console, nodes.get(name))
             if step != steps[name]:
                 steps[name] = step

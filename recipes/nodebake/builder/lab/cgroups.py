@@ -82,8 +82,8 @@ def _remove(folder: Path) -> None:
             return
         if time.monotonic() > deadline:
             raise LabError(
-                "cannot remove this control group: its processes do not end",
+                "cannot remove this control group: its processes do not exit",
                 where=folder,
-                remedy="cgroup.procs in this folder lists their PIDs",
+                remedy="cgroup.procs in this directory lists their PIDs",
             )
         time.sleep(0.05)

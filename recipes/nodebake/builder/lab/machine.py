@@ -198,7 +198,9 @@ class Machine(ABC):
         def checked_condition() -> _Value:
             if not self.is_on:
                 console = self.console[-2000:]
-                raise WentOff(f"the machine went off while the lab waited for: {expected}\n{console}", where=self.name)
+                raise WentOff(
+                    f"the machine powered off while the lab waited for: {expected}\n{console}", where=self.name
+                )
             return condition()
 
         return wait(checked_condition, seconds * self.timeout_factor, f"{self.name}: {expected}", self.poll_interval)

@@ -81,7 +81,7 @@ class Switch:
             raise LabError(
                 "cannot connect this machine: the lab does not support bonds, bridges and VLANs",
                 where=node.name,
-                remedy="use a cluster file whose interface is a network card",
+                remedy="use a cluster file with a physical interface",
             )
         cards = []
         for number, (port, link) in enumerate(zip(self._ports(node), network.links, strict=True)):

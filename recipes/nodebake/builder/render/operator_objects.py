@@ -211,7 +211,7 @@ def _shape_error(candidate: Any) -> str | None:
     if not isinstance(metadata, dict) or not isinstance(metadata.get("name"), str):
         return "metadata.name is missing"
     if not isinstance(metadata.get("namespace"), str | None):
-        return "metadata.namespace must be text"
+        return "metadata.namespace must be a string"
     if "/" in metadata["name"]:  # the API server would only answer 404
         return 'metadata.name must not contain "/"'
     return None

@@ -251,7 +251,9 @@ def _mode(source: Path, target: str) -> int:
 def _walk(tree: Path) -> list[Path]:
     if not tree.is_dir():
         raise BakeError(
-            "cannot read this overlay: the folder does not exist", where=tree, remedy="restore it from the repository"
+            "cannot read this overlay: the directory does not exist",
+            where=tree,
+            remedy="restore it from the repository",
         )
     paths: list[Path] = []
     for root, _, names in os.walk(tree):

@@ -51,7 +51,9 @@ def lifetimes(cluster: Cluster, secrets: Secrets) -> list[Lifetime]:
     for life, nodes in grouped(cluster.nodes, lambda node: secrets.life(node.name)).items():
         names = "all machines" if len(nodes) == len(cluster.nodes) else join_ranges([node.name for node in nodes])
         rows.append(
-            Lifetime("Time to install", f"with the bootstrap tokens, for {names}", life.generated, life.install_by)
+            Lifetime(
+                "Installation deadline", f"with the bootstrap tokens, for {names}", life.generated, life.install_by
+            )
         )
     for node in cluster.nodes:
         if node.role != "worker":  # the cluster issues all certificates of workers

@@ -388,7 +388,7 @@ class _ModuleBuild:
         identity = self._identity
         progress = self._build_host.progress
         lock = self._build_host.cache.root / "locks" / f"{self.component.name}-{self._target.arch}"
-        with locked(lock, lambda: progress.note(f"{title}: waiting for another build that compiles it")):
+        with locked(lock, lambda: progress.note(f"{title}: waiting for another build that is compiling it")):
             if files := self.from_cache():
                 return files
             with self._module() as module:

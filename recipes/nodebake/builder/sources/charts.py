@@ -113,4 +113,4 @@ def _look_up_in_registry(chart: HelmChart, registry: Registry) -> str:
         return str(digest).removeprefix("sha256:")
     except (ValueError, LookupError, TypeError, AttributeError):
         problem = f"cannot use {chart.source}: it is not a Helm chart"
-        raise BakeError(problem, where=chart.where, remedy="name what `helm push` has uploaded") from None
+        raise BakeError(problem, where=chart.where, remedy="specify a chart uploaded with `helm push`") from None

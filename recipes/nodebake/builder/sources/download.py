@@ -66,7 +66,7 @@ def fetch(
     title = title or PurePosixPath(urlsplit(url).path).name
     location = locate(url, build_host)
     partial = cache.root / "partial" / f"{algorithm}-{expected}"
-    waiting = f"{title}: waiting for another build that downloads the same file"
+    waiting = f"{title}: waiting for another build that is downloading the same file"
     with (
         disk_errors(cache.root),
         locked(partial.with_suffix(".lock"), lambda: build_host.progress.note(waiting)),
@@ -148,7 +148,7 @@ def locate(url: str, build_host: BuildHost) -> str | Path:
             raise BakeError(f"cannot use mirror=: {error}", where=mirror, remedy=remedy) from error
         if "@" in host:
             raise BakeError(
-                "cannot use mirror=: the URL contains a password, which other users can read in the list of processes",
+                "cannot use mirror=: the URL contains a password, which other users can read in the process list",
                 remedy="move the login to downloads.hosts or ~/.netrc",
             )
         query = f"?{parts.query}" if parts.query else ""
@@ -241,7 +241,7 @@ class _Download:
             if response.status_code == 206 and range_headers:
                 if not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                     self._discard()
-                    raise TemporaryError("the server sent another part of the file than requested")
+                    raise TemporaryError("the server sent a different byte range than requested")
                 self.resumed = True
             else:
                 digest = HASHES[self.algorithm]()

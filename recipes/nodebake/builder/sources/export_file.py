@@ -67,7 +67,7 @@ def verify(file: IO[bytes], sha256: str, host: BuildHost) -> Manifest:
             digest.update(chunk)
             advance(file.tell())
     if digest.hexdigest() != sha256:  # the message omits the actual digest, which would invite a retry with it
-        problem = "cannot import this file: it has another SHA-256, so it is truncated, damaged or a different file"
+        problem = "cannot import this file: its SHA-256 does not match, so it is truncated, damaged or a different file"
         raise BakeError(problem, where=file.name, remedy=_COPY_AGAIN)
     verified = io.BytesIO(beginning)
     try:

@@ -271,7 +271,7 @@ class HttpClient:
         elif isinstance(error, requests.exceptions.SSLError):
             cause = f"the TLS handshake failed: {reason}"
         elif isinstance(error, requests.exceptions.ConnectTimeout):
-            cause = "no answer in time"
+            cause = "timed out"
         elif isinstance(reason, urllib3.exceptions.NameResolutionError):
             cause = "DNS has no address for this name"
         elif isinstance(reason, urllib3.exceptions.NewConnectionError):
@@ -327,7 +327,7 @@ def tls_context(url: str, build_host: BuildHost) -> ssl.SSLContext:
         except OSError as error:
             reason = "the file is not in PEM format" if isinstance(error, ssl.SSLError) else error.strerror
             problem = f"cannot load the CA certificates in {path}: {reason}"
-            raise BakeError(problem, where=where, remedy="name a PEM file with the CA's certificate") from None
+            raise BakeError(problem, where=where, remedy="specify a PEM file with the CA's certificate") from None
     return context
 
 

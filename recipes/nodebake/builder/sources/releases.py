@@ -95,7 +95,7 @@ def _unpack_layers(layers: Sequence[Blob], path: str, name: str, cache: Cache) -
     """Copy a file from the uppermost layer that has its path into the cache. Return {name: SHA-256}, or {}."""
     for layer in reversed(layers):
         if not layer.media_type.endswith("gzip"):
-            raise BakeError(f"cannot unpack an image layer of the type {layer.media_type}", where=layer.digest)
+            raise BakeError(f"cannot unpack an image layer of type {layer.media_type}", where=layer.digest)
         if digests := unpack(layer.path, {path: name}, cache):
             return digests
     return {}

@@ -28,15 +28,15 @@ from nodebake.protocol.generation import Generation
 # NAME=VALUE -> description, for `doit help` and the reference
 ARGUMENTS = {
     "cluster=FILE": "the cluster file. Default: the site's, or the sample in Nodebake's checkout",
-    "secrets=DIR": "the secret store, if it is not beside the cluster file",
+    "secrets=DIR": "the secret store, if it is not next to the cluster file",
     "key=FILE": "the passphrase or the key of an encrypted secret store",
     "source=release|modules": "download the components, or build them from Go modules",
     "mirror=URL-or-DIR": "one file tree in place of all hosts: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
-    "images=DIR": "for `doit lab`: a folder with image archives to load on all nodes",
+    "images=DIR": "for `doit lab`: a directory with image archives to load on all nodes",
     "include=all": "for `doit update`: also include the software and key rotations that machines should have",
     "os=current|locked": "with or without Debian's updates. "
     "Default: `downloads.debianVersions` for `doit update` and `doit export` on a connected host, otherwise `locked`",
-    "accept=KEY[,KEY]": "permit what a check has refused. The check's error names the key",
+    "accept=KEY[,KEY]": "override a failed check. The check's error names the key",
     "round=0|1|2": "build artifacts for a cluster that has not finished replacing its keys",
     "since=N": "the cluster has finished generation N, so bundles can leave out its software. The history keeps N",
     "after=N-ID": "continue from this installed generation, whose history is lost",

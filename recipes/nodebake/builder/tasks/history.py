@@ -61,7 +61,7 @@ def _with_base(build: Build, history: History) -> History:
         raise BakeError(
             f"cannot use since={build.since}: the history has no such generation. Its last is {history.newest.number}",
             where=build.ownership.history_path,
-            remedy="use the number that nodebake update has printed. If another clone has built it, run git pull",
+            remedy="use the number that nodebake update printed. If another clone has built it, run git pull",
         )
     return replace(history, since=build.since)
 

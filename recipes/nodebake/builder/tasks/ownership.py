@@ -58,7 +58,7 @@ class Ownership:
             return History()
         if signed.cluster_id != self._cluster_id():
             raise BakeError(
-                f"cannot use this history: it belongs to another cluster than {self.id_path}",
+                f"cannot use this history: it belongs to a different cluster than {self.id_path}",
                 where=self.history_path,
                 remedy="find out who changed one of the two files, and restore that file from version control",
             )
@@ -83,7 +83,7 @@ class Ownership:
             raise BakeError(
                 f"cannot open the secret store: {existing[0]} says that the cluster exists, and its keys are missing",
                 where=self.store,
-                remedy="restore the folder from a backup, or name it with secrets=DIR. git ignores the keys until you "
+                remedy="restore the directory from a backup, or pass secrets=DIR. git ignores the keys until you "
                 "run doit encrypt on the host that has them.\n  -> To create a new cluster, which the installed "
                 f"machines cannot join: rm {shlex.join(existing)}",
             )
@@ -93,7 +93,7 @@ class Ownership:
         """Refuse a secret store that is forged or was reverted, or whose history is missing."""
         if self._cluster_id() not in (None, summary.cluster_id):
             raise BakeError(
-                f"cannot use this secret store: it is forged, or belongs to another cluster than {self.id_path}. "
+                f"cannot use this secret store: it is forged, or belongs to a different cluster than {self.id_path}. "
                 f"The store has the ID {summary.cluster_id}",
                 where=self.store,
                 remedy="find out who changed the store, and restore it from version control or from a backup. "

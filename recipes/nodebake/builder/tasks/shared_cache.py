@@ -38,7 +38,7 @@ def link_shared_cache() -> None:
         raise BakeError(
             f"cannot create the download cache: {error.strerror}",
             where=error.filename,
-            remedy=f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a folder that you can write to",
+            remedy=f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a directory that you can write to",
         ) from error
 
 

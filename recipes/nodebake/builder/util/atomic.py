@@ -38,7 +38,7 @@ def disk_errors(where: Path) -> Iterator[None]:
             raise BakeError(
                 f"cannot write here: {error.strerror}",
                 where=where,
-                remedy="correct the owner or the permissions of the folder, then run doit again",
+                remedy="correct the owner or the permissions of the directory, then run doit again",
             ) from error
         raise
 

@@ -42,7 +42,7 @@ def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
         copied += os.pwrite(out.fileno(), data, out_offset + copied)
     if copied < length:
         raise BakeError(
-            "cannot copy this file: it became shorter in the meantime", where=source.name, remedy="run doit again"
+            "cannot copy this file: it shrank while being copied", where=source.name, remedy="run doit again"
         )
     source.seek(source_offset + copied)
     out.seek(out_offset + copied)

@@ -70,9 +70,9 @@ _AMBIGUOUS: Final = tuple(
         (r"~|null|", "nothing"),
         (r"y|n|yes|no|on|off|true|false", "true or false"),
         (r"[0-9]{4}-[0-9]{1,2}-[0-9]{1,2}([Tt\s].*)?", "a date"),
-        (r"[-+]?[0-9][0-9_]*(:[0-9]{1,2})+(\.[0-9_]*)?", "a number to base 60"),
+        (r"[-+]?[0-9][0-9_]*(:[0-9]{1,2})+(\.[0-9_]*)?", "a number in base 60"),
         (r"[-+]?0[0-9_]+|[-+]?0o[0-7_]+", "an octal number"),
-        (r"[-+]?0x[0-9a-f_]+|[-+]?0b[01_]+", "a number to another base"),
+        (r"[-+]?0x[0-9a-f_]+|[-+]?0b[01_]+", "a number in another base"),
         (r"[-+]?([0-9][0-9_]*)(\.[0-9_]*)?(e[-+]?[0-9]+)?|[-+]?\.[0-9][0-9_]*(e[-+]?[0-9]+)?", "a number"),
         (r"[-+]?\.(inf|nan)", "a number"),
     )

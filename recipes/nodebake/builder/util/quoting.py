@@ -19,7 +19,7 @@ def word(value: object) -> str:
     """
     text = str(value)
     if not _WORD.fullmatch(text):
-        raise ValueError(f"{text!r} is not a single word, which this place needs")
+        raise ValueError(f"{text!r} is not a single word, as required here")
     return text
 
 

@@ -65,7 +65,7 @@ def test_only_the_name_confirms(system: System, monkeypatch: pytest.MonkeyPatch,
 
 def test_a_confirmation_lapses_if_the_plan_changes(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", Mock(readline=lambda: write(system, "/var/lib/kubelet/new", "a").read_text()))
-    with pytest.raises(AgentError, match="have changed"):
+    with pytest.raises(AgentError, match="disks changed"):
         retire.retire(ignore_etcd=False)
 
 

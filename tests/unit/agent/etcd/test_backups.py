@@ -209,4 +209,4 @@ def test_status_warns_when_uploads_stop_without_an_error(tmp_path: Path) -> None
     system = System(tmp_path)
     write_atomic(system.path(paths.UPLOAD_RESULT), f'{{"newest": "{Backup(0, START, 1, False).name}"}}')
     assert backup_target.state(system, START + 2 * TIMER)[1] == []
-    assert "has uploaded no backup of etcd since 2027-01-01" in backup_target.state(system, START + DAY)[1][0]
+    assert "has uploaded no etcd backup since 2027-01-01" in backup_target.state(system, START + DAY)[1][0]

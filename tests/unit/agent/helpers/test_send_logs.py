@@ -46,4 +46,4 @@ def test_only_an_old_batch_causes_a_warning(tmp_path: Path) -> None:
     queue.add(b"b")
     assert send_logs.warnings(system) == []
     os.utime(queue.path(0), (0, 0))
-    assert "logs do not reach the collector" in send_logs.warnings(system)[0]
+    assert "logs are not reaching the collector" in send_logs.warnings(system)[0]

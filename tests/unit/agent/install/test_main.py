@@ -116,7 +116,7 @@ def test_a_folder_can_replace_a_file_of_the_earlier_artifact(machine: Machine) -
 def test_a_folder_with_files_of_others_is_kept(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
     machine.write(f"{CONFIG}/own", "kept")
     assert machine.install(machine.artifact("a")) == 73
-    assert f"{CONFIG}: a folder with this name contains files that Nodebake has not" in capsys.readouterr().err
+    assert f"{CONFIG}: a directory with this name contains files that Nodebake did not" in capsys.readouterr().err
     assert machine.path(f"{CONFIG}/own").read_text() == "kept"
 
 

@@ -54,13 +54,13 @@ REFUSED: dict[str, tuple[int, Callable[[Machine], object], str]] = {
     "program": (69, remove("/usr/sbin/mkfs.ext4"), "apt install e2fsprogs"),
     "D-Bus": (69, remove("/run/dbus/system_bus_socket"), "apt install dbus"),
     "systemd": (84, lambda machine: machine.path("/run/systemd").rename(machine.path("/run/x")), "is not running"),
-    "etcd": (87, etcd_of_another_machine, "/var/lib/etcd contains data of another machine or cluster"),
-    "no owner": (87, write("/var/lib/etcd/member/x", ""), "/var/lib/etcd contains data of another machine"),
+    "etcd": (87, etcd_of_another_machine, "/var/lib/etcd contains data from another machine or cluster"),
+    "no owner": (87, write("/var/lib/etcd/member/x", ""), "/var/lib/etcd contains data from another machine"),
     "memory": (89, write("/proc/meminfo", "MemTotal:  1600000 kB\n"), "has 1562 MiB of memory, but the role control-"),
     "swap": (90, write("/proc/swaps", SWAPS), "swap is on: /dev/vda2"),
     "port": (91, write("/proc/net/tcp6", LISTENING), "kubelet needs port 10250"),
     "module": (94, remove("/lib/modules/6.12/modules.dep"), "the kernel 6.12 has no module overlay"),
-    "controller": (95, write("/sys/fs/cgroup/cgroup.controllers", "cpuset cpu pids"), "controller memory is off"),
+    "controller": (95, write("/sys/fs/cgroup/cgroup.controllers", "cpuset cpu pids"), "controller memory is disabled"),
     "name": (96, joined_with_another_name, "this machine is the node worker-9, but the artifact is for worker-1"),
     "AppArmor off": (97, write("/sys/module/apparmor/parameters/enabled", "N\n"), "apparmor=0"),
     "no AppArmor": (97, remove("/sys/module/apparmor/parameters/enabled"), "containers would run unconfined"),
@@ -131,7 +131,7 @@ def test_a_control_plane_skips_no_round_of_a_key_rotation(machine: Machine) -> N
         machine.write(paths.KEY_STATE, accepted)
         preflight.check(machine.system, artifact, is_new=False)
     machine.write(paths.KEY_STATE, "{}")
-    with pytest.raises(InstallError, match="another round"):
+    with pytest.raises(InstallError, match="different key rotation round"):
         preflight.check(machine.system, artifact, is_new=False)
 
 
@@ -143,7 +143,7 @@ def test_a_control_plane_that_is_out_of_service_may_skip_rounds(machine: Machine
     machine.write(paths.KEY_STATE, "{}")
     preflight.check(machine.system, artifact, is_new=False)
     machine.write(paths.KEY_STATE, '{"rotations": ["first", "second"]}')
-    with pytest.raises(InstallError, match="another round"):
+    with pytest.raises(InstallError, match="different key rotation round"):
         preflight.check(machine.system, artifact, is_new=False)
 
 
@@ -153,7 +153,7 @@ def test_other_servers_skip_no_round_but_may_return_from_an_early_iso(machine: M
     artifact = machine.artifact("a", {**files, paths.KEY_STATE: '{"rotations": ["first"]}'})
     machine.write(paths.INSTALLED, "digest")
     machine.write(paths.KEY_STATE, "{}")
-    with pytest.raises(InstallError, match="another round"):
+    with pytest.raises(InstallError, match="different key rotation round"):
         preflight.check(machine.system, artifact, is_new=False)
     machine.write(paths.KEY_STATE, '{"rotations": ["first", "second"]}')
     preflight.check(machine.system, artifact, is_new=False, is_update=True)

@@ -86,7 +86,7 @@ def test_a_defect_of_the_agent_ends_the_activation(worker: Worker, monkeypatch: 
     activation.carry_out(worker.system)
     report = worker.act(ASSIGNED)
     assert report.phase == Phase.FAILED
-    assert report.reason.startswith("unexpected error: KeyError('role'). The automatic rollback has failed too")
+    assert report.reason.startswith("unexpected error: KeyError('role'). The automatic rollback also failed")
 
 
 def test_the_old_keys_stay_for_as_long_as_a_power_failure_would_repeat_the_rollback(

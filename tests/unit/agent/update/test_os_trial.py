@@ -196,7 +196,7 @@ def test_an_update_reaches_each_working_boot_disk(server: Server, state: str, ve
     assert [warning in line for line in status.warnings] == ([True] if warning else [])
     server.system.path(paths.MIRROR_RECORD).unlink()
     collect._check_operating_system(server.system, status)
-    assert "the firmware has not noted" in status.warnings[-1]
+    assert "the firmware has not recorded" in status.warnings[-1]
 
 
 def test_a_failed_trial_is_withdrawn_from_the_second_boot_disk(server: Server) -> None:
@@ -246,7 +246,7 @@ def test_a_damaged_slot_is_not_copied(server: Server) -> None:
         ("quiet nodebake.args nosmt nodebake.slot=a", ""),
         ("quiet nodebake.args nodebake.slot=a", "nodebake update"),
         ("quiet nosmt", ""),
-        ("quiet", "own boot loader"),
+        ("quiet", "this machine's boot loader"),
     ],
 )
 def test_status_reports_kernel_arguments_without_effect(server: Server, command_line: str, remedy: str) -> None:
@@ -261,7 +261,7 @@ def test_status_reports_a_start_from_another_copy_of_the_image(server: Server) -
     write(server.system.path(os_image.IMAGE_SOURCE), "/dev/sdb1\n")
     status = Mock(warnings=[])
     collect._check_operating_system(server.system, status)
-    assert "os.img in slot a is damaged, and the machine has started with the copy on /dev/sdb1." in status.warnings[0]
+    assert "os.img in slot a is damaged, and the machine booted from the copy on /dev/sdb1." in status.warnings[0]
 
 
 def test_all_loaders_stay_if_secure_boot_may_refuse_the_shim(server: Server) -> None:
@@ -289,7 +289,7 @@ def test_a_machine_with_its_own_linux_takes_no_part(server: Server) -> None:
     [
         ("kernel", "the boot loader cannot load slot b"),
         ("image", "os.img in slot b is damaged"),
-        ("hang", "has ended in a hang"),
+        ("hang", "ended in a hang"),
         ("health", "the Node is not Ready"),
     ],
 )
@@ -410,7 +410,7 @@ def test_a_new_machine_commits_its_trial_before_it_joins(server: Server, monkeyp
 def test_a_new_machine_does_not_repeat_a_failed_trial(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     offer = begin_to_catch_up(server, monkeypatch)
     server.boot()
-    with pytest.raises(UpdateError, match="has ended in a hang"):
+    with pytest.raises(UpdateError, match="ended in a hang"):
         new_machine.update_os(server.system, "worker-1", offer, [offer.source])
     server.assert_runs("old", "old")
 

@@ -186,7 +186,7 @@ def test_a_seed_of_another_machine_is_refused(ours: Baked, system: Path, media: 
     card = replace(worker.network.links[0], mac=None)
     for node, code, message in (
         (worker._replace(network=worker.network._replace(links=(card,))), OTHER_CARD, "the seed names no machine"),
-        (other, OTHER_CARD, f"no network card has the MAC address {other.network.links[0].mac}"),
+        (other, OTHER_CARD, f"no network interface has the MAC address {other.network.links[0].mac}"),
         (worker._replace(serial="CZ1900AA02"), OTHER_SERIAL, "does not have the serial number CZ1900AA02"),
     ):
         done = check(system, valid_for(ours, media, node))

@@ -86,7 +86,7 @@ REJECTED: dict[str, tuple[list[Object], int, str]] = {
     ),
     "mistyped Namespace": ([resource("v1", "Namespace", "shops"), IN_SHOP], 2, "Did you mean shops?"),
     "add-on is off": ([resource("v1", "ConfigMap", "a", namespace="nodebake-ingress")], 1, "nothing creates"),
-    "namespace is a list": ([{**WIDGET, "metadata": {"name": "a", "namespace": []}}], 1, "namespace must be text"),
+    "namespace is a list": ([{**WIDGET, "metadata": {"name": "a", "namespace": []}}], 1, "namespace must be a string"),
     "no definition": ([SHOP, WIDGET], 2, "no CustomResourceDefinition defines Widget in example.com/v1"),
     "empty definition": ([{**WIDGETS, "spec": None}], 1, "is not valid"),
     "version is not served": (
@@ -94,7 +94,7 @@ REJECTED: dict[str, tuple[list[Object], int, str]] = {
         2,
         "Did you mean Widget in example.com/v1?",
     ),
-    "kind of an add-on": ([ROUTE], 1, "switch on addons.ingress"),
+    "kind of an add-on": ([ROUTE], 1, "enable addons.ingress"),
     "chart of RKE2": ([resource("helm.cattle.io/v1", "HelmChart", "a")], 1, "with its values in helmCharts"),
     "mistyped kind, with a controller": (
         [WIDGETS, {**WIDGET, "kind": "Widgets"}, *controller("*")],

@@ -10,7 +10,7 @@ from nodebake.builder.clusterfile.fields import Malformed
     ("argument", "reason"),
     [
         ("rd.luks=0", "mounts the system"),
-        ("systemd.crash_action=freeze", "without an operator"),
+        ("systemd.crash_action=freeze", "must not wait for an operator"),
         ("systemd.confirm_spawn", "would not start"),
         ("rd.break", "root shell"),
         ("rd.systemd.break=pre-mount", "root shell"),

@@ -59,8 +59,8 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
         ("operatingSystem: {files: [{path: /etc/sysctl.d/a.conf, source: a}]}", "Use operatingSystem.sysctls"),
         ("operatingSystem: {files: [{path: /etc/systemd, source: a}]}", "manages this path"),
         ("operatingSystem: {files: [{path: /etc/passwd/a, source: a}]}", "Use access.machineUsers"),
-        ("operatingSystem: {files: [{path: /etc/a/../shadow, source: a}]}", "not a path"),
-        ("operatingSystem: {files: [{path: /usr/bin/a, source: a}]}", "outside of /etc/"),
+        ("operatingSystem: {files: [{path: /etc/a/../shadow, source: a}]}", "not a valid file path"),
+        ("operatingSystem: {files: [{path: /usr/bin/a, source: a}]}", "outside /etc/"),
         ("operatingSystem: {files: [{path: /etc/a, source: missing}]}", "no such file"),
         ("operatingSystem: {files: [{path: /etc/a, source: key}]}", "private key"),
         (
@@ -70,7 +70,7 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
         ('operatingSystem: {files: [{path: /etc/a, source: a, permissions: "4755"}]}', "only root can write"),
         ("operatingSystem: {files: [{path: /etc/a, source: a, restart: [reboot.target]}]}", "cannot restart"),
         ("operatingSystem: {units: [cron]}", "with its suffix"),
-        ("operatingSystem: {units: [a@.service]}", "not the name of a unit"),
+        ("operatingSystem: {units: [a@.service]}", "not a valid unit name"),
         ("operatingSystem: {units: [etcd.service]}", "reserved for Nodebake"),
         (
             "operatingSystem: {units: [a@b.timer], files: [{path: /etc/systemd/system/a@.timer, source: a}]}",

@@ -37,7 +37,7 @@ def test_one_file_can_serve_several_namespaces(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("entries", "file", "column", "message"),
     [
-        ("[shop]", "shop/README.md", 16, "cannot use the folder shop: it contains no manifest"),
+        ("[shop]", "shop/README.md", 16, "cannot use the directory shop: it contains no manifest"),
         ("[{path: shop}]", "shop/base/kustomization.yaml", 23, "kubectl kustomize"),
         ("[shop]", "shop/Chart.yaml", 16, "helm template"),
         ('["."]', "a.yaml", 16, "it contains the cluster file"),
@@ -46,7 +46,7 @@ def test_one_file_can_serve_several_namespaces(tmp_path: Path) -> None:
         ("[{path: a.yaml, namespace: Shop}]", "a.yaml", 42, "RFC 1123"),
         ("[{path: a.yaml, namespaces: shop}]", "a.yaml", 31, "Did you mean extraObjects[0].namespace?"),
         ("[{namespace: shop}]", "a.yaml", 16, "this entry of extraObjects has no path"),
-        ("[12]", "a.yaml", 16, "path must be text"),
+        ("[12]", "a.yaml", 16, "path must be a string"),
     ],
 )
 def test_mistakes_have_their_place(entries: str, file: str, column: int, message: str, tmp_path: Path) -> None:
@@ -57,7 +57,9 @@ def test_mistakes_have_their_place(entries: str, file: str, column: int, message
     assert message in str(error)
 
 
-@pytest.mark.parametrize(("target", "message"), [(".", "is a link to a folder"), ("gone", "cannot read shop/b.yaml")])
+@pytest.mark.parametrize(
+    ("target", "message"), [(".", "is a link to a directory"), ("gone", "cannot read shop/b.yaml")]
+)
 def test_no_link_is_left_out_silently(target: str, message: str, tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/b.yaml").symlink_to(target)

@@ -63,11 +63,11 @@ def test_machines_that_differ_only_in_addresses_are_checked_once(tmp_path: Path)
         ("id: 3", "id: 3, mtu: 9000", "larger mtu than eno1"),
         ("id: 3", "id: 3, addresses: [10.3.0.1/24]", "already has the address 10.3.0.1"),
         ("[eno1]", "[eno1], dhcp4: true", "no address can be reserved"),
-        ("[eno1]", "[]", "br0 has no network card"),
+        ("[eno1]", "[]", "br0 has no physical interface"),
         ("[eno1]", "[eno1], activation-mode: manual", "br0 would stay down"),
         ("eno1: {}", "eno1: {activation-mode: off}", "eno1 would stay down"),
         ("eno1: {}", "eno1: {optional: true}", "eno1 cannot be optional"),
-        ("guests", "guests-of-the-hall", "not the name"),
+        ("guests", "guests-of-the-hall", "not a network interface name"),
     ],
 )
 def test_mistakes_that_netplan_accepts_are_found(old: str, new: str, message: str, tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
         (EXTRA + "interface: ens2}]", "needs address"),
         (EXTRA + "address: 10.31.0.1, interface: ens2}]", "does not have them"),
         (EXTRA + "address: 10.30.0.1, interface: eno1}]", "already in use"),
-        (NETPLAN % "{match: {name: 5}}", "must be a text"),
+        (NETPLAN % "{match: {name: 5}}", "must be a string"),
         (NETPLAN % "{}, a: {match: {macaddress: '52:54:00:00:00:01'}, set-name: a, optional: true}", "be optional"),
         (NETPLAN % "{addresses: [192.168.10.11/24]}", "p1 already has the address"),
         (NETPLAN % "5", "must be a mapping"),

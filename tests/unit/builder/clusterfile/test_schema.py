@@ -54,7 +54,7 @@ MISTAKES = {
     "a line end in a key": ('name: a\n"na\\nme": b\n', 2, 1, "U+000A", "one line"),
     "reversed writing": ("name: a\u202eb\n", 1, 8, "U+202E", "Remove"),
     "duplicate key": (
-        "name: a\nkubernetes: {etcd: {topology: stacked}}\nname: b\n", 3, 1, "the first is in line 1", "Remove one"
+        "name: a\nkubernetes: {etcd: {topology: stacked}}\nname: b\n", 3, 1, "the first is on line 1", "Remove one"
     ),
     "anchor": ("name: &x a\n", 1, 7, "anchors", "Write the value out"),
     "alias": ("name: a\nnetworking: *x\n", 2, 13, "aliases", "Write the value out"),
@@ -67,7 +67,7 @@ MISTAKES = {
     "no": ("name: no\n", 1, 7, "true or false", '"no"'),
     "on": ("name: on\n", 1, 7, "true or false", '"on"'),
     "Off": ("name: Off\n", 1, 7, "true or false", '"Off"'),
-    "true for text": ("name: true\n", 1, 7, "must be text, got true", '"true"'),
+    "true for text": ("name: true\n", 1, 7, "must be a string, got true", '"true"'),
     "octal": ("name: 0644\n", 1, 7, "octal", '"0644"'),
     "octal where a number is meant": ("name: a\nkubelet: {maxPods: 0110}\n", 2, 20, "octal", "leading zeros"),
     "base 60": ("name: 12:34:56\n", 1, 7, "base 60", '"12:34:56"'),
@@ -77,14 +77,14 @@ MISTAKES = {
     ),
     "exponent": ("name: 1e3\n", 1, 7, "a number", '"1e3"'),
     "date": ("name: 2027-02-01\n", 1, 7, "a date", '"2027-02-01"'),
-    "number": ("name: 12\n", 1, 7, "must be text, got 12", '"12"'),
+    "number": ("name: 12\n", 1, 7, "must be a string, got 12", '"12"'),
     "no value": ("name:\n", 1, 6, "name has no value", "remove the key"),
     "null": ("name: a\nkubernetes: {virtualIP: null}\n", 2, 25, "virtualIP has no value", "remove the key"),
     "text for a number": ('name: a\nkubelet: {maxPods: "50"}\n', 2, 20, "whole number", "without quotes"),
     "text for a list": (
         "name: a\nnetworking: {dnsUpstream: 10.0.0.1}\n", 2, 27, "dnsUpstream must be a list", "[10.0.0.1]"
     ),
-    "list for text": ("name: [a]\n", 1, 7, "must be text, got a list", "with quotes"),
+    "list for text": ("name: [a]\n", 1, 7, "must be a string, got a list", "with quotes"),
     "mapping for a list": ("name: a\npools: {a: b}\n", 2, 8, "must be a list, got a mapping", "'- '"),
     "text for a mapping": ("name: a\nnetworking: x\n", 2, 13, "must be a mapping", "key: value"),
     "yes for true": ("name: a\nnodes: [{name: a, role: etcd, address: 10.0.0.1, denied: yes}]", 2, 58, "some", "true"),
@@ -137,7 +137,7 @@ MISTAKES = {
         "name: a\nkubernetes: {kubeProxy: {disabled: true}}\n", 2, 26, "unknown key", "kubeProxy: false"
     ),
     "decimal mode": (
-        "name: a\noperatingSystem: {files: [{path: /etc/a, source: a, permissions: 420}]}\n", 2, 66, "be text", '"0644"'
+        "name: a\noperatingSystem: {files: [{path: /etc/a, source: a, permissions: 420}]}\n", 2, 66, "string", '"0644"'
     ),
     "port": ("name: a\nkubernetes: {controlPlaneEndpoint: x.y:70000}\n", 2, 36, "port", "65535"),
     "SAN": ("name: a\nkubernetes: {apiServer: {certSANs: [a_b]}}\n", 2, 37, "not a DNS name", "lower-case"),
@@ -155,15 +155,15 @@ MISTAKES = {
     "no URL": ("name: a\ndownloads: {debianMirror: x.y}\n", 2, 27, "not a URL", "https://"),
     "root": (
         "name: a\naccess: {machineUsers: [{name: root, sshAuthorizedKeys: []}]}\n",
-        2, 32, "account or a group", "another"
+        2, 32, "system account or group", "another"
     ),
-    "build's own folder": ("name: downloads\n", 1, 7, "Nodebake itself uses the folder build/downloads", "another"),
+    "build's own folder": ("name: downloads\n", 1, 7, "Nodebake itself uses the directory build/downloads", "another"),
     "password in the user's name": (
         'name: a\nregistries: [{host: r.x, username: "u:p", passwordFile: p}]\n', 2, 36, "not a user name", "password"
     ),
     "a group": (
         "name: a\naccess: {machineUsers: [{name: sudo, sshAuthorizedKeys: []}]}\n",
-        2, 32, "a group of the system", "another"
+        2, 32, "a system account or group", "another"
     ),
     "bad key": (
         "name: a\naccess: {machineUsers: [{name: x, sshAuthorizedKeys: [a b]}]}\n", 2, 55, "SSH public key", ".pub"
@@ -181,15 +181,15 @@ NODE_MISTAKES = {
     "MAC without quotes": ("mac: 52:54:00:00:10:11", 56, "base 60", '"52:54:00:00:10:11"'),
     "MAC": ('mac: "52:54:00:00:10"', 56, "not a MAC address", "quotes"),
     "multicast MAC": ('mac: "01:00:5e:00:00:01"', 56, "multicast", "again"),
-    "interface": ("machineNetwork: {interface: a/b}", 79, "not the name of a network card", "eno1"),
+    "interface": ("machineNetwork: {interface: a/b}", 79, "not a network interface name", "eno1"),
     "the kubelet's flags": (
         "kubelet: {extraArgs: {}}",
         61,
         "unknown key nodes[0].kubelet.extraArgs",
         "as a field of config",
     ),
-    "label's value": ("labels: {rack: 12}", 66, "must be text, got 12", '"12"'),
-    "label's form": ('labels: {rack: "-"}', 66, "not a label value", "first and last"),
+    "label's value": ("labels: {rack: 12}", 66, "must be a string, got 12", '"12"'),
+    "label's form": ('labels: {rack: "-"}', 66, "not a label value", "starting and ending"),
     "label's key": ('labels: {"a b": x}', 60, "not a Kubernetes key", "[prefix/]name"),
     "near a role": ('labels: {a.node-role.kubernetes.io/x: ""}', 60, "reserves this prefix", "node-role."),
     "restricted label": ("labels: {node-restriction.kubernetes.io/x: z}", 60, "reserves this prefix", "storage:"),
@@ -202,8 +202,8 @@ NODE_MISTAKES = {
     "taint": ('taints: ["a=b"]', 60, "not a taint", "NoSchedule"),
     "Kubernetes' taint": ("taints: [node.kubernetes.io/not-ready:NoExecute]", 60, "Kubernetes itself", "your own"),
     "size": ("volumes: [{name: a, path: /srv, size: 10XB}]", 89, "not a size", "100Gi"),
-    "path up": ("volumes: [{name: a, path: /srv/../x, size: 1Gi}]", 77, "not a path for a volume", "'..'"),
-    "relative path": ("volumes: [{name: a, path: srv, size: 1Gi}]", 77, "not a path for a volume", "absolute"),
+    "path up": ("volumes: [{name: a, path: /srv/../x, size: 1Gi}]", 77, "not a valid volume path", "'..'"),
+    "relative path": ("volumes: [{name: a, path: srv, size: 1Gi}]", 77, "not a valid volume path", "absolute"),
     "system path": ("volumes: [{name: a, path: /etc/x, size: 1Gi}]", 77, "would hide or expose /etc", "/srv"),
     "above a system path": (
         "volumes: [{name: a, path: /var/lib, size: 1Gi}]",
@@ -229,9 +229,9 @@ NODE_MISTAKES = {
         "would hide or expose /home",
         "/srv",
     ),
-    "the pods' bridge": ("machineNetwork: {interface: cni0}", 79, "not the name of a network card", "eno1"),
-    "all cards": ("machineNetwork: {interface: all}", 79, "not the name of a network card", "eno1"),
-    "serial": ("serial: 12345", 59, "must be text, got 12345", '"12345"'),
+    "the pods' bridge": ("machineNetwork: {interface: cni0}", 79, "not a network interface name", "eno1"),
+    "all cards": ("machineNetwork: {interface: all}", 79, "not a network interface name", "eno1"),
+    "serial": ("serial: 12345", 59, "must be a string, got 12345", '"12345"'),
 }
 
 

@@ -411,14 +411,14 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
         f"{SERVED}, nameservers: [10.9.0.2]",
         "",
         (2, 74),
-        "cannot reach the name server",
+        "cannot reach the DNS server",
         "gateway",
     ),
     "name server of one machine": (
         SERVED,
         node("machineNetwork: {nameservers: [192.168.10.2, 10.9.0.2]}"),
         (8, 96),
-        "x cannot reach the name server 10.9.0.2: x has no gateway",
+        "x cannot reach the DNS server 10.9.0.2: x has no gateway",
         "gateway",
     ),
     "one machine without a name server": (
@@ -432,7 +432,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
         f"{ROUTED}, nameservers: [10.96.0.10]",
         "",
         (2, 97),
-        "the name server 10.96.0.10 is in serviceSubnet 10.96.0.0/16",
+        "the DNS server 10.96.0.10 is in serviceSubnet 10.96.0.0/16",
         "outside the cluster",
     ),
     "name server at the broadcast address": (
@@ -608,7 +608,7 @@ def test_machines_need_a_network_card_a_subnet_and_a_control_plane(tmp_path: Pat
         tmp_path, cluster("operatingSystem: {type: none}", planes=1, workers=0, network="subnet: 192.168.10.0/24")
     )
     assert [(line, column) for line, column, *_ in card] == [(4, 3)]
-    assert "p1 does not say which network card" in card[0][2]
+    assert "p1 does not specify which network interface" in card[0][2]
     assert "mac" in card[0][3]
     assert "e*" in card[0][3]
     subnet = errors(tmp_path, cluster(planes=1, workers=0, network="interface: eno1"))
@@ -657,7 +657,7 @@ def test_more_than_5000_workers_are_refused(workers: int, refused: bool, tmp_pat
     text += f"  - {{name: more, role: worker, count: {rest}, firstAddress: 172.16.100.1}}\n"
     if refused:
         ((line, _, message, remedy),) = errors(tmp_path, text)
-        assert (line, remedy) == (19, "Divide them into several clusters.")
+        assert (line, remedy) == (19, "Split them into several clusters.")
         assert "5001 machines run workloads, but Kubernetes is tested with 5000" in message
     else:
         assert len(load(tmp_path, text).workers) == workers
@@ -766,7 +766,7 @@ def test_warnings(tmp_path: Path) -> None:
 def test_a_missing_time_server_is_a_warning(tmp_path: Path) -> None:
     (warning,) = (text for _, text in load(tmp_path, cluster()).warnings if "time server" in text)
     assert warning.startswith(f"{tmp_path}/c.yaml:2:17: no time server")
-    assert "but not the real time. Add ntp:" in warning
+    assert "but not with real time. Add ntp:" in warning
     alone = load(tmp_path, cluster(planes=1, workers=0))
     assert not any("time server" in text for _, text in alone.warnings), "a single machine needs none"
 

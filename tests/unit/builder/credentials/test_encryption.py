@@ -383,7 +383,7 @@ def test_the_passphrase_is_asked_for_once_and_not_shown(directory: Path) -> None
 
 def test_a_wrong_repetition_of_the_passphrase_changes_nothing(directory: Path) -> None:
     before = files(directory)
-    assert "differ" in run_in_terminal(directory, "encrypt", "correct horse", "battery staple")
+    assert "do not match" in run_in_terminal(directory, "encrypt", "correct horse", "battery staple")
     assert "empty" in run_in_terminal(directory, "encrypt", "", "")
     assert "no passphrase was typed" in run_in_terminal(directory, "encrypt", "\x04")
     assert "no passphrase was typed" in run_in_terminal(directory, "encrypt", "correct horse", "\x03")

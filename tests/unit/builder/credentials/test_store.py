@@ -510,7 +510,7 @@ def test_processes_that_open_the_store_at_once_agree(directory: Path) -> None:
 
 def test_errors_of_the_file_system_are_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(BakeError, match="must be a folder"):
+    with pytest.raises(BakeError, match="must be a directory"):
         store.open(tmp_path / "file", samples.ha(), now=NOW)
     with pytest.raises(BakeError, match="cannot use the secret store: Not a directory"):
         store.open(tmp_path / "file" / "below", samples.ha(), now=NOW)

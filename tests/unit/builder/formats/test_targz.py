@@ -181,6 +181,6 @@ def test_copy_range_uses_the_current_positions(tmp_path: Path, how: str, monkeyp
         filecopy.copy_range(source, out, 2 * filecopy.CHUNK)
         out.write(b"after")
         assert source.read(3) == data[7 + 2 * filecopy.CHUNK :][:3]
-        with pytest.raises(BakeError, match="shorter"):
+        with pytest.raises(BakeError, match="shrank"):
             filecopy.copy_range(source, out, len(data))
     assert (tmp_path / "out").read_bytes().startswith(b"before" + data[7 : 7 + 2 * filecopy.CHUNK] + b"after")

@@ -176,15 +176,15 @@ def test_machines_that_are_going_off_are_not_listed() -> None:
         ended.wait()
     lab = lab_of(
         RebootingMachine("init-has-ended", ended.pid),
-        RebootingMachine("ended-while-starting", WentOff("the machine went off")),
+        RebootingMachine("ended-while-starting", WentOff("the machine powered off")),
         RebootingMachine("running", os.getpid()),
     )
     assert [line.split()[0] for line in background.processes(lab).decode().splitlines()] == ["-", "running"]
 
 
 def test_a_machine_that_cannot_restart_does_not_end_the_lab(capsys: pytest.CaptureFixture[str]) -> None:
-    failing = RebootingMachine("failing", LabError("no network card"), wants_reboot=True)
+    failing = RebootingMachine("failing", LabError("no network interface"), wants_reboot=True)
     other = RebootingMachine("other", os.getpid(), wants_reboot=True)
     assert background.restart_rebooted(lab_of(failing, other))
     assert failing.wants_reboot and not other.wants_reboot
-    assert "cannot switch failing on again: no network card" in capsys.readouterr().out
+    assert "cannot power on failing again: no network interface" in capsys.readouterr().out

@@ -92,7 +92,7 @@ def test_dates_are_those_of_the_certificates_and_tokens(tmp_path: Path) -> None:
 
     [token_day] = set(re.findall(rb'"([\d-]{10})T', tokens.for_control_plane(build.cluster, build.secrets).data or b""))
     expected = {
-        "Time to install": token_day.decode(),
+        "Installation deadline": token_day.decode(),
         "Certificate authorities": first_day(build.secrets.authorities["etcd"].cert_pem),
         "Your CA for registry.test": first_day(authority.read_bytes()),
     }

@@ -94,7 +94,7 @@ def test_a_changed_truncated_or_extended_file_is_refused(outside: Build, inside:
     changed = [data[:offset] + b"\xff" + data[offset + 1 :] for offset in range(0, len(data), 199)]
     for content in (b"", data[:-1], data + b"\0", *changed):
         Path(path).write_bytes(content)
-        assert_refused(inside, (path, digest), "another SHA-256")
+        assert_refused(inside, (path, digest), "SHA-256 does not match")
 
 
 def test_a_file_that_changes_after_its_verification_is_refused(outside: Build, inside: Build) -> None:
@@ -116,7 +116,7 @@ def test_a_manifest_cannot_name_a_path(outside: Build, inside: Build, tmp_path: 
 
 def test_wrong_arguments_are_refused(inside: Build) -> None:
     file = inside.cluster.file
-    assert_refused(inside, (str(file),), "name one file and its SHA-256")
+    assert_refused(inside, (str(file),), "specify one file and its SHA-256")
     assert_refused(inside, (str(file.parent), "0" * 64), "Is a directory")
     assert_refused(inside, (str(file), hash_file(file)), "not an export")
 

@@ -85,7 +85,7 @@ def test_the_store_of_another_cluster_is_refused_and_stays_as_it_is(host: Host) 
     shutil.rmtree(host.root / "build")
     other_store = host.root / "other.yaml.secrets"
     before = (other_store / "tokens.json").read_bytes(), (host.root / "ha.history").read_bytes()
-    with pytest.raises(BakeError, match=r"belongs to another cluster than \S+ha\.id"):
+    with pytest.raises(BakeError, match=r"belongs to a different cluster than \S+ha\.id"):
         host.build(host.file("ha.yaml", FILE + WORKER), other_store)
     assert ((other_store / "tokens.json").read_bytes(), (host.root / "ha.history").read_bytes()) == before
 

@@ -133,14 +133,14 @@ def test_a_private_key_is_refused_and_not_shown(site: Path, tmp_path: Path) -> N
 def test_no_file_is_overwritten(site: Path, name: str) -> None:
     site.mkdir()
     (site / name).write_text("mine")
-    with pytest.raises(BakeError, match=f"{name}: cannot create a site: this file exists"):
+    with pytest.raises(BakeError, match=f"{name}: cannot create a site: this file already exists"):
         create_site(site, REQUIRED)
     assert {path.name: path.read_text() for path in site.iterdir()} == {name: "mine"}
 
 
 def test_a_file_in_place_of_the_folder_is_reported(site: Path) -> None:
     site.touch()
-    with pytest.raises(BakeError, match="choose another folder"):
+    with pytest.raises(BakeError, match="choose another directory"):
         create_site(site, REQUIRED)
 
 
@@ -171,6 +171,6 @@ def test_a_terminal_is_asked_until_each_answer_is_valid(
 
 def test_the_end_of_the_input_writes_nothing(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", Terminal("fra1\n"))
-    with pytest.raises(BakeError, match="the input has ended"):
+    with pytest.raises(BakeError, match="unexpected end of input"):
         create_site(site, {})
     assert not site.exists()

@@ -192,7 +192,7 @@ def test_a_forged_archive_writes_no_file_outside_the_store(host: Host, site: Sit
 def test_the_history_of_another_cluster_is_refused(host: Host, site: Site) -> None:
     host.build(host.file("other.yaml", FILE.replace("name: ha", "name: other")))
     shutil.copyfile(host.root / "other.history", host.root / "ha.history")
-    assert_store_is_refused(host, site, "this history: it belongs to another cluster")
+    assert_store_is_refused(host, site, "this history: it belongs to a different cluster")
 
 
 def test_deleting_the_history_disables_no_guard(host: Host) -> None:

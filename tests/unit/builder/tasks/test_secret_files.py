@@ -75,7 +75,7 @@ def test_a_folder_with_the_operators_files_for_git_is_not_a_store(host: Host, na
     [
         ("stringData: {pin: 73519}", "stringData.pin: must be of type string"),
         ("stringData: [a73519]", "stringData: must be of type object"),
-        ("stringData: {pin: !!int a73519}", "does not fit its tag"),
+        ("stringData: {pin: !!int a73519}", "does not match its tag"),
         ("stringdata: {pin: a73519}", "'stringdata' was unexpected"),
     ],
 )

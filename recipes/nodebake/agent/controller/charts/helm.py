@@ -99,7 +99,7 @@ class Helm:
             self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"], "")
             leftovers.collect(self.api, title, before)
         elif records.has_untrusted():
-            log.warning("keeping the Helm release %s, because Nodebake has not installed it", title)
+            log.warning("keeping the Helm release %s, because Nodebake did not install it", title)
         records.unprotect()
 
     def _keep_data(self, title: str, *, is_uninstalling: bool = False) -> None:
@@ -148,7 +148,7 @@ class Helm:
                 )
             if exit_code := self._wait(process):
                 output = (folder / "errors").read_text(encoding="utf-8", errors="replace")
-                raise HelmError(_reason(output, values) or f"Helm has ended with the exit code {exit_code}")
+                raise HelmError(_reason(output, values) or f"Helm exited with code {exit_code}")
 
     def _wait(self, process: subprocess.Popen[bytes]) -> int:
         deadline = time.monotonic() + _LONGEST_RUN.total_seconds()
@@ -158,7 +158,7 @@ class Helm:
                     return process.wait(HEARTBEAT_S)
                 except subprocess.TimeoutExpired:
                     self.heartbeat()
-            raise HelmError(f"Helm has not finished within {_LONGEST_RUN.seconds // 60} minutes")
+            raise HelmError(f"Helm did not finish within {_LONGEST_RUN.seconds // 60} minutes")
         finally:
             process.kill()
             process.wait()

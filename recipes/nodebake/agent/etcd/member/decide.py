@@ -142,7 +142,7 @@ def _split_off(local: MemberState) -> MemberRecord:
     """Return the record with which a member stops, and counts as a cluster of its own."""
     origin = replace(local.record.origin, cluster=f"{local.cluster}-{local.revision}")
     conflict = (
-        f"this member of the etcd cluster {local.cluster} has stopped, because other members have another history. "
+        f"this member of the etcd cluster {local.cluster} has stopped, because other members have a different history. "
         "A machine was probably reset to a snapshot from the time when it was the only member"
     )
     return replace(local.record, origin=origin, conflict=conflict)
@@ -180,10 +180,10 @@ def _yield_to_rival(local: MemberState, cluster: ClusterView, rivals: Sequence[C
     active = [rival for rival in rivals if not rival.is_stopped]
     if successors := [rival for rival in active if rival.has_ended(cluster)]:
         successor = max(successors, key=lambda rival: rival.has_quorum)
-        reason = f"`nodebake recover` has replaced this member's cluster {cluster.id} by {successor}"
+        reason = f"`nodebake recover` has replaced this member's cluster {cluster.id} with {successor}"
         if successor.has_quorum:
             return SetAside(reason, is_copy=False)
-        return Wait(f"{reason}, which has no majority yet. If that lasts, run: {RECOVER}")
+        return Wait(f"{reason}, which has no majority yet. If this persists, run: {RECOVER}")
     winners = [rival for rival in active if not cluster.has_ended(rival) and _prevails(rival, cluster)]
     if not local.record.conflict:
         conflict = f"this member of the etcd cluster {cluster.id} has stopped, because it has found"
@@ -294,8 +294,8 @@ def _join(local: MemberState, cluster: ClusterView, voter: MemberState, quorum: 
         return Wait(f"{local.name} may not join etcd: {refusal}. {REPAIR}")
     if local.generation <= quorum.retired.get(local.url, -1):
         return Wait(
-            f"{local.name} was removed from the cluster file, and may not join etcd. Switch {local.name} off. "
-            f"If {local.name} should be a member, copy its newest node.tar into a folder DIR there, and run:"
+            f"{local.name} was removed from the cluster file, and may not join etcd. Power off {local.name}. "
+            f"If {local.name} should be a member, copy its newest node.tar into a directory DIR there, and run:"
             " sudo nodebake apply DIR"
         )
     listed = quorum.listed(local.url)
@@ -316,7 +316,7 @@ def _begin(local: MemberState, answers: Mapping[str, Answer]) -> Step:
     """Return the step of an empty member that sees no cluster which has ever had a majority."""
     if silence := describe_silence(local, answers):
         return Wait(
-            f"{silence}. A machine that does not answer may have etcd's data. Switch on all etcd machines: "
+            f"{silence}. A machine that does not answer may have etcd's data. Power on all etcd machines: "
             f"etcd then starts by itself. Only if a machine cannot come back, run: {RECOVER}"
         )
     machines = [local, *answering(answers)]
@@ -330,24 +330,24 @@ def _begin(local: MemberState, answers: Mapping[str, Answer]) -> Step:
             return Wait(f"{local.name} has no etcd data, but {machine.name} has. {no_majority(local, answers)}")
     for machine in machines:
         if objection := machine.record.objection or machine.objection:
-            return Wait(f"no member has data, but {objection}. To restore a backup, or to begin again, run: {RECOVER}")
+            return Wait(f"no member has data, but {objection}. To restore a backup, or to start over, run: {RECOVER}")
     founders = [machine for machine in machines if machine.url in urls]
     for machine in founders:
         if machine.roster != local.roster:
             return Wait(
-                f"cannot begin an etcd cluster: the ISOs of {local.name} and {machine.name} list different "
+                f"cannot bootstrap an etcd cluster: the ISOs of {local.name} and {machine.name} list different "
                 "etcd members. Install all etcd machines from the same build"
             )
     for machine, other in permutations(founders, 2):
         if machine.refusal(Head.parse(other.lineage)):
             return Wait(
-                f"cannot begin an etcd cluster: the ISOs of {machine.name} and {other.name} have forked. "
+                f"cannot bootstrap an etcd cluster: the ISOs of {machine.name} and {other.name} have forked. "
                 "Install all etcd machines from the same build"
             )
     if not local.record.has_searched:
         return Search()
     if searching := [machine.name for machine in founders if not machine.record.has_searched]:
-        return Wait(f"a new etcd cluster begins as soon as these members have agreed: {', '.join(searching)}")
+        return Wait(f"a new etcd cluster bootstraps as soon as these members have agreed: {', '.join(searching)}")
     numbers = {machine.url: machine.record.number for machine in founders}
     return _found(local, Origin(cluster_id(numbers), numbers), local.roster)
 
@@ -372,7 +372,7 @@ def no_majority(local: MemberState, answers: Mapping[str, Answer]) -> str:
     """Return what an operator can do if etcd has no majority."""
     if silence := describe_silence(local, answers):
         return (
-            f"etcd has no majority: {silence}. Switch on all etcd machines, and check the network. "
+            f"etcd has no majority: {silence}. Power on all etcd machines, and check the network. "
             f"Only if a majority cannot come back, run: {RECOVER}"
         )
-    return f"etcd has no majority, although all etcd machines answer. If that lasts, run: {RECOVER}"
+    return f"etcd has no majority, although all etcd machines answer. If this persists, run: {RECOVER}"

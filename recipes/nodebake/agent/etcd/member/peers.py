@@ -44,7 +44,7 @@ def survey(local: MemberState, credentials: Credentials) -> dict[str, Answer]:
 
 
 def _checked(url: str, answer: Answer) -> Answer:
-    return answer if isinstance(answer, str) or answer.roster.get(answer.name) == url else "sends an invalid answer"
+    return answer if isinstance(answer, str) or answer.roster.get(answer.name) == url else "sends an invalid response"
 
 
 def ask(
@@ -71,7 +71,7 @@ def _ask_machine(url: str, request: bytes, parse: Callable[[Any], _T], context: 
             context.wrap_socket(plain, server_hostname=host) as connection,
         ):
             if not _is_member(connection):
-                return "has no certificate of an etcd member"
+                return "has no etcd member certificate"
             end = time.monotonic() + _ANSWER_S[request]
             connection.settimeout(_ANSWER_S[request])
             connection.sendall(request)
@@ -82,12 +82,12 @@ def _ask_machine(url: str, request: bytes, parse: Callable[[Any], _T], context: 
         return parse(json.loads(answer))
     except ssl.SSLCertVerificationError as error:
         log.debug("cannot verify the certificate of %s: %s", host, error)
-        return "has no certificate of this cluster"
+        return "has no certificate from this cluster"
     except OSError as error:
         log.debug("cannot query %s: %s", host, error)
         return f"does not answer on port {ETCD_STATE_PORT}"
     except PARSE_ERRORS:
-        return "sends an invalid answer"
+        return "sends an invalid response"
 
 
 def _is_member(connection: ssl.SSLSocket) -> bool:

@@ -46,7 +46,9 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
     machines = [local, *answering(answers)]
     for machine in machines:
         if machine.ending:
-            raise EtcdError(f"cannot recover etcd: `nodebake recover` runs on {machine.name}", "Wait until it ends")
+            raise EtcdError(
+                f"cannot recover etcd: `nodebake recover` is running on {machine.name}", "Wait until it finishes"
+            )
     candidates = _all_candidates(machines, must_be_complete=choice is None)
     recommended = None
     try:
@@ -57,7 +59,7 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
         if silence := describe_silence(local, answers):
             print(f"Warning: {silence}. Such a machine may have newer data, or may be part of a working majority.")
     if choice is None and recommended is None and any(machine.quorum for machine in machines):
-        print(f"etcd works, and needs no recovery. To return to earlier data: {RECOVER} CANDIDATE")
+        print(f"etcd is working and needs no recovery. To return to earlier data: {RECOVER} CANDIDATE")
         return
     with ExitStack() as stack:
         chosen = _choose(name, choice, candidates, recommended)
@@ -72,14 +74,14 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
         _print_plan(plan, chosen)
         _confirm(plan, yes=yes, ended=ended)
         cluster = _carry_out(name, plan, snapshot)
-    log.info("waiting until all etcd machines that are on have joined the cluster %s", cluster)
+    log.info("waiting until all running etcd machines have joined the cluster %s", cluster)
     _wait(
         name,
         lambda states: all(state.quorum and state.cluster == cluster for state in states if _is_wanted(state, states)),
         _JOIN_S,
         f"cannot finish the recovery: the etcd cluster {cluster} runs, but not all etcd machines have joined it",
     )
-    print(f"etcd is recovered, and has the cluster ID {cluster}. Machines that are off join when they are on.")
+    print(f"etcd is recovered, and has the cluster ID {cluster}. Machines that are off join when they are powered on.")
     if snapshot:
         print(
             "The backup may be older than the last update, and revoked credentials may work again. "
@@ -178,7 +180,7 @@ def _choose(name: str, choice: str | None, candidates: Sequence[Candidate], reco
             if choice
             else "cannot recover etcd: no machine that answers has data or a backup",
             f"Copy a backup to this machine, and run: {RECOVER} FILE. "
-            f"Only to begin without any Kubernetes objects, run: {RECOVER} {CandidateKind.EMPTY}",
+            f"Only to start without any Kubernetes objects, run: {RECOVER} {CandidateKind.EMPTY}",
         )
     if chosen.machine != name:
         raise EtcdError(
@@ -206,7 +208,7 @@ def _encryption_keys() -> list[str] | None:
 
 def _print_plan(plan: RecoveryPlan, chosen: Candidate) -> None:
     if chosen.kind == CandidateKind.EMPTY:
-        print("etcd will begin without any Kubernetes objects.")
+        print("etcd will start without any Kubernetes objects.")
     else:
         print(f"etcd will continue with {chosen.name}: cluster {chosen.cluster or '?'}, revision {chosen.revision}.")
     for cluster, revision in plan.replaced.items():
@@ -216,7 +218,7 @@ def _print_plan(plan: RecoveryPlan, chosen: Candidate) -> None:
             loss = f"all changes after revision {chosen.revision}, even if no machine that answers has them"
         print(f"This replaces the etcd cluster {cluster}, whose last known revision is {revision}. Lost: {loss}.")
     if plan.replaced:
-        print(f"Members keep their data in {paths.ETCD_DATA}/before-*. To undo the recovery, choose such a folder.")
+        print(f"Members keep their data in {paths.ETCD_DATA}/before-*. To undo the recovery, choose such a directory.")
     if chosen.keys and not plan.keeps_running and _encryption_keys() is None:
         print(
             f"Warning: Secrets are only readable if {paths.ENCRYPTION_CONFIGURATION} on each control plane has "
@@ -233,7 +235,7 @@ def _confirm(plan: RecoveryPlan, *, yes: bool, ended: Collection[str]) -> None:
                 f"Nothing was changed. To end that cluster and lose its changes, add: --end-cluster {cluster}",
             )
     if not yes and _ask("Continue? [y/N] ").lower() not in ("y", "yes"):
-        raise EtcdError("cannot recover etcd without a confirmation", "Nothing was changed. Answer y, or add: --yes")
+        raise EtcdError("cannot recover etcd without confirmation", "Nothing was changed. Answer y, or add: --yes")
 
 
 def _ask(question: str) -> str:
@@ -252,7 +254,7 @@ def _carry_out(name: str, plan: RecoveryPlan, snapshot: Path | None) -> str:
             name,
             plan.is_decided,
             _STOP_S,
-            "cannot recover etcd: members of the replaced cluster do not stop. No data was replaced",
+            "cannot recover etcd: members of the replaced cluster did not stop. No data was replaced",
         )
         record = recovery.conclude(plan, machines, data.new_number())
         if plan.keeps_running:
@@ -281,7 +283,7 @@ def _stage(record: MemberRecord, chosen: Candidate, snapshot: Path | None) -> No
         if result.contents.revision is None or result.contents.revision < chosen.revision:
             raise EtcdError(
                 f"cannot recover from {chosen.name}: etcd cannot read the data up to revision {chosen.revision}",
-                f"No data was replaced. To see the present state, run again: {RECOVER}",
+                f"No data was replaced. To see the current state, run again: {RECOVER}",
             )
         data.stage(record, chosen.machine, result.file, is_snapshot=False)
 

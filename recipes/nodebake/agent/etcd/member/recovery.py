@@ -257,7 +257,7 @@ def conclude(agreed: RecoveryPlan, machines: Sequence[MemberState], number: str)
     if has_grown or is_serving or is_candidate_gone:
         raise EtcdError(
             "cannot recover etcd: its state has changed since the list of candidates was printed",
-            f"No data was replaced. To see the present state, run again: {RECOVER}",
+            f"No data was replaced. To see the current state, run again: {RECOVER}",
         )
     replaces = highest_revisions([agreed.replaced, final, *(cluster.replaces for cluster in clusters.values())])
     if agreed.keeps_running:

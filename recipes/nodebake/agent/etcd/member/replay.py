@@ -105,5 +105,5 @@ def _run_etcd(work: Path) -> bool:
             select.select([process], [], [], _START_S)
             etcd.kill()
             if not events or etcd.wait() == -signal.SIGKILL:
-                raise TimeoutError("its check has run out of time or memory")
+                raise TimeoutError("its check ran out of time or memory")
             return events == [readiness.fileno()]

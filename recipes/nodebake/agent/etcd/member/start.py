@@ -67,7 +67,7 @@ def _wait(name: str, credentials: Credentials) -> Start:
         try:
             reason = _carry_out(step, local, credentials)
         except EtcdError as error:
-            reason = f"cannot join the etcd cluster yet: {error.reason}. Switch on all other etcd machines"
+            reason = f"cannot join the etcd cluster yet: {error.reason}. Power on all other etcd machines"
         repeats = repeats + 1 if reason == last_reason else 0
         last_reason = reason
         if reason and repeats == _PAUSE_S / _SHORT_PAUSE_S:  # ignore a short wait, as for a member that is starting
@@ -115,11 +115,11 @@ def _set_aside(step: SetAside, local: MemberState) -> str:
             with replay.replayed(data.FOLDER) as result:
                 revision = result.contents.revision
         except EtcdError as error:
-            return f"{step.reason}, but the member may have newer writes: {error}. Fix that, or move the folder away"
+            return f"{step.reason}, but the member may have newer writes: {error}. Fix that, or move the directory away"
         if revision is not None and revision > local.revision:
             data.swap_record(local.record, replace(local.record, replayed=revision))
             return ""
-    log.warning("this etcd member sets its data aside, and joins again without data: %s", step.reason)
+    log.warning("this etcd member is setting its data aside and will rejoin without data: %s", step.reason)
     data.set_aside(local.record, is_copy=step.is_copy)
     return ""
 

@@ -18,7 +18,7 @@ def problems(system: System) -> list[str]:
     try:
         return settings.problems(system, network, network.pods)
     except (OSError, ValueError) as error:  # an interface has just vanished
-        system.record_unreadable("the network's settings", str(error))
+        system.record_unreadable("the network settings", str(error))
         return []
 
 

@@ -155,7 +155,7 @@ def _probe(topology: Topology, target: ProbeTarget) -> list[_Fault]:
 def _explain(topology: Topology, fault: _Fault, nodes: str) -> str:
     if fault is _Fault.LARGE_PACKETS:
         return (
-            f"large packets do not reach the pods on {nodes}, although small packets do. So connections between pods"
+            f"large packets do not reach the pods on {nodes}, although small packets do, so connections between pods"
             " hang. Give all machines and switches the same MTU (mtu in the cluster file). To see the MTU: ip link"
         )
     if fault is _Fault.KUBELET:
@@ -163,14 +163,14 @@ def _explain(topology: Topology, fault: _Fault, nodes: str) -> str:
         traffic = "that port"
     else:
         symptom = f"cannot reach the DNS pods on {nodes} through the pod network"
-        traffic = str(ports.VXLAN) if topology.pods and topology.pods.has_tunnel else "the addresses of pods"
+        traffic = str(ports.VXLAN) if topology.pods and topology.pods.has_tunnel else "pod addresses"
         traffic += " and forwarding"
     return f"{symptom}. {_remedy(traffic)}"
 
 
 def _remedy(traffic: str) -> str:
     return (
-        f"The machines themselves answer. Allow {traffic} in the firewalls of both sides, and in the network between"
+        f"The machines themselves answer. Allow {traffic} in the firewalls on both sides, and in the network between"
         f" them. See {_RUNBOOK}"
     )
 

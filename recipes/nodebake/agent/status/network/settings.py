@@ -48,7 +48,7 @@ def _sysctl_problems(system: System, topology: Topology) -> Iterator[str]:
     if disabled and _sysctl(system, "net/ipv4/ip_forward") == "0":
         disabled = ["net/ipv4/ip_forward"]
     for key in disabled:
-        yield _explain_sysctl(system, key, "this machine does not forward the packets of pods")
+        yield _explain_sysctl(system, key, "this machine does not forward pod traffic")
     key = "net/bridge/bridge-nf-call-iptables"
     bridge_setting = (system.text(f"/sys/class/net/{BRIDGE}/bridge/nf_call_iptables") or "").strip()
     if _sysctl(system, key) == "0" and bridge_setting != "1":
@@ -61,7 +61,7 @@ def _explain_sysctl(system: System, key: str, consequence: str) -> str:
     assignment = re.compile(rf"^\s*-?{re.sub('[./]', '[./]', key)}\s*=\s*0\s*$", re.MULTILINE)
     files = [path for folder in _SYSCTL_FOLDERS for path in system.glob(f"{folder}/*.conf")]
     origins = [path for path in (*files, *_SYSCTL_FILES) if assignment.search(system.text(path) or "")]
-    origin = " and ".join(origins) or "the configuration of the program that has changed it"
+    origin = " and ".join(origins) or "the configuration of the program that changed it"
     return (
         f"the kernel setting {name} is 0, so {consequence}. Run as root on this machine: sysctl -w {name}=1."
         f" Then remove the wrong value from {origin}"
@@ -97,7 +97,7 @@ def _networkd_remedy(system: System, interface: str) -> str | None:
         return None
     return (
         f"systemd-networkd manages {interface} because of {file[1]}."
-        " Limit the section [Match] of that file to the network cards, and reboot this machine"
+        " Limit the [Match] section of that file to the network interfaces, and reboot this machine"
     )
 
 

@@ -44,7 +44,7 @@ def _used_addresses(cluster: Cluster, declaration: Declaration) -> Iterator[tupl
         **{upstream.partition(":")[0]: "dnsUpstream" for upstream in cluster.dns_upstream},
     }
     for node in declaration.entries.values():
-        hosts |= dict.fromkeys(node.network.nameservers, "a name server")
+        hosts |= dict.fromkeys(node.network.nameservers, "a DNS server")
         hosts[node.network.gateway] = "the gateway"
     for host, owner in hosts.items():
         with suppress(ValueError):  # a name, or not set

@@ -11,7 +11,7 @@ from nodebake.builder.model.findings import Finding
 
 def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
     if cluster.ingress and not cluster.service_addresses:
-        remedy = "Add addons.serviceAddresses: [FIRST-LAST], with unused addresses of the nodes' network."
+        remedy = "Add addons.serviceAddresses: [FIRST-LAST], with unused addresses in the node network."
         # The operator's objects may contain another controller for LoadBalancer Services.
         warning = "no-ingress-address" if cluster.extra_objects or cluster.helm_charts else ""
         yield Finding("the ingress controller gets no address", remedy, ("addons", "ingress"), warning)

@@ -22,6 +22,6 @@ def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
     for loc, node in declaration.entries.items():
         for at, volume in enumerate(node.volumes):
             if folder.is_relative_to(volume.path):
-                problem = f"the volume {volume.name} contains {folder}, the folder of localStorage"
+                problem = f"the volume {volume.name} contains {folder}, the directory of localStorage"
                 remedy = "Change this path or localStorage, or write addons.localStorage: false."
                 yield Finding(problem, remedy, (*loc, "volumes", at, "path"))

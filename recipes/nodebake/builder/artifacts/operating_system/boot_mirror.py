@@ -160,7 +160,7 @@ def write_record(words: Sequence[str]) -> bool:
     try:
         VARIABLE.write_bytes(PERSISTENT + " ".join(words).encode())
     except OSError as error:
-        print(f"cannot note in the firmware which boot disks are up to date: {error.strerror}", flush=True)
+        print(f"cannot record in the firmware which boot disks are up to date: {error.strerror}", flush=True)
         if set(read_record()) - {*words, RESTARTED}:  # the old record would vouch for a half that has dropped out
             with suppress(OSError):
                 VARIABLE.unlink()
@@ -191,11 +191,11 @@ def assemble(array_uuid: str, started_esp: str) -> None:
         add_boot_entry(first)
         number = boot_entries().get(first.esp)
         if number and write_record([*current, RESTARTED]) and run("efibootmgr", "--bootnext", number):
-            consoles.say(f"the firmware has started a disk that has left the mirror. Restarting from {first.disk}")
+            consoles.say(f"the firmware booted from a disk that has left the mirror. Restarting from {first.disk}")
             run("systemctl", "reboot", "--force")
         else:
             consoles.say(
-                "cannot start this machine: the firmware starts a disk that has left the mirror\n"
+                "cannot start this machine: the firmware boots from a disk that has left the mirror\n"
                 f"  -> Remove that disk, or choose this disk in the firmware's boot menu: {first.description}"
             )
         return

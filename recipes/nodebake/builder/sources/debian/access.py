@@ -27,7 +27,7 @@ def settings(uris: Iterable[str], build_host: BuildHost) -> str:
         tls_context(f"https://{host}", build_host)  # apt would not say which file is wrong
         if login := find_login(f"https://{host}", build_host):
             if len(f"{login.user} {login.password}".split()) != 2:
-                problem = f"cannot log in to {host}: apt needs one word each as user and password"
+                problem = f"cannot log in to {host}: apt does not allow spaces in the user name or password"
                 raise BakeError(problem, where=login.source, remedy="use a password or token without spaces")
             logins += f"machine https://{host}/ login {login.user} password {login.password}\n"
     lines = [f'Dir::Etc::netrc "{_auth_file(logins)}";\n']

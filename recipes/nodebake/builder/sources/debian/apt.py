@@ -354,7 +354,7 @@ class Archive:
             reason = first_line(errors)
         if "Hash Sum mismatch" in reason or "unexpected size" in reason:
             raise WrongBytes(
-                f"cannot use {deb}: its bytes are not those that Debian signed",
+                f"cannot use {deb}: its content differs from what Debian signed",
                 where=uri,
                 remedy="the mirror or a proxy alters files. Set `downloads.debianMirror` to another mirror",
             )

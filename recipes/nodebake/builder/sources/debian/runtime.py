@@ -73,7 +73,7 @@ def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) 
 
 def _build(selection: Selection, debs: Sequence[Fetched], arch: Arch, cluster: Cluster, host: BuildHost) -> Path:
     """Add the archive to the cache, and return its path."""
-    title = f"take programs out of Debian packages ({arch})"
+    title = f"extract binaries from Debian packages ({arch})"
     with host.progress.step(title, None, "packages"), host.cache.temporary_folder() as folder:
         temporary = folder.resolve()  # the links in packages are resolved too
         with ThreadPoolExecutor(CORES) as pool:

@@ -82,7 +82,7 @@ def security_status(choices: StateFile) -> str:
     """Return a sentence for summary and report about the oldest security index from which versions were chosen."""
     index = min(_security_indexes(choices).values(), default=None)
     if index is None:
-        return "The versions of Debian's packages are not chosen yet."
+        return "Debian package versions have not been selected yet."
     if index.current:
         return f"Debian's packages have the security fixes up to {index.date}."
     reason = f"the security index of {index.date} had expired" if index.date else "the security index was missing"

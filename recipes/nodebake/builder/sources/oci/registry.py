@@ -162,5 +162,5 @@ class Registry:
                 raise ValueError
         except (ValueError, KeyError, AttributeError, TypeError):
             host = urlsplit(service).netloc
-            raise NotServed(f"cannot {action}: the answer of {host} contains none", where=service) from None
+            raise NotServed(f"cannot {action}: the response from {host} contains none", where=service) from None
         return f"Bearer {token}"

@@ -40,7 +40,7 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
     old = components[name]
     if version == old.version:
         if old.modules is None:
-            raise BakeError(f"cannot change the version of {name}: it already is {version}", where=COMPONENTS)
+            raise BakeError(f"cannot change the version of {name}: it is already {version}", where=COMPONENTS)
         replace_files({binaries.PINS: _with_new_pins(old, host)})
         return []
     if not re.fullmatch(rf"{'v' if old.version.startswith('v') else ''}\d+(\.\d+)+[\w.-]*", version):

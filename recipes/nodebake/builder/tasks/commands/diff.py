@@ -23,7 +23,7 @@ from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol import facts, paths, restarts
 from nodebake.protocol.generation import Lineage
 
-_ONLY_LOCKED = "This holds for `doit update os=locked`. Debian's updates are unknown without a download."
+_ONLY_LOCKED = "This applies to `doit update os=locked`. Debian's updates are unknown without a download."
 
 
 class Machine(NamedTuple):

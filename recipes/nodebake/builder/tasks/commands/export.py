@@ -37,7 +37,9 @@ def write_export(build: Build, words: Sequence[str]) -> None:
     """Download what builds of the cluster file need, and write it into one file. Print the file's SHA-256."""
     host = build.host
     if words:
-        raise BakeError(f"cannot export {words[0]}: this command takes no name", remedy="run doit export")
+        raise BakeError(
+            f"cannot export {words[0]}: this command takes no positional arguments", remedy="run doit export"
+        )
     if host.imported:
         remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
         raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
@@ -61,7 +63,7 @@ def write_export(build: Build, words: Sequence[str]) -> None:
     for warning in (*advisories.warnings(build.cluster), *secret_files.warnings(build)):
         host.progress.warn(warning)
     print(f"Wrote {path} ({amount(path.stat().st_size, 'bytes')}). {security_status(host.choices)}")
-    print(f"Carry its SHA-256 by another route than the file: {digest}")
+    print(f"Transfer its SHA-256 separately from the file: {digest}")
 
 
 def _downloads(build: Build) -> Iterator[Path]:
@@ -97,8 +99,8 @@ def import_export(build: Build, words: Sequence[str]) -> None:
     """Verify an export, and fill the cache from it. The lock file changes last, so a failure changes no build."""
     host = build.host
     if len(words) != 2 or not re.fullmatch("[0-9a-fA-F]{64}", words[1]):
-        remedy = "run doit import FILE SHA256, with the 64 digits that doit export has printed"
-        raise BakeError("cannot import: name one file and its SHA-256", remedy=remedy)
+        remedy = "run doit import FILE SHA256, with the 64 digits that doit export printed"
+        raise BakeError("cannot import: specify one file and its SHA-256", remedy=remedy)
     path = Path(words[0])
     digest = words[1].lower()
     try:
@@ -109,7 +111,7 @@ def import_export(build: Build, words: Sequence[str]) -> None:
             export_file.unpack(file, manifest, host)
     except OSError as error:
         problem = f"cannot import this file: {error.strerror or error}"
-        raise BakeError(problem, where=path, remedy="name a regular file that you can read") from error
+        raise BakeError(problem, where=path, remedy="specify a regular file that you can read") from error
     for section, entries in manifest.lock.items():
         for key, value in entries.items():
             if (section, key) in manifest.verified:
@@ -127,5 +129,5 @@ def _check(path: Path, manifest: export_file.Manifest, created: str, host: Build
             remedy=f"use the newest export. To go back, and lose security fixes, add accept={_ACCEPT_OLDER}",
         )
     if manifest.nodebake != hashlib.sha256(wheels.own_wheel()).hexdigest():
-        problem = "cannot import this export: it was written by another Nodebake, which may need other downloads"
+        problem = "cannot import this export: another Nodebake version wrote it, and may need other downloads"
         raise BakeError(problem, where=path, remedy=export_file.INSTALL)

@@ -54,7 +54,8 @@ def validate(build: Build, words: Sequence[str]) -> Result:
     """Check the cluster file and the files that it names, without secrets and without the network."""
     if words:
         raise BakeError(
-            f"cannot validate {words[0]}: this command takes no name", remedy="run doit validate cluster=FILE"
+            f"cannot validate {words[0]}: this command takes no positional arguments",
+            remedy="run doit validate cluster=FILE",
         )
     return run_checks(replace(build, generates=False))
 
@@ -63,7 +64,7 @@ def rekey(build: Build, names: Sequence[str]) -> None:
     """Generate new keys, tokens and dates for machines or administrators, or new keys for the whole cluster."""
     if not names:
         raise BakeError(
-            "cannot rekey: no machine, administrator or key is named",
+            "cannot rekey: no machine, administrator or key was specified",
             remedy=f"run doit rekey NODE ..., doit rekey admin.conf, or doit rekey {' '.join(KINDS)}",
         )
     kinds = [kind for kind in KINDS if kind in names]
@@ -90,7 +91,7 @@ def verify(build: Build, names: Sequence[str]) -> None:
         BakeErrors: With an error for each file that is not an intact artifact.
     """
     if not names:
-        raise BakeError("cannot verify: no file is named", remedy="run doit verify FILE ...")
+        raise BakeError("cannot verify: no file was specified", remedy="run doit verify FILE ...")
     verifier = Verifier(replace(build, generates=False))
     errors = list[BakeError]()
     for name in names:
@@ -111,7 +112,7 @@ def bump(build: Build, words: Sequence[str]) -> None:
         )
     if len(words) != 2:
         raise BakeError(
-            "cannot change a version: name the component and its new version",
+            "cannot change a version: specify the component and its new version",
             remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.4",
         )
     component, version = words
@@ -123,8 +124,10 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
     """Encrypt the secret store with a passphrase, or for age recipients."""
     _renew_store(build)
     encryption.encrypt(build.store_dir, build.key, recipients)
-    print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plain files.")
-    print("Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plain files.")
+    print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plaintext files.")
+    print(
+        "Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plaintext files."
+    )
     print("git no longer ignores the store. Commit it together with the cluster file, its ID, history and lock file.")
     if (public := build.cluster.public_certificate) and public.key_file:
         print(f"{public.key_file} is not encrypted. After a build, the store has a copy: remove keyFile and that file.")
@@ -135,7 +138,9 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
 def decrypt(build: Build, words: Sequence[str]) -> None:
     """Write the plain files of the secret store again."""
     if words:
-        raise BakeError(f"cannot decrypt {words[0]}: this command takes no name", remedy="run doit decrypt")
+        raise BakeError(
+            f"cannot decrypt {words[0]}: this command takes no positional arguments", remedy="run doit decrypt"
+        )
     _renew_store(build)
     encryption.decrypt(build.store_dir, build.key)
     print(f"Decrypted the secret store in {build.store_dir}.")
@@ -155,7 +160,7 @@ def reveal(build: Build, words: Sequence[str]) -> None:
     """Print the passphrase of a machine's ISO, or the recovery key in a file."""
     if len(words) != 1:
         raise BakeError(
-            "cannot reveal a secret: name one machine or one file",
+            "cannot reveal a secret: specify one machine or one file",
             remedy="run doit reveal NODE for the passphrase of an ISO, or doit reveal FILE for a recovery key",
         )
     [name] = words

@@ -35,7 +35,7 @@ SERVICE_SUBNETS = ("10.96.0.0/16", "172.21.0.0/16")
 def _count(lowest: int, highest: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if not re.fullmatch("[0-9]{1,9}", text) or not lowest <= int(text) <= highest:
-            raise Malformed(f'"{text}" is not a number from {lowest} to {highest}', "Write such a number.")
+            raise Malformed(f'"{text}" is not a number from {lowest} to {highest}', "Enter a number in that range.")
         return int(text)
 
     return parse
@@ -54,7 +54,7 @@ def _addresses(text: str) -> list[IPv4Address]:
 
 def _ssh_keys(text: str) -> list[str]:
     """Read the keys of a .pub file or of an authorized_keys file."""
-    remedy = "Name a file with a public key, like ~/.ssh/id_ed25519.pub."
+    remedy = "Specify a public key file, like ~/.ssh/id_ed25519.pub."
     try:
         lines = Path(os.path.expanduser(text)).read_text("utf-8", "replace").splitlines()  # noqa: PTH111 - never raises
     except OSError as error:
@@ -92,11 +92,11 @@ class Setting:
 
 
 SETTINGS = (
-    Setting("name", "NAME", "name of the cluster, usually that of the folder", fields.cluster_name),
-    Setting("subnet", "CIDR", "network of the machines, like 192.168.10.0/24", _subnet, None),
+    Setting("name", "NAME", "cluster name, usually the directory name", fields.cluster_name),
+    Setting("subnet", "CIDR", "machine network, like 192.168.10.0/24", _subnet, None),
     Setting("interface", "NAME", "network interface, like eno1, if several have a link", fields.interface_name),
     Setting("gateway", "ADDRESS", "default gateway", fields.address),
-    Setting("ntp", "ADDRESS,...", "addresses of time servers", _addresses),
+    Setting("ntp", "ADDRESS,...", "time server addresses", _addresses),
     Setting("controlPlanes", "N", "number of control planes", _count(1, validation.MAX_ETCD), "3"),
     Setting("workers", "N", "number of workers", _count(0, MAX_WORKERS), "3"),
     Setting("sshKey", "FILE", "file with your public SSH key, to log in to the machines", _ssh_keys),
@@ -121,7 +121,7 @@ def create_site(folder: Path, arguments: Mapping[str, str]) -> str:
         _write(folder, files | _gitignore(folder))
     except OSError as error:
         raise BakeError(
-            f"cannot create a site: {error.strerror}", where=error.filename or folder, remedy="choose another folder"
+            f"cannot create a site: {error.strerror}", where=error.filename or folder, remedy="choose another directory"
         ) from error
     return _next_steps(folder, f"{values['name']}.yaml")
 
@@ -130,9 +130,9 @@ def _refuse_existing(folder: Path, names: Sequence[str]) -> None:
     for path in (folder / name for name in names):
         if os.path.lexists(path):
             raise BakeError(
-                "cannot create a site: this file exists already",
+                "cannot create a site: this file already exists",
                 where=path,
-                remedy="choose another folder, or move the file away",
+                remedy="choose another directory, or move the file away",
             )
 
 
@@ -170,7 +170,7 @@ def _ask(setting: Setting, default: str | None) -> Any:
             if text is not None:
                 return setting.parse(text) if text else None
         except EOFError:
-            raise BakeError("cannot create a site: the input has ended", remedy="run doit new again") from None
+            raise BakeError("cannot create a site: unexpected end of input", remedy="run doit new again") from None
         except Malformed as error:
             print(printable(f"  {error.problem}. {error.remedy}"))
 
@@ -252,7 +252,7 @@ def _write(folder: Path, files: Mapping[str, str]) -> None:
 
 
 def _next_steps(folder: Path, cluster_file: str) -> str:
-    steps = [f"Check {cluster_file}, above all the machines' addresses.", f"Build the machines: {_doit_in(folder)}"]
+    steps = [f"Check {cluster_file}, especially the machines' addresses.", f"Build the machines: {_doit_in(folder)}"]
     if folder.resolve() != Path.cwd():
         steps.insert(0, f"cd {shlex.quote(str(folder))}")
     lines = [

@@ -44,7 +44,9 @@ class _Update(NamedTuple):
 def outdated(build: Build, words: Sequence[str]) -> Result:
     """Ask all sources, also after one has failed. Neither the lock file nor the secret store is changed."""
     if words:
-        raise BakeError(f"cannot look for {words[0]}: this command takes no name", remedy="run doit outdated")
+        raise BakeError(
+            f"cannot look for {words[0]}: this command takes no positional arguments", remedy="run doit outdated"
+        )
     if build.host.imported:
         problem = "cannot look for newer versions: this site builds from an import, and contacts no server"
         raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")
@@ -110,4 +112,7 @@ def _describe_updates(build: Build, updates: Sequence[_Update]) -> list[str]:
         (f"{update.arch}/{update.name}", update.version, update.newest, "security fix" if update.security else "update")
         for update in updates
     ]
-    return [table([("DEBIAN PACKAGE", "LOCKED", "NEWEST", "KIND"), *rows]), "To take them, run: doit update os=current"]
+    return [
+        table([("DEBIAN PACKAGE", "LOCKED", "NEWEST", "KIND"), *rows]),
+        "To apply them, run: doit update os=current",
+    ]

@@ -115,7 +115,7 @@ def checksums(build: Build, listed: Collection[str]) -> str:
     """Describe SHA256SUMS, which lists these paths, and name the machines whose ISOs it lacks."""
     lines = [f"Files to hand over: {len(listed):,}, listed and signed in {_short(build.paths.checksums[0])}."]
     if build.paths.report.name in listed:
-        lines.append(f"Open {_short(build.paths.report)} for an overview. It has no secret.")
+        lines.append(f"Open {_short(build.paths.report)} for an overview. It has no secrets.")
     if missing := [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]:
         lines.append(f"Not listed until you run doit: {abbreviate(missing)}.")
     return "\n".join(lines)
@@ -179,7 +179,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     if machines and CA not in kinds:
         lines.append("The machines' old certificates stay valid until they expire.")
     if len(machines) < len(owners):
-        lines.append("The administrators' old certificates lose their rights in step 2.")
+        lines.append("The administrators' old certificates lose their permissions in step 2.")
     return "\n".join(lines)
 
 
@@ -408,7 +408,7 @@ def _install_by(build: Build, nodes: Sequence[Node]) -> str:
     for node in nodes:
         dates.setdefault(_day(build.secrets.life(node.name).install_by), []).append(node.name)
     parts = [date if len(dates) == 1 else f"{date} ({abbreviate(names)})" for date, names in sorted(dates.items())]
-    return f"Install by {', '.join(parts)}. After that, no new cluster starts, and workers need `nodebake admit`."
+    return f"Install by {', '.join(parts)}. After that, no new cluster bootstraps, and workers need `nodebake admit`."
 
 
 def _signing_key(build: Build) -> str:
@@ -419,7 +419,7 @@ def _next_steps(build: Build) -> list[str]:
     steps = [f"Give each machine its own ISO from {_short(build.paths.seeds)} (virtual media, USB stick or CD)."]
     if architectures := BootMedia(build).keys():
         isos = " or ".join(_short(build.paths.boot_iso(arch)) for arch in architectures)
-        steps.append(f"Machines with thin media start from {isos}: in another drive, or over the network (boot.ipxe).")
+        steps.append(f"Machines with thin media boot from {isos}: in another drive, or over the network (boot.ipxe).")
         records = filter(Path.exists, (build.paths.record("os", arch) for arch in architectures))
         if not all(media.suits_network_boot(OsImage.from_record(read_fetched(record))) for record in records):
             steps.append("Put boot.iso into a drive: some firmware cannot load so large an image over the network.")
@@ -434,13 +434,13 @@ def _next_steps(build: Build) -> list[str]:
         else:
             steps.append(f"Attach {volume} to one control plane too. It serves the machines with thin media.")
     if build.cluster.has_os_image:
-        system = "An empty machine installs itself, and needs UEFI for that."
+        system = "An empty machine installs itself (UEFI required)."
     else:
         system = "Each needs its own Linux with cloud-init."
     if build.cluster.iso_passphrase:
         steps.append("Get the passphrase for the console of each control plane and etcd machine: doit reveal NAME")
     steps += [
-        f"Switch the machines on, in any order. {system}",
+        f"Power on the machines in any order. {system}",
         f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",
     ]
     return [
@@ -448,7 +448,7 @@ def _next_steps(build: Build) -> list[str]:
         *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
         f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
         _media_to_keep(build),
-        f"Keep {_short(build.host.choices.path)} with the cluster file: it pins the versions, and has no secret.",
+        f"Keep {_short(build.host.choices.path)} with the cluster file: it pins the versions, and has no secrets.",
     ]
 
 

@@ -159,7 +159,7 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
     lines = [table(rows)]
     lines += [f"warning: {warning}" for warning in warnings]
     if any(outcome["missing_programs"] for outcome in outcomes):
-        lines.append("A build obtains the missing programs, and runs these checks.")
+        lines.append("A build fetches the missing binaries and runs these checks.")
     return Result("\n".join(lines), {"checks": outcomes, "warnings": warnings}, list(errors.values()))
 
 

@@ -130,7 +130,7 @@ class Verifier:
             else:
                 raise InvalidArchive("it is an ISO without a manifest, so it is damaged or not from Nodebake")
             if not filecmp.cmp(path, rebuilt, shallow=False):
-                raise InvalidArchive("the part of this ISO outside of the signed files was changed")
+                raise InvalidArchive("the part of this ISO outside the signed files was changed")
         return description
 
     def _check_seed(self, folder: Path, rebuilt: Path, mtime: int) -> str:

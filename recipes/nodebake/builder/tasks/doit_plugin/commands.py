@@ -76,7 +76,7 @@ class Clean(DoitClean):  # type: ignore[misc]
 
 
 def _report_waiting() -> None:
-    print("Another build is running in this folder. Waiting for it to finish.", file=sys.stderr, flush=True)
+    print("Another build is running in this directory. Waiting for it to finish.", file=sys.stderr, flush=True)
 
 
 class Command(DoitCmdBase):  # type: ignore[misc]
@@ -177,7 +177,7 @@ class Export(_ExclusiveCommand):
 class Import(_ExclusiveCommand):
     """`doit import FILE SHA256`: fill the cache and the lock file from an export."""
 
-    doc_purpose = "verify the file of doit export, and build only from its contents from now on"
+    doc_purpose = "verify the file from doit export, and build only from its contents from now on"
     doc_usage = "FILE SHA256"
     implementation = staticmethod(export.import_export)
 
@@ -201,7 +201,7 @@ class Encrypt(_ExclusiveCommand):
 class Decrypt(_ExclusiveCommand):
     """`doit decrypt`: write the plain files of the secret store again."""
 
-    doc_purpose = "decrypt the secret store into plain files"
+    doc_purpose = "decrypt the secret store into plaintext files"
     doc_usage = ""
     implementation = staticmethod(main.decrypt)
 

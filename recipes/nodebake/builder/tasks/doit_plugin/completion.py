@@ -31,14 +31,14 @@ _MACHINE_TASKS = ("node", "disk")
 class Completion(Command):  # type: ignore[misc]
     """`doit completion SHELL`: print the script that a shell loads."""
 
-    doc_purpose = "print the script with which a shell completes tasks, arguments and machines"
+    doc_purpose = "print the shell completion script for tasks, arguments and machines"
     doc_usage = "|".join(_SHELLS)
     doc_description = "To use it in this shell: source <(doit completion bash)"
 
     def execute(self, params: Any, args: list[str]) -> int:
         if len(args) != 1 or args[0] not in _SHELLS:
             remedy = "run doit completion bash, or doit completion zsh"
-            raise InvalidCommand(f"cannot print the completion script: name one supported shell\n  -> {remedy}")
+            raise InvalidCommand(f"cannot print the completion script: specify one supported shell\n  -> {remedy}")
         print(Path(__file__).with_suffix(f".{args[0]}").read_text(), end="")
         return 0
 

@@ -20,7 +20,7 @@ from nodebake.protocol.tables import WIDTH, table
 class Help(DoitHelp):  # type: ignore[misc]
     """`doit help [COMMAND|TASK]`. Only the help of a task needs a valid cluster file."""
 
-    doc_purpose = "show all commands and arguments, or the help of one command or task"
+    doc_purpose = "show all commands and arguments, or the help for one command or task"
     doc_usage = "[COMMAND|TASK]"
 
     def execute(self, params: Any, args: list[str]) -> int:

@@ -76,12 +76,12 @@ class Loader(DodoTaskLoader):  # type: ignore[misc]
         candidates = [folder / options["dodoFile"] for folder in (Path.cwd(), *parents)]
         file = next((path for path in candidates if path.is_file()), None)
         if file is None:
-            remedy = "run doit in the folder of a site. To create one: doit new DIR"
+            remedy = "run doit in the directory of a site. To create one: doit new DIR"
             raise BakeError("cannot load the tasks: this file does not exist", where=candidates[0], remedy=remedy)
         try:
             os.chdir(options["cwdPath"] or file.parent)
         except OSError as error:
-            raise BakeError(f"cannot work in this folder: {error.strerror}", where=error.filename) from error
+            raise BakeError(f"cannot work in this directory: {error.strerror}", where=error.filename) from error
         options["dodoFile"] = str(file)
         options["cwdPath"] = str(Path.cwd())
 

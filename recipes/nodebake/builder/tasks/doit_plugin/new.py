@@ -15,7 +15,7 @@ from doit.cmd_base import Command
 class New(Command):  # type: ignore[misc]
     """`doit new DIR [NAME=VALUE ...]`: write a cluster file, and the other files of a site."""
 
-    doc_purpose = "create a site: a folder of your own with a Nodebake cluster file"
+    doc_purpose = "create a site: a directory of your own with a Nodebake cluster file"
     doc_usage = "DIR [NAME=VALUE ...]"
 
     @property
@@ -43,7 +43,7 @@ class New(Command):  # type: ignore[misc]
         with without_traceback():
             if len(in_args) != 1 or in_args[0].startswith("-"):
                 raise BakeError(
-                    "cannot create a site: the command takes one folder, and NAME=VALUE arguments",
+                    "cannot create a site: the command takes one directory, and NAME=VALUE arguments",
                     remedy="run doit new DIR, for example doit new fra1 subnet=192.168.10.0/24",
                 )
             names = [setting.name for setting in SETTINGS]

@@ -37,7 +37,7 @@ atexit.register(gc.freeze)
 class Run(DoitRun):  # type: ignore[misc]
     """`doit` and `doit TASK`. Allow one build at a time in a folder, and handle SIGTERM like Ctrl-C."""
 
-    doc_purpose = "run tasks. The word `run` can be left out"
+    doc_purpose = "run tasks. The word `run` can be omitted"
     doc_usage = "[TASK ...]"
 
     def execute(self, params: Any, args: list[str]) -> int:
@@ -55,7 +55,7 @@ class Run(DoitRun):  # type: ignore[misc]
             print(f"ERROR: {state_error}", file=sys.stderr)
             return 2
         except KeyboardInterrupt:
-            print("Interrupted. Run doit again to continue: it builds unfinished files again.", file=sys.stderr)
+            print("Interrupted. Run doit again to continue: it rebuilds unfinished files.", file=sys.stderr)
             return 130
 
 

@@ -63,7 +63,7 @@ class UpdateBundle(ClusterStep):
         bundle.write(tar, omitted=scope.omitted, earlier=earlier)
         update.write_iso(tar, iso, mtime=build.mtime)
         build.host.progress.note(
-            f"This bundle works from generation {scope.base} on, also if earlier bundles were skipped."
+            f"This bundle works from generation {scope.base} on, even if earlier bundles were skipped."
         )
 
 
