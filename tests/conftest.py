@@ -133,8 +133,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
-    if (cores := results.required_cores(item)) > len(os.sched_getaffinity(0)):
-        pytest.skip(f"this test needs {cores} cores: run it on a larger host")
     for marker in item.iter_markers("needs"):
         require(*marker.args)
     with programs_required():

@@ -16,7 +16,6 @@ from tests.support.runbook import DOCS, REFERENCE, RUNBOOK, steps
 
 ROOT = Path(__file__).parent.parent
 CHANGELOG = ROOT / ".github" / "CHANGELOG.md"
-RESULTS = ROOT / "tests" / "lab" / "results.md"
 
 
 def files() -> list[Path]:
@@ -120,16 +119,6 @@ def test_the_architecture_names_every_package_and_only_files_that_exist() -> Non
     paths = set(re.findall(r"`([\w/]+(?:/|\.py))`", text))
     assert {path for path in paths if not any((folder / path).exists() for folder in folders)} == set()
     assert {f"{file.parent.name}/" for folder in folders[1:] for file in folder.glob("*/__init__.py")} <= paths
-
-
-def test_no_document_cites_a_test_that_has_never_passed_for_lack_of_cores() -> None:
-    """tests/lab/ lists such tests, and says that they have not passed."""
-    rows = re.findall(r"^\| `\S+/(\w+\.py)::.*` \| [\w ]+ \| (\d+) \| (\w+) \|", RESULTS.read_text(), re.MULTILINE)
-    assert rows
-    usable = {file for file, cores, commit in rows if int(cores) <= 2 or commit != "never"}
-    unproven = {file for file, _, _ in rows} - usable
-    citing = [document for document in documents() if document.parent != RESULTS.parent]
-    assert [(document, file) for document in citing for file in unproven if file in document.read_text()] == []
 
 
 def test_the_readme_stays_short_and_current() -> None:

@@ -28,7 +28,7 @@ from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
 from tests.conftest import Project, copy_project
 from tests.lab import checks, rootfs, workload
-from tests.lab.checks import Clock, check_cluster, get, items, wait_installed, wait_ready
+from tests.lab.checks import Clock, check_cluster, items, wait_installed, wait_ready
 from tests.lab.virtual import access
 from tests.support.cluster_files import merged
 
@@ -297,10 +297,6 @@ def writing(lab: Lab, name: str, token: str = "") -> Iterator[Load]:
 def stored_writes(lab: Lab) -> set[int]:
     """Return the numbers of the writes of writing() that are in the cluster."""
     return {int(item["metadata"]["name"].removeprefix("write-")) for item in items(lab, "cm", "-l", "app=writer")}
-
-
-def lease_holder(lab: Lab, lease: str) -> str:
-    return str(get(lab, "lease", lease, "-n", "kube-system")["spec"]["holderIdentity"]).split("_")[0]
 
 
 def members(machine: Machine) -> list[list[str]]:

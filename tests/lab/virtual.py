@@ -312,10 +312,6 @@ class SlowClock(EmulatedMachine):
         return super()._boot()
 
 
-class SlowVirtualMachine(SlowClock, VirtualMachine):
-    processors = 1  # emulating two takes a quarter more processor time
-
-
 def virtual(lab: Lab, name: str) -> VirtualMachine:
     machine = lab.machine(name)
     assert isinstance(machine, VirtualMachine)

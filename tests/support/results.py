@@ -19,11 +19,11 @@ _HEAD = """\
 
 `sudo .ci/run long`, `vm` and `simulation` write this table. Commit it after a run. The seconds include the setup.
 
-"never" means that the test has not passed since this table exists. A test that needs more cores than the host has is
-skipped. No document may cite a test as proof if the test has never passed.
+"never" means that the test has not passed since this table exists.
+No document may cite a test as proof if the test has never passed.
 
-| test | machines | cores | commit | date | seconds |
-|---|---|---|---|---|---|
+| test | machines | commit | date | seconds |
+|---|---|---|---|---|
 """
 
 
@@ -33,11 +33,9 @@ class Row:
 
     Attributes:
         machines: "containers", "virtual" or "none".
-        cores: The least number of cores on which the test can pass.
     """
 
     machines: str
-    cores: str
     commit: str = NEVER
     date: str = ""
     seconds: str = ""
@@ -75,8 +73,8 @@ class Recorder:
         if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
             self._rows = {test: row for test, row in self._rows.items() if test in recorded}
         for test, item in recorded.items():
-            row = self._rows.get(test, Row("", ""))
-            self._rows[test] = replace(row, machines=_machines(item), cores=str(required_cores(item) or 2))
+            row = self._rows.get(test, Row(""))
+            self._rows[test] = replace(row, machines=_machines(item))
         self._write()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -96,12 +94,6 @@ class Recorder:
     def _git(self, *arguments: str) -> str:
         command = ["git", "-c", "safe.directory=*", *arguments]  # under sudo, the repository belongs to another user
         return subprocess.check_output(command, cwd=self._table.parent, text=True).strip()
-
-
-def required_cores(item: pytest.Item) -> int:
-    """Return the argument of the test's mark `cores`, or 0 without the mark."""
-    marker = item.get_closest_marker("cores")
-    return int(marker.args[0]) if marker else 0
 
 
 def _is_recorded(item: pytest.Item) -> bool:

@@ -1,8 +1,0 @@
-# A worker for Kubernetes' own tests of NetworkPolicies, and its control plane.
-apiVersion: nodebake/v1
-name: conformance
-machineNetwork: {subnet: 192.168.10.0/24}
-images: [agnhost.tar]
-nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11, mac: "52:54:00:00:10:0b"}
-  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
