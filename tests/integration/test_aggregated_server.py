@@ -24,7 +24,7 @@ PORT = 8443
 
 @pytest.mark.long
 def test_an_aggregated_api_server_works_with_the_usual_permissions(binaries: Path, tmp_path: Path) -> None:
-    program = upstream.kubernetes_program(Path(__file__).with_name("sample_apiserver.go"))
+    program = upstream.kubernetes_program("k8s.io/sample-apiserver")
     control_plane = samples.node("control-1", "control-plane", 11, runs_etcd=True)
     cluster = on_loopback(samples.ha(nodes=(control_plane,)))
     with begun(tmp_path, binaries, cluster) as (stand, server):

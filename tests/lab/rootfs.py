@@ -94,6 +94,12 @@ FIRMWARE: Mapping[Arch, Root] = {  # UEFI firmware for QEMU
     "arm64": Root(("qemu-efi-aarch64",), (*_OPTIONS, "--variant=extract")),
 }
 NFS_SERVER = Root(("base-files", "netbase", "nfs-ganesha", "nfs-ganesha-mem"), (*_OPTIONS, "--variant=extract"))
+# For the images of the conformance tests.
+NETWORK_CLIENTS = Root(
+    ("bind9-dnsutils", "curl", "iproute2", "netcat-openbsd", "nginx", "procps", "socat", "wget"),
+    (*_OPTIONS, "--variant=essential"),
+)
+STATIC_TOOLS = Root(("bash-static", "busybox-static", "catatonit"), (*_OPTIONS, "--variant=extract"))
 OPENSCAP = Root(("openscap-scanner",), (*_OPTIONS, "--variant=extract"))
 # Debian 13's own package is older than the CIS benchmark for Debian 13.
 # When Debian replaces this version, update it together with recipes/docs/reference/cis-debian.md.

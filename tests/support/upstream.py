@@ -21,6 +21,8 @@ from tests.support.upstream_files import FILES, FOLDER
 
 _ROOT = Path(__file__).parents[2]
 _PROGRAMS = _ROOT / "build" / "tests" / "programs"
+_KUBERNETES_MODULE = _ROOT / "recipes/nodebake/builder/sources/modules/kubernetes"
+_BUILD = ["build", "-ldflags=-s -w"]
 # name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.
 _MODULES = {
     "cert-manager": ("github.com/cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
@@ -67,29 +69,43 @@ def _sources(name: str) -> Path:
 
 def program(name: str, command: str) -> Path:
     """Return the program cmd/COMMAND of a project. The first call builds it."""
-    return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", _sources(name), f"./cmd/{command}")
+    return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", _sources(name), f"./cmd/{command}", *_BUILD)
 
 
-def kubernetes_program(main: Path) -> Path:
-    """Return the program of one Go file that imports packages of the pinned Kubernetes. The first call builds it."""
-    kubernetes = load_components()["kubernetes"].modules
+def kubernetes_sources() -> Path:
+    """Return the read-only folder with the sources of the pinned Kubernetes."""
+    return Path(json.loads(_go(_KUBERNETES_MODULE, "mod", "download", "-json", "k8s.io/kubernetes"))["Dir"])
+
+
+def kubernetes_program(package: str, *, tests: bool = False) -> Path:
+    """Return a program of the pinned Kubernetes or of a module that it requires. The first call builds it.
+
+    Args:
+        package: The import path.
+        tests: Build the package's test binary.
+    """
+    component = load_components()["kubernetes"]
+    kubernetes = component.modules
     assert kubernetes is not None
     tags = ",".join(kubernetes.tags)  # with other tags, Go cannot reuse the packages that it compiled for Kubernetes
+    command = _BUILD
+    if tests:  # they choose the rules of Pod Security by their own version
+        major, minor, _ = component.version.removeprefix("v").split(".")
+        stamp = " ".join(f"-X {name}={value}" for name, value in kubernetes.stamp.items())
+        stamp = stamp.format(version=component.version, major=major, minor=minor)
+        command = ["test", "-c", "-vet=off", f"-ldflags=-s -w {stamp}"]
     with tempfile.TemporaryDirectory() as temporary:
-        module = shutil.copytree(
-            _ROOT / "recipes/nodebake/builder/sources/modules/kubernetes", Path(temporary) / "module"
-        )
-        shutil.copy(main, module)
-        digest = hashlib.sha256(main.read_bytes() + (module / "go.sum").read_bytes()).hexdigest()
-        return _build(f"{main.stem}-{digest[:12]}", module, "-mod=mod", f"-tags={tags}", ".")
+        module = shutil.copytree(_KUBERNETES_MODULE, Path(temporary) / "module")
+        digest = hashlib.sha256((module / "go.sum").read_bytes()).hexdigest()
+        return _build(f"{Path(package).name}-{digest[:12]}", module, package, *command, "-mod=mod", f"-tags={tags}")
 
 
-def _build(name: str, module: Path, *arguments: str) -> Path:
+def _build(name: str, module: Path, package: str, *command: str) -> Path:
     target = _PROGRAMS / name
     partial = _PROGRAMS / f"{name}.part"
     with locked(_PROGRAMS / f"{name}.lock"):
         if not target.exists():
-            _go(module, "build", *COMPILER_FLAGS, "-buildvcs=false", "-ldflags=-s -w", f"-o={partial}", *arguments)
+            _go(module, *command, *COMPILER_FLAGS, "-buildvcs=false", f"-o={partial}", package)
             partial.rename(target)
     return target
 
