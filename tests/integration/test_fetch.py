@@ -38,11 +38,14 @@ class Client:
     def fetch(
         self, *, sha256: str = SHA256, size: int = len(DATA), after: int = 0, tries: int = 3, url: str = ""
     ) -> subprocess.CompletedProcess[str]:
-        """Run a copy of the program that hardly waits between its attempts."""
+        """Run a copy of the program that hardly waits between its attempts, 100 s after power-on."""
+        uptime = self.file.with_name("uptime")
+        uptime.write_text("100.00 350.00\n")
         text = PROGRAM.read_text()
         for old, new in (
             ("MAX_ATTEMPTS = 10", f"MAX_ATTEMPTS = {tries}"),
             ("MAX_PAUSE_S = 60.0", "MAX_PAUSE_S = 0.01"),
+            ("/proc/uptime", str(uptime)),
         ):
             assert old in text
             text = text.replace(old, new)
@@ -210,10 +213,9 @@ def test_proxy_variables_are_ignored(client: Client, monkeypatch: pytest.MonkeyP
 
 def test_a_machine_waits_for_its_start_time(client: Client) -> None:
     """The time counts from power-on, so a machine waits only once. A download that has begun does not wait."""
-    up = float(Path("/proc/uptime").read_text().split()[0])
     client.server.answers[PATH] = [body(DATA)]
-    result = client.fetch(after=int(up) + 2)
-    assert "so that not all machines fetch at once" in result.stderr and client.file.read_bytes() == DATA
-    assert client.fetch(after=int(up) + 900).stderr == ""
+    result = client.fetch(after=101)
+    assert "waiting 1 s before downloading" in result.stderr and client.file.read_bytes() == DATA
+    assert client.fetch(after=1000).stderr == ""
     client.file.unlink()
     assert client.fetch(after=1).stderr == ""
