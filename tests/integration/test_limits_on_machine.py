@@ -196,6 +196,12 @@ def create_until_refused(stand: Stand, user: str, group: str, path: str, content
         return set(pool.map(create, range(8)))
 
 
+def delete_all(stand: Stand, path: str) -> None:
+    """Delete a collection in pages. On a busy computer, a single request for 1000 objects can time out."""
+    while stand.admin.call("DELETE", path, query={"limit": "50"})["items"]:
+        pass
+
+
 def test_the_number_of_certificate_requests_is_limited(stand: Stand) -> None:
     """Each machine has its own limit, for requests with its token, with its certificate and for its pods."""
     user = f"system:bootstrap:{stand.secrets.tokens['worker-2'].id}"
@@ -212,8 +218,8 @@ def test_the_number_of_certificate_requests_is_limited(stand: Stand) -> None:
         assert "too many" in refused(partial(stand.as_machine, "POST", REQUESTS, request("worker-1"), None, "worker-1"))
         stand.as_machine("POST", REQUESTS, request("worker-2"), None, "worker-2")
 
-        stand.admin.call("DELETE", REQUESTS)
-        stand.admin.call("DELETE", pods)
+        delete_all(stand, REQUESTS)
+        delete_all(stand, pods)
         eventually(lambda: stand.can_ask(f"again-{next(numbers)}", "worker-2"), "it may create requests again")
 
 
