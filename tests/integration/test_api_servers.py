@@ -9,12 +9,12 @@ import re
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from email.utils import formatdate
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -28,6 +28,7 @@ from nodebake.protocol import paths
 from tests.support import samples
 from tests.support.rendered import texts
 
+NOW_S = 1_800_000_000
 YEAR = timedelta(days=365)
 CLOSED_PORT = 1  # the kernel never assigns it to the server of another test
 
@@ -50,6 +51,12 @@ def trusted(tmp_path: Path) -> Path:
     return certificate(tmp_path / "server.pem", now - YEAR, now + YEAR)
 
 
+@pytest.fixture(autouse=True)
+def _stopped_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a running clock, a slow answer would reduce the measured difference."""
+    monkeypatch.setattr(api_servers, "time", Mock(time=lambda: NOW_S))
+
+
 @contextmanager
 def api_server(pem: Path, ahead: float = 0, status: int = 200) -> Iterator[ApiServer]:
     """Run an HTTPS server.
@@ -64,7 +71,7 @@ def api_server(pem: Path, ahead: float = 0, status: int = 200) -> Iterator[ApiSe
             self.end_headers()
 
         def date_time_string(self, timestamp: float | None = None) -> str:
-            return formatdate(time.time() + ahead, usegmt=True)
+            return formatdate(NOW_S + ahead, usegmt=True)
 
         def log_message(self, *words: object) -> None:
             pass
@@ -92,7 +99,7 @@ def test_a_clock_that_differs_is_a_warning(trusted: Path) -> None:
     ]
     differences = [(int(match[1]), match[2]) for match in matches if match]
     assert [place for _, place in differences] == ["ahead of the clock of control-73", "behind the clock of control+40"]
-    assert 65 <= differences[0][0] <= 73 and 32 <= differences[1][0] <= 40, "a slow answer reduces the difference"
+    assert [seconds for seconds, _ in differences] == [72, 40], "the header Date may be up to a second behind"
 
 
 @pytest.mark.parametrize(("ahead", "warned"), [(5, False), (-5, False), (13, True), (-13, True)])

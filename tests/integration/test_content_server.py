@@ -38,7 +38,8 @@ NODE = "system:node:worker-1"
 GET = b"GET /healthz HTTP/1.1\r\nHost: test\r\n\r\n"
 POST = b"POST /digest HTTP/1.1\r\nHost: test\r\n"
 CHUNKED = POST + b"Transfer-Encoding: chunked\r\n\r\n"
-PATIENCE_S = 5  # shorter than every default time limit of the server
+PATIENCE_S = 60
+LIMITS = Limits(handshake_s=600, untrusted_request_s=600, idle_s=600)  # only a time limit that a test sets can expire
 
 
 def answer_digest(request: Request) -> None:
@@ -125,14 +126,14 @@ def administrators() -> Administrators:
 
 @pytest.fixture
 def start(plane: Layout, administrators: Administrators) -> Iterator[Start]:
-    """A function that starts a server in this process. Its keyword arguments replace default limits."""
+    """A function that starts a server in this process. Its keyword arguments replace fields of LIMITS."""
     with ExitStack() as stack:
 
         def start_server(**limits: int) -> Clients:
             authorities = [plane.path(CONTENT_CA), plane.path(f"{PKI}/kubernetes-ca.crt")]
             context = tls_context(plane.path(f"{PKI}/content.crt"), plane.path(f"{PKI}/content.key"), authorities)
             address = (str(plane.node.address), 0)
-            server = ContentServer(address, context, ROUTES, administrators.check, [NODE], replace(Limits(), **limits))
+            server = ContentServer(address, context, ROUTES, administrators.check, [NODE], replace(LIMITS, **limits))
             server.prepare()
             threading.Thread(target=server.serve, daemon=True).start()
             stack.callback(server.stop)
@@ -198,7 +199,7 @@ def test_a_full_server_accepts_only_its_own_machine(start: Start) -> None:
 def test_the_server_holds_more_connections_than_select_can(start: Start) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 4096), limits[1]))
-    clients = start(handshake_s=600)  # no connection may expire during the test
+    clients = start()
     for number in range(1100):
         clients.tcp(f"127.0.8.{number % 50 + 1}")
     eventually(clients.is_served, "the server has accepted all waiting connections, and serves another")
@@ -221,11 +222,17 @@ def test_an_untrusted_client_cannot_send_slowly(start: Start, beginning: bytes) 
             time.sleep(0.1)
 
 
-def test_an_administrator_may_send_slowly_but_not_stay_idle(start: Start) -> None:
-    connection = start(handshake_s=1, untrusted_request_s=1, idle_s=3).tls(ADMIN)
+def test_an_administrator_may_send_slowly(start: Start) -> None:
+    connection = start(untrusted_request_s=1).tls(ADMIN)
     connection.sendall(GET[:5])
     time.sleep(1.5)
     assert exchange(connection, GET[5:])[0] == 200
+
+
+def test_an_administrator_may_not_stay_idle(start: Start) -> None:
+    """This limit replaces the limit of the handshake."""
+    connection = start(idle_s=3).tls(ADMIN)
+    assert exchange(connection, GET)[0] == 200
     assert b"200" not in read_until_closed(connection)
 
 

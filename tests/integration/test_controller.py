@@ -1630,7 +1630,10 @@ def test_another_key_can_use_a_token_if_no_node_joined(plane: Stand) -> None:
         plane.pin("worker-1", lost)
         plane.pin("worker-2", lost)
         plane.register("worker-2")
-        time.sleep(9)
+        # The time counts from when the controller sees the keys. It sees changes of Secrets in their order.
+        plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-3'].id}")
+        eventually(lambda: "worker-3" in plane.brought(), "the controller has seen a later change")
+        time.sleep(8)
         for name in ("worker-1", "worker-2"):
             assert plane.can_ask(name, name)
         assert plane.outcome("worker-1")[0] == "Approved"
@@ -1798,5 +1801,5 @@ def test_the_controller_survives_a_restart_of_the_api_server(plane: Stand) -> No
         wire.open()
         assert plane.outcome("meanwhile")[0] == "Approved"
         eventually(lambda: plane.secret("worker-2") is None, "what happened meanwhile is seen")
-        assert "node-role.kubernetes.io/worker" in plane.labels("worker-2")
+        eventually(lambda: "node-role.kubernetes.io/worker" in plane.labels("worker-2"), "it is labelled")
     wire.close()

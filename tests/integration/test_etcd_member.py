@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -88,7 +89,8 @@ def test_answers_of_members_are_parsed_or_rejected(planes: list[Layout], answer:
 
 
 def test_an_endless_answer_is_cut_off(planes: list[Layout], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(peers._ANSWER_S, peers.STATE, 2)
+    monkeypatch.setitem(peers._ANSWER_S, peers.STATE, 60)
+    monkeypatch.setattr(peers, "time", Mock(monotonic=Mock(side_effect=[0, 30, 61])))
     serve(planes[1], b" ", endless=True)
     assert ask(planes[1], credentials(planes[0])) == INVALID
 

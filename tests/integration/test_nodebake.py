@@ -38,7 +38,7 @@ from nodebake.agent.cli import status as status_commands
 from nodebake.agent.host import systemd
 from nodebake.agent.host.identity import identity
 from nodebake.agent.host.log import AGENT_LOGGER
-from nodebake.agent.host.system import System, run
+from nodebake.agent.host.system import System, kill, run
 from nodebake.agent.kube import api_servers
 from nodebake.agent.status import collect, diagnose, endpoints, etcd_disk, health
 from nodebake.agent.status import terminal as report
@@ -54,6 +54,7 @@ from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.support import artifacts, samples
 from tests.support.layout import Layout, on_loopback
 from tests.support.needs import require
+from tests.support.plane import eventually
 
 OPENSSL = shutil.which("openssl")  # before a test changes PATH
 NODEBAKE = ["/usr/bin/python3", "-BI", str(overlays.AGENT)]
@@ -480,9 +481,14 @@ def test_files_in_proc_can_be_read() -> None:
     assert system.unreadable == []
 
 
-def test_a_hanging_program_is_killed(tmp_path: Path) -> None:
+def test_a_hanging_program_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def kill_after_output(process: subprocess.Popen[bytes]) -> None:
+        eventually((tmp_path / "hangs.started").exists, "the program has printed its line")
+        kill(process)
+
+    monkeypatch.setattr("nodebake.agent.host.system.kill", kill_after_output)
     path = tmp_path / "hangs"
-    path.write_text("#!/bin/sh\necho said\nsleep 60 &\nsleep 60\n")
+    path.write_text('#!/bin/sh\necho said\nsleep 60 &\n: >"$0.started"\nsleep 60\n')
     path.chmod(0o755)
     ran = run([str(path)], seconds=0.3)
     assert (ran.text, ran.error) == ("said\n", f"{path} did not finish within 0 s")
