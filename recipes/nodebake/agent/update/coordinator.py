@@ -54,7 +54,12 @@ def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]
         OSError: The content service does not answer, or lacks the update bundle.
     """
     publish(content, rollout)
-    return {name: MachineReport.parse(fields) for name, fields in content.call("GET", "/update/reports").items()}
+    reports = {name: MachineReport.parse(fields) for name, fields in content.call("GET", "/update/reports").items()}
+    # Another process may have published an older rollout between the two requests. Offline machines name no attempt.
+    return {
+        name: report if report.attempt_id in ("", rollout.attempt_id) else MachineReport()
+        for name, report in reports.items()
+    }
 
 
 class Coordinator:

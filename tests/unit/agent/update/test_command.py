@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import asdict, replace
 from unittest.mock import Mock
 
 import pytest
@@ -32,3 +33,15 @@ def test_a_busy_control_plane_does_not_end_the_preparation(monkeypatch: pytest.M
 def test_a_control_plane_that_stays_silent_ends_the_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ContentError, match="timed out"):
         wait_until_prepared(monkeypatch, *[NO_ANSWER] * 20, {})
+
+
+def test_reports_about_an_earlier_offer_do_not_end_the_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stalled coordinator publishes the earlier rollout just before the command asks for the reports."""
+    monkeypatch.setattr("time.sleep", Mock())
+    monkeypatch.setattr("nodebake.agent.update.coordinator.publish", Mock())
+    outdated = MachineReport(replace(OFFER, started=0.5).attempt_id, Phase.DONE)
+    refused = MachineReport(OFFER.attempt_id, Phase.REFUSED)
+    offline = MachineReport(phase=Phase.OFFLINE)
+    answers = [{"worker-1": asdict(report), "worker-2": asdict(offline)} for report in (outdated, refused)]
+    reports = command._wait_until_prepared(Mock(read=lambda: OFFER), Mock(call=Mock(side_effect=answers)), OFFER)
+    assert reports == {"worker-1": refused, "worker-2": offline}
