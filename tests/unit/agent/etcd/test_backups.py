@@ -207,6 +207,7 @@ def test_copies_still_expire_after_the_clock_was_set_back() -> None:
 
 def test_status_warns_when_uploads_stop_without_an_error(tmp_path: Path) -> None:
     system = System(tmp_path)
+    write_atomic(system.path(paths.BACKUP_TARGET), "")
     write_atomic(system.path(paths.UPLOAD_RESULT), f'{{"newest": "{Backup(0, START, 1, False).name}"}}')
     assert backup_target.state(system, START + 2 * TIMER)[1] == []
     assert "has uploaded no etcd backup since 2027-01-01" in backup_target.state(system, START + DAY)[1][0]

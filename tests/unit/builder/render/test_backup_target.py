@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.etcd.backup_target import mount_point
+from nodebake.agent.etcd.backup_target import mount_point, state
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import rollback
@@ -112,3 +113,13 @@ def test_a_rollback_keeps_the_path_for_a_unit_whose_target_was_not_listed(tmp_pa
     listing.write_text("".join(line for line in lines if paths.BACKUP_TARGET not in line))
     newest = generation(tmp_path / "newest", BackupTarget("/mnt/backups"))
     assert mount_point(rollback.stage(previous, newest, tmp_path / "staged").node_files) == old_path
+
+
+def test_status_asks_for_an_update_after_a_rollback_to_a_removed_bucket(tmp_path: Path) -> None:
+    bucket = cluster_files.load(tmp_path, cluster_file(tmp_path, BUCKET)).backup_target
+    previous = generation(tmp_path / "previous", bucket)
+    newest = generation(tmp_path / "newest", None)
+    restored = rollback.stage(previous, newest, tmp_path / "staged").node_files
+    assert not restored.exists(paths.BACKUP_TARGET)
+    _, [warning] = state(restored, datetime.now(UTC))
+    assert "rollback" in warning and "update the cluster" in warning
