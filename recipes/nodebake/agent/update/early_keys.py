@@ -20,8 +20,7 @@ log = logging.getLogger(__name__)
 def problem(system: System, keys: Keys, cluster: Finished | None) -> str:
     """Return a problem if a new control plane would write Secrets or tokens that other API servers reject, or "".
 
-    etcd's record alone cannot decide, because it also has older keys after an old backup was restored. For the same
-    reason, a peer that is off holds nothing back: it may be lost for good.
+    etcd's record alone cannot decide, because it also has older keys after an old backup was restored.
     """
     recorded = cluster.keys if cluster else Keys()
     if keys.number <= recorded.number + 1 or not system.exists(paths.NEW_MACHINE):
@@ -30,10 +29,11 @@ def problem(system: System, keys: Keys, cluster: Finished | None) -> str:
 
     context = client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY)
     for peer in offers.control_planes(system, identity.identity(system), context):
-        if _may_reject(peer, keys, recorded):
+        if _may_reject(peer, keys, recorded, is_bootstrap=cluster is None):
             return (
                 f"the API server is out of service: the control plane {peer.address} has not confirmed that it accepts"
-                " this machine's new keys. If you are restoring a site, apply the same bundles there."
+                " this machine's new keys. Power on that control plane."
+                " If you are restoring a site, apply the same bundles there."
                 " Otherwise, if this persists, reinstall this machine from an ISO for the cluster's current"
                 f" round (round=0 before the update). See {paths.RUNBOOK}/replace-the-clusters-keys.md"
             )
@@ -48,11 +48,11 @@ def _serves_api(peer: Client) -> bool:
         return False
 
 
-def _may_reject(peer: Client, keys: Keys, recorded: Keys) -> bool:
+def _may_reject(peer: Client, keys: Keys, recorded: Keys, *, is_bootstrap: bool) -> bool:
     try:
         number = int(peer.call("GET", "/update/key-round"))
     except ContentError as error:
         log.debug("cannot ask the control plane %s for its round of the key rotation: %s", peer.address, error)
-        return _serves_api(peer)
+        return not is_bootstrap or _serves_api(peer)  # a new cluster may start with a missing machine
     # A stopped API server can start at any moment, unless etcd's record holds it back.
     return keys.number > number + 1 and (number >= recorded.number or _serves_api(peer))

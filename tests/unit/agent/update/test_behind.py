@@ -16,7 +16,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head
-from nodebake.agent.update import behind
+from nodebake.agent.update import behind, early_keys
 from nodebake.agent.update.behind import Installed, reason
 from nodebake.agent.update.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
@@ -82,7 +82,8 @@ def test_only_the_clusters_own_state_is_installed(
         pytest.param(True, 0, False, True, id="a peer that is held back for its retired keys"),
         pytest.param(True, ContentError("no answer"), True, False, id="a serving peer with unknown keys"),
         pytest.param(True, 6, True, True, id="an old backup"),
-        pytest.param(True, ContentError("no answer"), False, True, id="no other control plane"),
+        pytest.param(True, ContentError("no answer"), False, False, id="a peer that is off"),
+        pytest.param(False, ContentError("no answer"), False, True, id="the first machine after a power cut"),
         pytest.param(False, 3, True, True, id="a survivor beside an old ISO"),
     ],
 )
@@ -115,3 +116,23 @@ def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
     catch_up = CatchUp(system, Machine(node="control-1", role="control-plane"), Mock())
     catch_up.reconcile()
     assert ("round=" in catch_up.problem) == system.exists(paths.NEW_MACHINE) == (not may_serve)
+
+
+@pytest.mark.parametrize(
+    ("peer_count", "cluster"),
+    [
+        pytest.param(0, Finished(Generation(1), Keys(), {}), id="the only control plane, with an old backup"),
+        pytest.param(2, Finished(Generation(4), Keys(["first"]), {}), id="a backup with the current keys"),
+        pytest.param(2, None, id="a new cluster"),
+    ],
+)
+def test_a_new_control_plane_may_start_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, peer_count: int, cluster: Finished | None
+) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.NEW_MACHINE), "")
+    peers = [Mock(call=Mock(side_effect=ContentError("no answer")))] * peer_count
+    monkeypatch.setattr("nodebake.agent.update.offers.control_planes", Mock(return_value=peers))
+    monkeypatch.setattr("ssl.create_default_context", Mock())
+    monkeypatch.setattr("socket.create_connection", Mock(side_effect=OSError))
+    assert early_keys.problem(system, Keys(["first"]), cluster) == ""
