@@ -106,7 +106,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     workers = len(os.sched_getaffinity(0)) + 1
     if selects_built_tests(config):
         return min(workers, 6)  # each worker needs several gigabytes on the disk
-    is_quick = config.option.markexpr in config.getini("addopts")
+    is_quick = config.option.markexpr in config.getini("addopts") or config.option.markexpr == "slow"
     return workers if is_quick else 0
 
 

@@ -14,7 +14,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: python3 -m venv .venv && .venv/bin/pip install -e '.[test]'
+      - run: python3 -m venv .venv && .venv/bin/pip install -e '.[docs]'
       - run: .ci/docs build/site
       - uses: actions/upload-pages-artifact@v4
         with:

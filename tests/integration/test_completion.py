@@ -64,6 +64,7 @@ def test_the_candidates_follow_the_command_and_the_cluster_file(site: Path) -> N
     assert not list(site.glob("*.secrets"))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("shell", ["bash --norc", pytest.param("zsh -f", marks=pytest.mark.needs("zsh"))])
 def test_tab_completes_an_argument_a_file_and_a_machine(site: Path, shell: str) -> None:

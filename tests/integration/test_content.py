@@ -641,6 +641,7 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     assert reasons == {"worker-1": "a b", "control-2": "a b"}
 
 
+@pytest.mark.slow
 def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: Path, file: Path) -> None:
     cluster = on_loopback(samples.ha())
     plane = Layout(tmp_path / "plane", cluster, cluster.control_planes[0])

@@ -392,6 +392,7 @@ def test_a_revocation_ends_the_rights_of_an_open_connection(start: Start, admini
 # ---- the whole service
 
 
+@pytest.mark.slow
 def test_payload_downloads_are_limited_for_each_address_and_in_total(plane: Layout) -> None:
     payload = bytes(32 << 20)  # more than the kernel's buffers take
     digest = hashlib.sha256(payload).hexdigest()

@@ -404,6 +404,7 @@ def test_a_damaged_config_map_is_ignored(changes: Json) -> None:
     assert_config_map_is_ignored(changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["inventory.json.gz", "refused.json.gz"])
 def test_a_config_map_with_a_gzip_bomb_is_ignored(key: str) -> None:
     assert_config_map_is_ignored({"binaryData": {key: bomb()}})

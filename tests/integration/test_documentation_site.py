@@ -10,11 +10,13 @@ import threading
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.support import browser
+from tests.support.needs import unavailable
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("chromium")]
 
@@ -32,6 +34,8 @@ class SameOriginHandler(SimpleHTTPRequestHandler):
 @pytest.fixture(scope="module")
 def site(module_path: Path) -> Iterator[str]:
     """Build and serve the site, and return its URL."""
+    if find_spec("sphinx") is None:
+        unavailable("this test needs Sphinx: run .venv/bin/pip install -e '.[docs]'")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     subprocess.run([ROOT / ".ci/docs", module_path], env=os.environ | {"PATH": path}, check=True)
     (module_path / "foreign.html").write_text('<script src="https://cdn.example/script.js"></script>')

@@ -185,6 +185,7 @@ def work_dir(tmp_path: Path) -> Path:
     return tmp_path / "work"
 
 
+@pytest.mark.slow
 @few
 @given(data=tarballs())
 def test_any_release_archive_is_unpacked_safely(data: bytes, work_dir: Path) -> None:

@@ -569,6 +569,7 @@ def test_each_text_of_the_harmless_file_is_unique(name: str, harmless: dict[str,
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "loc"), SLOTS)
 def test_any_text_in_a_field(name: str, loc: Loc, harmless: dict[str, Harmless]) -> None:
     before = harmless[name]
@@ -600,6 +601,7 @@ FIELDS: tuple[Loc, ...] = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("word", sorted(set(WORDS)))
 def test_words_with_a_special_meaning(word: str, harmless: dict[str, Harmless]) -> None:
     """The word is in all fields that accept it at the same time."""
@@ -715,6 +717,7 @@ NOT_QUOTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", UNCHECKED)
 def test_templates_quote_text_that_no_rule_has_checked(old: str, harmless: dict[str, Harmless]) -> None:
     """Templates do not depend on the rules of the cluster file: text that they cannot write is an error."""

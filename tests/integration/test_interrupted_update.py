@@ -15,6 +15,7 @@ from nodebake.protocol.paths import INSTALLED, PENDING_ARTIFACT
 from tests.support.machine import Killed, Machine, power_failure, without_host
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["b", "c"])
 def test_an_installation_can_be_interrupted_at_each_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str

@@ -275,6 +275,7 @@ def well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]
 # ---- which machine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [samples.ha, samples.external_etcd, samples.balanced, samples.single])
 def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, parts: artifacts.Parts) -> None:
     cluster = make()
@@ -814,6 +815,7 @@ def test_status_warns_before_certificates_expire(
     }
 
 
+@pytest.mark.slow
 def test_status_lists_every_certificate(tmp_path: Path, parts: artifacts.Parts, well: Callable[..., None]) -> None:
     """This includes the kubelet's own certificates. Status also shows until when the machine can join."""
     machines = []
@@ -1026,6 +1028,7 @@ def spoil_missing(path: Path) -> None:
     path.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "spoil", [spoil_bytes, spoil_text, spoil_empty, spoil_folder, spoil_circle, spoil_fifo, spoil_missing]
 )

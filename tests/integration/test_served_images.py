@@ -198,6 +198,7 @@ def test_the_same_archives_are_baked_and_added(plane: Layout, tmp_path: Path, co
     assert baking.value.problem.partition(": ")[2] in str(adding.value)
 
 
+@pytest.mark.slow
 def test_a_compressed_archive_is_read_twice_however_many_layers_it_has(plane: Layout, tmp_path: Path) -> None:
     def bytes_read() -> int:
         return int(Path("/proc/thread-self/io").read_text().split()[1])

@@ -309,6 +309,7 @@ def changed_bytes(data: bytes, positions: Iterable[int], path: Path) -> Iterator
         yield position
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["seeds/worker-1", "seeds/worker-2", "payloads/payloads", "boot-amd64/boot", "update-7"]
 )

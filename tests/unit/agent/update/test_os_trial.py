@@ -309,6 +309,7 @@ def test_a_failed_trial_ends_in_the_old_slot_until_the_next_attempt(server: Serv
     assert server.follow(replace(ASSIGNED, attempt=1)).phase == Phase.DONE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unhealthy_release", ["", "new"])
 def test_a_power_cut_at_any_step_leaves_all_of_the_update_or_nothing(server: Server, unhealthy_release: str) -> None:
     server.node.unhealthy_release = unhealthy_release

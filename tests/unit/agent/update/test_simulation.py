@@ -30,6 +30,7 @@ def simulate(seeds: range, restarts: Restarts = None) -> set[RolloutState]:
     return states
 
 
+@pytest.mark.slow
 def test_the_invariants_hold_in_200_histories() -> None:
     assert simulate(QUICK) == set(RolloutState)
 

@@ -144,6 +144,7 @@ def expected(cluster: Cluster, node: Node) -> set[tuple[str, str]]:
     return host | (member if node.role == "etcd" else set())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make", [samples.balanced, samples.external_etcd, samples.single], ids=lambda make: make.__name__
 )
@@ -338,6 +339,7 @@ def test_secrets_in_the_documents_of_a_seed_are_found(ha: BuildHost) -> None:
         ha.audit.seed({**documents, "user-data": documents["user-data"] + b"# " + secret}, worker)
 
 
+@pytest.mark.slow
 def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artifacts.Parts, tmp_path: Path) -> None:
     def shortest_time(workers: int) -> float:
         """Return the shortest CPU time, in seconds, that the check of a worker takes."""

@@ -58,6 +58,7 @@ WRAPPED: dict[str, Callable[[bytes], bytes]] = {
 wrapped = pytest.mark.parametrize("wrap", WRAPPED.values(), ids=WRAPPED)
 
 
+@pytest.mark.slow
 @wrapped
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
 @pytest.mark.parametrize("kind", KEYS)

@@ -970,6 +970,7 @@ VALUES = st.recursive(
 PATHS = [path for path, _ in clusterfile._keys(clusterfile.ClusterFile, ())]
 
 
+@pytest.mark.slow
 @settings(max_examples=250)
 @given(values=st.dictionaries(st.sampled_from(PATHS), VALUES, max_size=6))
 def test_any_values_under_known_keys(values: dict[tuple[str, ...], Any], tmp_path: Path) -> None:

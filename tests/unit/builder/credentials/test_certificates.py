@@ -139,6 +139,7 @@ def test_external_etcd_machines_have_three_certificates(tmp_path: Path) -> None:
 # --- checked by openssl
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_type", ["ecdsa-p256", "ecdsa-p384", "rsa-2048"])
 def test_openssl_accepts_each_certificate_only_for_its_purpose(key_type: KeyType, tmp_path: Path) -> None:
     cluster = samples.single()

@@ -298,6 +298,7 @@ def test_other_plain_files_beside_the_encrypted_file_are_kept(directory: Path, i
     assert files(directory) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["encrypt", "decrypt", "generate"])
 def test_a_killed_process_loses_no_secret(
     directory: Path, identity: Path, command: str, monkeypatch: pytest.MonkeyPatch

@@ -339,6 +339,7 @@ def no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
 
 
+@pytest.mark.slow
 def test_a_killed_first_build_is_continued(directory: Path, no_sync: None) -> None:
     cluster = samples.single()
     copies = copies_at_each_step(directory, lambda: store.open(directory, cluster, now=NOW))

@@ -136,6 +136,7 @@ def test_the_relay_copies_data_in_both_directions(relayed: socket.socket) -> Non
     assert b"".join(iter(lambda: relayed.recv(1 << 16), b"")) == b"received " + sent
 
 
+@pytest.mark.slow
 def test_the_relay_keeps_idle_connections_open(relayed: socket.socket) -> None:
     """A Kubernetes watch may be silent for longer than the relay's connection timeout."""
     relayed.sendall(b"a")

@@ -27,6 +27,7 @@ METALLB = PINNED["metallb"]
 ALL_HOSTS = {*CDNS, "get.helm.sh"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arch", ["amd64", "arm64"])
 def test_every_component_has_a_release(hosts: ReleaseHosts, tmp_path: Path, arch: Arch) -> None:
     for name, component in PINNED.items():

@@ -248,6 +248,7 @@ def test_git_cannot_merge_two_branches_that_have_both_built(host: Host) -> None:
     assert re.search(r"ha\.history:\d+:1: .*two branches.*\n.*take history, secret store and lock", str(caught.value))
 
 
+@pytest.mark.slow
 def test_a_hundred_generations_of_5000_machines_stay_under_10_mb(host: Host) -> None:
     """Each generation changes every worker."""
     text = (FILE + POOL).replace("192.168.10.0/24", "192.168.0.0/16").replace("count: 3", "count: 4999")

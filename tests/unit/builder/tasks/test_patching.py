@@ -43,6 +43,7 @@ def publish(hosts: ReleaseHosts, name: str, version: str) -> None:
     hosts.publish(name, version, {file: f"{file} {version}".encode() for file in PINNED[name].files or [name]})
 
 
+@pytest.mark.slow
 def test_every_component_gets_the_version_of_the_cluster_file(hosts: ReleaseHosts, tmp_path: Path) -> None:
     versions = {name: f"{series}.99" for name, series in SERIES.items()} | {"traefik": "v3.7.99"}
     build = create_build(tmp_path, versions, EVERYTHING)
@@ -86,6 +87,7 @@ def test_no_checksum_comes_over_plain_http(hosts: ReleaseHosts, tmp_path: Path, 
     assert not host.choices.path.exists()
 
 
+@pytest.mark.slow
 def test_outdated_lists_the_newest_patch_releases(hosts: ReleaseHosts, tmp_path: Path) -> None:
     build = create_build(tmp_path, {"runc": "v1.5.0", "pause": "3.10"})
     newer = [("runc", "v1.5.1"), ("runc", "v1.5.4"), ("runc", "v1.6.0"), ("pause", "3.10.1")]

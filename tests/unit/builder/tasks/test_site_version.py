@@ -41,6 +41,7 @@ def test_only_an_older_nodebake_refuses_a_site(built: str, running: str, is_refu
             site_version.check(file, {"libc6"})
 
 
+@pytest.mark.slow
 def test_the_refusal_precedes_changes_of_the_site_and_errors_about_new_keys(tmp_path: Path) -> None:
     project = copy_project(tmp_path)
     build = build_with("99.0", project.clusters)

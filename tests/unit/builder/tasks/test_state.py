@@ -64,6 +64,7 @@ def test_all_tasks_can_be_forgotten(state: State) -> None:
     assert stored_tasks(state) == set()
 
 
+@pytest.mark.slow
 def test_a_task_begins_after_a_slow_commit(state: State) -> None:
     with closing(sqlite3.connect(state.name, check_same_thread=False)) as committer:
         committer.execute("insert into doit values ('first', '{}')")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 import os, signal, sys
 from types import FrameType
@@ -42,6 +44,7 @@ for calls in range(1, 400, 7):
 """
 
 
+@pytest.mark.slow
 def test_a_pool_of_processes_ends_after_an_interrupt_at_any_moment() -> None:
     limited = ["timeout", "--signal=KILL", "60", sys.executable, "-c", SCRIPT]  # seconds; it kills all processes
     done = subprocess.run(limited, capture_output=True, text=True)

@@ -31,6 +31,7 @@ def search_from(seed: int, kind: type[World] = World) -> None:
     run_histories(range(seed, seed + 5000), kind)
 
 
+@pytest.mark.slow
 def test_no_history_breaks_an_invariant() -> None:
     writes, recoveries = map(sum, zip(*run_histories(range(200)), strict=True))
     assert writes > 500 and recoveries > 100, "the histories exercise too little"
