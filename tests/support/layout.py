@@ -147,8 +147,8 @@ class Layout:
         return self.root / name.lstrip("/")
 
     def moved(self, text: str) -> str:
-        text = text.replace('CURRENT_PAYLOAD = "', f'CURRENT_PAYLOAD = "{self.root}')  # in the agent's paths.py
-        return _PATHS.sub(rf"{self.root}/\1", text).replace("127.0.0.1", self.localhost)
+        text = _PATHS.sub(rf"{self.root}/\1", text).replace("127.0.0.1", self.localhost)
+        return text.replace('CURRENT_PAYLOAD = "', f'CURRENT_PAYLOAD = "{self.root}')  # in the agent's paths.py
 
     @property
     def environment(self) -> dict[str, str]:
