@@ -16,6 +16,7 @@ from nodebake.builder.tasks.commands.result import Result
 from nodebake.builder.tasks.commands.validate import Check, Programs, run_checks
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.installation import RECIPES
 from nodebake.builder.util.warnings import BakeWarning
 from tests.support.build_host import FILE, Host
 
@@ -98,3 +99,10 @@ def test_a_mistake_fails_a_check_that_lacks_a_program(host: Host) -> None:
 
     result = run_checks(host.create_build(host.file("ha.yaml")), [Check("flags", refuse, lambda _: ["etcd"])])
     assert failed(result) == ["flags (not in the cache: etcd)"] and len(result.errors) == 1
+
+
+def test_a_warning_in_a_site_names_the_installed_page(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = host.create_build(host.file("ha.yaml"))
+    monkeypatch.chdir(host.root)
+    check = Check("page", lambda *_: [BakeWarning("page", "see recipes/docs/README.md")])
+    assert f"warning: see {RECIPES}/docs/README.md [page]" in run_checks(build, [check]).text

@@ -18,6 +18,7 @@ from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.tasks.commands.result import Result
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.tables import table
 
 
@@ -52,7 +53,7 @@ def outdated(build: Build, words: Sequence[str]) -> Result:
         raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")
     statuses, errors = _components(build)
     lines = [table([("COMPONENT", "VERSION", "NEWEST PATCH", "SETTING"), *map(_row, statuses)])]
-    lines += [f"warning: {warning}" for warning in advisories.warnings(build.cluster)]
+    lines += [warning_line(warning) for warning in advisories.warnings(build.cluster)]
     packages = None
     try:
         updates = list(_debian_updates(build))

@@ -32,6 +32,7 @@ from nodebake.builder.tasks.commands.result import Result, single_errors
 from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.completeness import all_manifests
 from nodebake.builder.util.errors import BakeError, printable
+from nodebake.builder.util.progress import warning_line
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.tables import table
 
@@ -155,12 +156,13 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
         outcomes.append({"name": check.name, "status": status, "missing_programs": missing})
         reason = f" (not in the cache: {', '.join(missing)})" if missing else ""
         rows.append((status, f"{check.name}{reason}"))
-    warnings = [printable(str(warning)) for warning in log.select(acknowledged=False)]
+    warnings = log.select(acknowledged=False)
     lines = [table(rows)]
-    lines += [f"warning: {warning}" for warning in warnings]
+    lines += [warning_line(warning) for warning in warnings]
     if any(outcome["missing_programs"] for outcome in outcomes):
         lines.append("A build fetches the missing binaries and runs these checks.")
-    return Result("\n".join(lines), {"checks": outcomes, "warnings": warnings}, list(errors.values()))
+    document = {"checks": outcomes, "warnings": [printable(str(warning)) for warning in warnings]}
+    return Result("\n".join(lines), document, list(errors.values()))
 
 
 def _cached(build: Build, names: Sequence[str]) -> Programs:
