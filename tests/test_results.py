@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support import results
 from tests.support.results import NEVER, ROOT
 
@@ -39,11 +41,13 @@ def run_pytest(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str
     return subprocess.run(command, cwd=folder, capture_output=True, text=True)
 
 
-def test_the_table_has_a_row_for_each_test_of_the_lab() -> None:
+@pytest.mark.slow
+def test_the_table_has_a_row_for_each_long_test() -> None:
     """To update the rows: pytest --collect-only --record"""
-    output = run_pytest(ROOT, "--collect-only", "-m", "lab", "tests/lab").stdout
+    output = run_pytest(ROOT, "--collect-only", "-m", "long").stdout
+    output += run_pytest(ROOT, "--collect-only", "-m", "lab", "tests/lab").stdout
     collected = {line for line in output.splitlines() if "::" in line}
-    assert collected == {test for test in results.read() if test.startswith("tests/lab/")} != set()
+    assert collected == set(results.read()) != set()
 
 
 def test_no_document_cites_a_test_that_has_never_passed() -> None:

@@ -27,7 +27,6 @@ SITUATIONS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sites", [4, pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])])
 def test_the_cluster_only_fast_forwards_and_removes_only_with_consent(
     tmp_path: Path, sites: int, monkeypatch: pytest.MonkeyPatch
