@@ -82,9 +82,9 @@ def time_left(done: int, total: int | None, elapsed: float) -> str:
         elapsed: Seconds since the step began.
 
     Returns:
-        Text such as ", about 3 min left". Empty if less than a minute is left, or if there is no estimate yet.
+        Text such as ", about 3 min left". Empty if less than a minute is left, and during the first 10 s or 1%.
     """
-    if not done or not total or elapsed < 10:
+    if not total or done < total / 100 or elapsed < 10:
         return ""
     minutes = elapsed * (total - done) / done / 60
     return f", about {minutes:.0f} min left" if minutes >= 1 else ""

@@ -62,7 +62,8 @@ def test_portions() -> None:
         (100, 400, 60.0, ", about 3 min left"),
         (390, 400, 60.0, ""),
         (0, 400, 60.0, ""),
-        (1, 400, 1.0, ""),  # too early to say
+        (100, 40_000, 60.0, ""),  # the start of a step says little about its speed
+        (10, 400, 9.0, ""),  # too early to say
         (100, None, 60.0, ""),
     ],
 )
