@@ -112,7 +112,7 @@ class World:
         self.rafts: dict[str, Raft] = {}
         self.acknowledged: set[int] = set()
         self.given_up: set[int] = set()  # writes whose loss an operator has confirmed
-        self.destroyed: set[int] = set()  # writes that a fault has taken from the last member that had them
+        self.destroyed: set[int] = set()  # writes that a fault has taken from the last member that could read them
         self.named: dict[str, int] = {}  # cluster ID -> highest revision that an operator has given up
         self.recoveries = 0
 
@@ -354,7 +354,8 @@ class World:
         self.cut_power(machine)
         writes = set(machine.folder.writes)
         machine.folder = replacement
-        self.destroyed |= writes.difference(*(other.folder.writes for other in self.machines.values()))
+        readable = [other.folder.writes for other in self.machines.values() if not other.folder.is_damaged]
+        self.destroyed |= writes.difference(*readable)
 
     def reinstall(self, machine: Machine) -> None:
         """Give a machine a new disk, and any ISO that was ever built for it."""

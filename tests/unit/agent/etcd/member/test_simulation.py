@@ -44,6 +44,18 @@ def test_none_of_100_000_histories_breaks_an_invariant(first: int) -> None:
     assert len(run_histories(range(first, first + 20_000))) == 20_000
 
 
+def test_the_simulation_excuses_a_lost_write_only_when_no_readable_copy_is_left() -> None:
+    world = World(0)
+    assert world.settle()
+    last, *others = world.machines.values()
+    world.write(last)
+    for machine in others:
+        world.damage(machine)
+    assert others and world.acknowledged and not world.destroyed
+    world.reinstall(last)
+    assert world.destroyed == world.acknowledged
+
+
 def test_the_simulation_finds_a_wrong_founding_that_keeps_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     prevails = decide._prevails
     monkeypatch.setattr(decide, "_prevails", lambda *pair: any(side.replaces for side in pair) and prevails(*pair))
