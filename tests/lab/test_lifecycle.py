@@ -170,7 +170,7 @@ def replace_a_disk(site: Site) -> None:
     lab.wait(lambda: releases(lab)["control-1"] == releases(lab)["control-2"], BOOT, "control-1 has the new payload")
     plane.wait(partial(plane.run, "nodebake status >&2"), BOOT, "the machine is healthy")
 
-    assert "installs generation" in plane.run("journalctl -u nodebake-update").stdout
+    assert "this machine is behind" in plane.run("journalctl -u nodebake-update").stdout
     lab.wait(lambda: len(voting_members(lab)) == 3, 60, "three members of etcd vote")
     assert len(voting_members(lab) - old_members) == 1
 

@@ -87,7 +87,7 @@ def test_a_control_plane_from_its_first_iso_gets_the_new_keys_from_its_peers(bak
         plane.power_on()
 
         wait_healthy(plane)
-        assert "installs generation" in plane.run("journalctl -u nodebake-update").stdout
+        assert "this machine is behind" in plane.run("journalctl -u nodebake-update").stdout
         assert is_accepted(lab, new_token, context) and not is_accepted(lab, old_token, context)
         assert lab.kubectl("get", "secret/new", "-ojsonpath={.data.key}", context).stdout == "dmFsdWU="
 
