@@ -360,7 +360,10 @@ class World:
     def reinstall(self, machine: Machine) -> None:
         """Give a machine a new disk, and any ISO that was ever built for it."""
         self.destroy(machine, self.new_folder())
+        archived = {write for folder in machine.archive.values() for write in folder.writes}
         machine.archive = {}
+        folders = [folder for other in self.machines.values() for folder in (other.folder, *other.archive.values())]
+        self.destroyed |= archived.difference(*(folder.writes for folder in folders if not folder.is_damaged))
         machine.remembered = ""
         generations = [number for number, roster in self.rosters.items() if machine.name in roster]
         machine.generation = self.random.choice(generations)

@@ -56,6 +56,20 @@ def test_the_simulation_excuses_a_lost_write_only_when_no_readable_copy_is_left(
     assert world.destroyed == world.acknowledged
 
 
+def test_the_simulation_excuses_data_that_was_set_aside_only_when_its_last_disk_is_replaced() -> None:
+    world = World(0)
+    assert world.settle()
+    last, *others = world.machines.values()
+    world.write(last)
+    for machine in (last, *others):
+        world.replace_folder(machine, world.new_folder())
+    for machine in others:
+        world.reinstall(machine)
+    assert others and world.acknowledged and not world.destroyed
+    world.reinstall(last)
+    assert world.destroyed == world.acknowledged
+
+
 def test_the_simulation_finds_a_wrong_founding_that_keeps_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     prevails = decide._prevails
     monkeypatch.setattr(decide, "_prevails", lambda *pair: any(side.replaces for side in pair) and prevails(*pair))
