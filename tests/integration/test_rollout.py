@@ -5,6 +5,7 @@ There are no kubelets and no controllers of Kubernetes. The tests create the pod
 
 from __future__ import annotations
 
+import re
 import ssl
 import time
 from collections.abc import Iterator
@@ -25,7 +26,16 @@ from nodebake.agent.update import commit, drain, key_rotation, probe, transition
 from nodebake.agent.update.coordinator import Coordinator
 from nodebake.agent.update.rollout_configmap import RolloutConfigMap
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.rollout import CONFIG_MAP, PROBE, PROBE_LABEL, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rollout import (
+    CONFIG_MAP,
+    PROBE,
+    PROBE_LABEL,
+    Assignment,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+)
 from nodebake.protocol.rotation import SERVICE_ACCOUNT, Keys, RotationStep
 from nodebake.protocol.types import Json
 from tests.support import samples
@@ -133,6 +143,20 @@ def test_a_drain_ends_although_a_pod_that_tolerates_the_cordon_comes_back(cluste
             cluster.add_pod(f"operator-{number}", "worker-1", "ReplicaSet/operator")
     assert cluster.rollout.message == "activating the update on worker-1"
     assert len(cluster.pods() - {"agent", "operator-0"}) == 1
+
+
+def test_the_nodes_of_a_batch_share_one_wait_for_the_watch_cache(cluster: Cluster) -> None:
+    def consistent_reads() -> int:
+        pattern = r'apiserver_watch_cache_consistent_read_total\{.*resource="pods".*\} (\d+)'
+        return sum(map(int, re.findall(pattern, cluster.admin.text("/metrics"))))
+
+    cluster.store(replace(STARTED, assignments=dict.fromkeys(WORKERS, Assignment.DRAIN)))
+    before = consistent_reads()
+    for name in WORKERS:
+        cluster.add_pod(f"new-on-{name}", name)
+    cluster.reconcile(1)
+    assert consistent_reads() - before == 1
+    assert (cluster.pods(), cluster.cordoned()) == (set(), set(WORKERS))
 
 
 def test_the_next_drain_waits_for_the_evicted_replica_also_under_a_new_leader(cluster: Cluster) -> None:

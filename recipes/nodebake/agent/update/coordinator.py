@@ -234,14 +234,15 @@ class Coordinator:
         )
 
     def _drain(self, rollout: Rollout, seen: Observation) -> Observation:
+        for name in self._within_step(rollout.assigned(Assignment.DRAIN) - self._drains.keys()):
+            self._drains[name] = drain.NodeDrain(self._api, name)
+        version = drain.pods_version(self._api)
         results = {}
         workloads: dict[str, int] = {}
-        for name in self._within_step(rollout.assigned(Assignment.DRAIN)):
-            if name not in self._drains:
-                self._drains[name] = drain.NodeDrain(self._api, name)
+        for name in self._within_step(self._drains):
             is_forced = rollout.is_forced and name in rollout.blocked_drains
             results[name] = self._drains[name].step(
-                rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots
+                version, rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots
             )
             workloads = self._drains[name].workloads | workloads
         return replace(seen, drains=results, new_workloads=workloads)

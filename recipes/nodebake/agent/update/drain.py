@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 _STATE_ANNOTATION = "nodebake.local/update"
 _CORDONED_ANNOTATION = "nodebake.local/cordoned"  # the rollout has cordoned the Node, and not an administrator
 _ZONE_LABEL = "topology.kubernetes.io/zone"
+_NO_PODS = "/api/v1/namespaces/kube-node-lease/pods"  # a cheap list; all lists of pods have the same version
 _UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
 _WORKLOAD_RESOURCES = {("apps/v1", "ReplicaSet"): "replicasets", ("apps/v1", "StatefulSet"): "statefulsets"}
 _OBJECT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
@@ -30,7 +31,7 @@ _FORCED_WAIT_S = 45  # a pod that is still there afterwards has no working kubel
 class NodeDrain:
     """The drain of one Node.
 
-    Like `kubectl drain`, it evicts the pods that the Node has when it is cordoned. A pod that tolerates the cordon may
+    Like `kubectl drain`, it evicts the pods that the Node has in the first step. A pod that tolerates the cordon may
     come back at once, and evicting that pod too would never end. Static pods and pods of DaemonSets stay.
 
     Args:
@@ -38,30 +39,31 @@ class NodeDrain:
         name: Name of the Node, which is cordoned now.
 
     Attributes:
-        workloads: The workloads that have pods on the Node, like Rollout.workloads.
+        workloads: The workloads that have pods on the Node, like Rollout.workloads. The first step finds them.
     """
 
     def __init__(self, api: Api, name: str) -> None:
         self._api = api
         self._name = name
         self._forced_at: dict[str, float] = {}  # UID of a pod -> monotonic time of its first forced step
+        self._uids: set[str] | None = None  # of the pods to evict
+        self.workloads: dict[str, int] = {}
         _annotate(api, name, "draining", cordon=True)
-        pods = [pod for pod in self._pods() if _owner(pod).get("kind") not in ("DaemonSet", "Node")]
-        self._uids = {pod["metadata"]["uid"] for pod in pods}
-        keys = dict.fromkeys(_workload_key(pod) for pod in pods if not _is_nodebakes(pod))
-        self.workloads = {key: _replicas(api, key)[0] for key in keys if key}
 
-    def step(self, stored_workloads: Mapping[str, int], *, is_forced: bool = False, reboots: bool = False) -> str:
+    def step(
+        self, version: str, stored_workloads: Mapping[str, int], *, is_forced: bool = False, reboots: bool = False
+    ) -> str:
         """Request the eviction of the remaining pods. Return what the drain waits for, or "" if it is complete.
 
         Args:
+            version: From pods_version(), after the cordon and the previous step.
             stored_workloads: Rollout.workloads. Nothing is evicted until another leader could wait for its return.
             is_forced: Delete the pods, whatever their disruption budgets and grace periods say. Wait only briefly.
             reboots: The machine will restart, so that pods which stay would not keep running.
         """
+        pods = self._remaining_pods(version)
         if self.workloads.keys() - stored_workloads.keys() and len(stored_workloads) < MAX_WORKLOADS:
             return "recording the workloads that have pods on the Node"
-        pods = [pod for pod in self._pods() if pod["metadata"]["uid"] in self._uids] if self._uids else []
         terminating = ""
         refusal = ""
         for pod in pods:
@@ -77,9 +79,19 @@ class NodeDrain:
                 refusal = _remove_pod(self._api, metadata, is_forced=is_forced) or refusal
         return refusal or terminating
 
-    def _pods(self) -> list[Json]:
+    def _remaining_pods(self, version: str) -> list[Json]:
+        """Return the pods that still have to leave. The first call chooses them."""
+        if self._uids == set():
+            return []
         selector = f"spec.nodeName={self._name},{_UNFINISHED}"
-        return list(self._api.items("/api/v1/pods", accept=METADATA_LIST, fieldSelector=selector))
+        query = {"fieldSelector": selector, "resourceVersion": version, "resourceVersionMatch": "NotOlderThan"}
+        pods = self._api.call("GET", "/api/v1/pods", query=query, accept=METADATA_LIST)["items"] or ()
+        if self._uids is None:
+            pods = [pod for pod in pods if _owner(pod).get("kind") not in ("DaemonSet", "Node")]
+            keys = dict.fromkeys(_workload_key(pod) for pod in pods if not _is_nodebakes(pod))
+            self.workloads = {key: _replicas(self._api, key)[0] for key in keys if key}
+            self._uids = {pod["metadata"]["uid"] for pod in pods}
+        return [pod for pod in pods if pod["metadata"]["uid"] in self._uids]
 
     def _is_stuck(self, metadata: Json) -> bool:
         """Return whether a pod has been terminating for too long since a forced drain first saw it."""
@@ -98,6 +110,16 @@ class NodeDrain:
         }
         has_unscheduled_replica = "" in nodes
         return nodes <= {self._name, ""} and (has_unscheduled_replica or (_is_dns(pod) and not reboots))
+
+
+def pods_version(api: Api) -> str:
+    """Return the current resourceVersion of the list of pods.
+
+    Such a consistent read waits up to 100 ms for the API server's watch cache (KEP-2340). A list that only has to be as
+    new as this version does not wait, so the Nodes of a batch share one wait.
+    """
+    pods = api.call("GET", _NO_PODS, query={"limit": "1"}, accept=METADATA_LIST)
+    return str(pods["metadata"]["resourceVersion"])
 
 
 def release(api: Api, name: str, outcome: str) -> None:

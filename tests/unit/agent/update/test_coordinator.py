@@ -67,6 +67,9 @@ class Cluster:
                 self.node["metadata"]["annotations"] |= body["metadata"]["annotations"]
                 self.node["spec"] |= body["spec"]
             return self.node
+        if path.endswith("/pods"):
+            version = "cordoned" if self.node["spec"].get("unschedulable") else "schedulable"
+            return {"metadata": {"resourceVersion": version}, "items": None}
         raise AssertionError(path)
 
     def items(self, path: str, **options: object) -> list[object]:
@@ -104,6 +107,16 @@ def test_the_leader_drains_activates_and_uncordons_a_worker(cluster: Cluster) ->
     reconcile(cluster, 5)
     assert cluster.rollout.message == "finished" and not cluster.node["spec"]["unschedulable"]
     assert cluster.node["metadata"]["annotations"]["nodebake.local/update"].startswith("done: update to generation 7")
+
+
+def test_a_drain_sees_every_pod_that_arrived_before_the_cordon(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spy = Mock(wraps=cluster.call)
+    monkeypatch.setattr(cluster, "call", spy)
+    reconcile(cluster, 2)
+    [query] = [call.kwargs["query"] for call in spy.call_args_list if call.args[1] == "/api/v1/pods"]
+    assert (query["resourceVersionMatch"], query["resourceVersion"]) == ("NotOlderThan", "cordoned")
 
 
 def test_the_last_message_names_what_was_not_removed(cluster: Cluster) -> None:
