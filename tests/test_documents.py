@@ -11,6 +11,8 @@ import pytest
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.tasks.arguments import ARGUMENTS
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
+from nodebake.protocol.versions import NODEBAKE_VERSION
+from tests.lab import previous_release
 from tests.support import command_reference
 from tests.support.runbook import DOCS, REFERENCE, RUNBOOK, steps
 
@@ -180,3 +182,13 @@ def test_each_procedure_of_the_runbook_is_listed_and_has_a_test() -> None:
     pages = [page.stem for page in RUNBOOK.glob("[a-z]*.md")]
     assert pages and [page for page in pages if f"({page}.md)" not in index] == []
     assert [page for page in pages if steps(page) and f'"{page}"' not in tests] == []
+
+
+def test_the_changelog_the_readme_and_the_life_test_follow_the_version() -> None:
+    """If this fails, a step of .github/RELEASING.md is missing."""
+    sections = dict(re.findall(r"^## (\S+) \((.+)\)$", CHANGELOG.read_text(), re.MULTILINE))
+    current, previous, *_ = [*sections, "0.1.0"]  # 0.1.0 was never released
+    released = sections[current] != "unreleased"
+    assert (current if released else f"{current}.dev0") == NODEBAKE_VERSION
+    assert f"[Version {current if released else previous}]" in (ROOT / "README.md").read_text()
+    assert previous == previous_release.VERSION
