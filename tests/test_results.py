@@ -62,6 +62,7 @@ def test_no_document_cites_a_test_that_has_never_passed() -> None:
     assert [(path.name, name) for path in documents for name in names if name in path.read_text()] == []
 
 
+@pytest.mark.slow
 def test_only_passes_of_committed_code_are_recorded(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_sample.py").write_text(TESTS)

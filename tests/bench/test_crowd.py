@@ -16,6 +16,7 @@ def what_the_lab_needs() -> None:
         unavailable(str(error))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [Way("at once", 0, 0), Way("spread, to one that takes one", 1, 1)])
 def test_all_get_their_payload(way: Way) -> None:
     result = crowd.run(way, 6, 2_000_000, 3)

@@ -73,6 +73,7 @@ def archive(tmp_path: Path) -> Path:
     return write_image(tmp_path / "app.tar", "ghcr.io/team/app:1", {"data": tmp_path / "data"})
 
 
+@pytest.mark.slow
 def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path) -> None:
     first, second, third = planes
     with pytest.raises(ContentError, match="only this control plane has a copy"):
@@ -290,6 +291,7 @@ def test_a_failed_download_is_not_repeated_at_each_pull(tmp_path: Path, monkeypa
         assert peer.stream.call_count == downloads and "SHA-256" in replication.problems["bundle"]
 
 
+@pytest.mark.slow
 def test_a_control_plane_without_room_is_reported(tmp_path: Path, archive: Path) -> None:
     cluster = on_loopback(samples.ha())
     first, second, full = (Layout(tmp_path / node.name, cluster, node, tmp_path) for node in cluster.control_planes)
@@ -357,6 +359,7 @@ def test_a_damaged_blob_is_copied_again(planes: list[Layout], archive: Path) -> 
             assert client(first, NODE).send("GET", path) == intact
 
 
+@pytest.mark.slow
 def test_a_damaged_blob_without_a_copy_is_reported(tmp_path: Path, archive: Path) -> None:
     """No client asks for the blobs: the service finds the damage by itself."""
     cluster = on_loopback(samples.single())

@@ -169,6 +169,7 @@ def chunk(content: bytes) -> bytes:
 # ---- connections
 
 
+@pytest.mark.slow
 def test_silent_clients_do_not_delay_others(start: Start) -> None:
     clients = start()
     for number in range(100):
@@ -229,6 +230,7 @@ def test_an_administrator_may_send_slowly(start: Start) -> None:
     assert exchange(connection, GET[5:])[0] == 200
 
 
+@pytest.mark.slow
 def test_an_administrator_may_not_stay_idle(start: Start) -> None:
     """This limit replaces the limit of the handshake."""
     connection = start(idle_s=3).tls(ADMIN)
@@ -236,6 +238,7 @@ def test_an_administrator_may_not_stay_idle(start: Start) -> None:
     assert b"200" not in read_until_closed(connection)
 
 
+@pytest.mark.slow
 def test_a_client_that_does_not_read_loses_its_connection(start: Start) -> None:
     clients = start(idle_s=3, connections_per_address=1)
     connection = clients.tls()

@@ -104,6 +104,7 @@ def test_no_plain_tarball_travels_with_an_encrypted_iso(build: Build) -> None:
     assert [path.name for path in seeds.deliverables(build.cluster.node("control-1"))] == ["control-1.iso"]
 
 
+@pytest.mark.slow
 def test_the_reviewer_finds_each_manipulation(build: Build, tmp_path: Path) -> None:
     (tmp_path / "other-kind").write_bytes(manifests.signed(manifest.ManifestKind.SEED, [], build.secrets))
     manipulations = {

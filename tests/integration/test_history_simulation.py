@@ -27,7 +27,10 @@ SITUATIONS = {
 }
 
 
-@pytest.mark.parametrize("sites", [4, pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])])
+@pytest.mark.parametrize(
+    "sites",
+    [pytest.param(4, marks=pytest.mark.slow), pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])],
+)
 def test_the_cluster_only_fast_forwards_and_removes_only_with_consent(
     tmp_path: Path, sites: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -198,6 +198,7 @@ def test_any_release_archive_is_unpacked_safely(data: bytes, work_dir: Path) -> 
     assert kept <= {"sha256", "temp"}
 
 
+@pytest.mark.slow
 @few
 @given(data=tarballs())
 def test_any_image_archive_is_accepted_or_rejected(data: bytes, work_dir: Path) -> None:

@@ -629,6 +629,7 @@ def as_read(tree: Any) -> Any:
     return tree if isinstance(tree, str) else json.dumps(tree)
 
 
+@pytest.mark.slow
 @settings(max_examples=80, database=None)
 @given(data=st.data())
 def test_any_text_without_quotes(data: st.DataObject, harmless: dict[str, Harmless]) -> None:

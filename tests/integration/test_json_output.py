@@ -25,6 +25,7 @@ def test_a_valid_cluster_file_passes_and_gets_no_store_and_no_lock_file(host: Bu
     assert [path.name for path in host.file.parent.glob("*site*")] == ["site.yaml"]
 
 
+@pytest.mark.slow
 def test_an_invalid_cluster_file_is_reported_as_json(host: BuildHost) -> None:
     host.file.write_text(f"{FILE}maxPod: 90\n")
     code, document = host.json("validate")
@@ -33,6 +34,7 @@ def test_an_invalid_cluster_file_is_reported_as_json(host: BuildHost) -> None:
     assert "maxPod" in error["problem"] and "Did you mean kubelet.maxPods?" in error["remedy"]
 
 
+@pytest.mark.slow
 def test_info_describes_a_machine_without_keys(host: BuildHost) -> None:
     code, document = host.json("info", "control-1")
     [machine] = document["machines"]
@@ -40,11 +42,13 @@ def test_info_describes_a_machine_without_keys(host: BuildHost) -> None:
     assert (machine["addresses"], machine["seed"], machine["certificates"]) == (["192.168.10.11"], None, None)
 
 
+@pytest.mark.slow
 def test_validate_ignores_a_key_in_the_home_of_an_unknown_user(host: BuildHost) -> None:
     code, document = host.json("validate", "key=~.config/store.key")
     assert (code, document["errors"]) == (0, [])
 
 
+@pytest.mark.slow
 def test_validate_after_a_task_is_not_called_a_typing_mistake(host: BuildHost) -> None:
     output = host.doit("schema", "validate", fails=True)
     assert "run doit validate by itself" in output

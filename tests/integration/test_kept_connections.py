@@ -99,6 +99,7 @@ def socket_of(worker: Client) -> ssl.SSLSocket:
     return worker._kept.sock
 
 
+@pytest.mark.slow
 def test_kept_connections_need_no_handshake_and_no_thread(start: Start, plane: Layout) -> None:
     server = start()
     threads = threading.active_count()

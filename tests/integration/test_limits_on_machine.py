@@ -465,6 +465,7 @@ def test_an_account_without_rights_writes_little_to_the_log(stand: Stand) -> Non
     assert max(len(json.dumps(event)) for event in logged(stand, user)) < 2500
 
 
+@pytest.mark.slow
 def test_rejected_requests_do_not_flush_the_second_log(tmp_path: Path) -> None:
     log = tmp_path / "audit.log"
     copy = tmp_path / "kept-audit.log"

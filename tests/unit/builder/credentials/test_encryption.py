@@ -186,6 +186,7 @@ def fast_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pyrage.passphrase, "decrypt", decrypt)
 
 
+@pytest.mark.slow
 def test_a_file_can_contain_the_passphrase(directory: Path, tmp_path: Path) -> None:
     """This test uses age's real encryption, which takes seconds."""
     secrets = store.open(directory, CLUSTER, now=NOW)

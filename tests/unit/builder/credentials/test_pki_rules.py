@@ -78,6 +78,7 @@ def baked(cluster: Cluster, secrets: Secrets) -> Iterator[tuple[str, bytes]]:
     yield "admin.conf", embedded(certificates.admin_conf(cluster, secrets, "admin"), "certificate")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "key_type"),
     [*((kind, "ecdsa-p256") for kind in CLUSTERS), ("one machine", "ecdsa-p384"), ("one machine", "rsa-2048")],
@@ -97,6 +98,7 @@ def test_baked_certificates_follow_rfc_5280(kind: str, key_type: KeyType, tmp_pa
     assert {place: problems for place, pem in checked.items() if (problems := findings(pem))} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_type", ["ecdsa-p256", "rsa-2048"])
 def test_the_controllers_own_certificate_follows_rfc_5280(key_type: KeyType, tmp_path: Path) -> None:
     cluster = replace(samples.single(), key_type=key_type)

@@ -48,6 +48,7 @@ def connect(authority: str, server: store.Secrets, client: store.Secrets, folder
     handshake(pairs[0], pairs[1], server_ca=trusted[1], client_ca=trusted[0], name="localhost", tmp_path=folder)
 
 
+@pytest.mark.slow
 def test_neighbouring_rounds_accept_each_other(rounds: list[store.Secrets], tmp_path: Path) -> None:
     for writer, reader in (order for pair in pairwise(rounds) for order in permutations(pair)):
         for authority in CONNECTIONS:

@@ -350,6 +350,7 @@ def test_a_killed_first_build_is_continued(directory: Path, no_sync: None) -> No
     assert len(copies) > 30
 
 
+@pytest.mark.slow
 def test_adding_a_machine_is_continued_after_a_kill(directory: Path, no_sync: None) -> None:
     cluster = samples.single()
     larger = with_new_machines(cluster)

@@ -74,6 +74,7 @@ def test_a_page_without_a_checksum_is_refused(server: Server, build_host: BuildH
         binaries.obtain(KUBERNETES, "amd64", build_host)
 
 
+@pytest.mark.slow
 def test_the_lock_file_and_upstreams_checksum_must_agree(server: Server, build_host: BuildHost) -> None:
     binaries.obtain(KUBERNETES, "amd64", build_host)
     shutil.rmtree(build_host.cache.root)

@@ -171,6 +171,7 @@ def test_a_host_that_keeps_failing_is_not_contacted_again(build_host: BuildHost,
     assert len(server.requests) == QUICK.attempts
 
 
+@pytest.mark.slow
 def test_a_stalled_connection_is_dropped_and_resumed(build_host: BuildHost, server: Server) -> None:
     build_host.retries = replace(QUICK, read=3)
     resumed = threading.Event()
