@@ -187,7 +187,7 @@ def test_each_procedure_of_the_runbook_is_listed_and_has_a_test() -> None:
 def test_the_changelog_the_readme_and_the_life_test_follow_the_version() -> None:
     """If this fails, a step of .github/RELEASING.md is missing."""
     sections = dict(re.findall(r"^## (\S+) \((.+)\)$", CHANGELOG.read_text(), re.MULTILINE))
-    current, previous, *_ = [*sections, "0.1.0"]  # 0.1.0 was never released
+    current, previous, *_ = sections
     released = sections[current] != "unreleased"
     assert (current if released else f"{current}.dev0") == NODEBAKE_VERSION
     assert f"[Version {current if released else previous}]" in (ROOT / "README.md").read_text()

@@ -14,8 +14,8 @@ import pytest
 from tests.conftest import ROOT, Project
 
 # The last step of a release changes both: see .github/RELEASING.md.
-COMMIT = "ccf1a139bd77e27a63ade1628444e8a30ea37179"
-VERSION = "0.1.0"
+COMMIT = "5f6797d0148332e33fa95c9ecba6bffbf1884692"
+VERSION = "0.2.0"
 
 _SOURCES = ("dodo.py", "overlays", "pyproject.toml", "recipes/docs", "recipes/nodebake")
 # These come from the working tree. Older components would have to be compiled, and a container cannot update its
