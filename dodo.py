@@ -7,10 +7,10 @@ cluster file as the default.
 
 from functools import partial
 
+from nodebake.builder.commands.lab import LabCommands
+from nodebake.builder.commands.main import finish
 from nodebake.builder.sources import host_requirements
 from nodebake.builder.tasks.arguments import read_build, requested_machines, wants_debian_updates
-from nodebake.builder.tasks.commands.lab import LabCommands
-from nodebake.builder.tasks.commands.main import finish
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
 from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.tasks.doit_plugin.loader import argument

@@ -25,11 +25,11 @@ from hypothesis import HealthCheck, settings
 
 from nodebake.agent.host.log import AGENT_LOGGER
 from nodebake.builder.formats import squashfs
+from nodebake.builder.site import lock_file, ownership
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.records import read_fetched
-from nodebake.builder.tasks import lock_file, ownership
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile

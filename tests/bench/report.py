@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
 
-from nodebake.builder.tasks import history
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.site import history
+from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.report import Report
 from tests.bench import scale, table
 from tests.bench.measure import Goal, Run

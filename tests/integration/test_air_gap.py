@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 from debian.debian_support import Version
 
+from nodebake.builder.site import lock_file
 from nodebake.builder.sources import wheels
 from nodebake.builder.sources.debian.versions import debian_versions
-from nodebake.builder.tasks import lock_file
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import os_image
 from tests.conftest import REMEMBERED, ROOT, copy_project

@@ -31,12 +31,12 @@ from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Arch, Cluster, Node
 from nodebake.builder.model.files import USERS, Fetched, File, Image
 from nodebake.builder.render.overlays import CURRENT
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.sources.records import read_fetched, read_images
 from nodebake.builder.tasks import nodefiles
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from nodebake.builder.commands.bump import pins_as_text, replace_files
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.golang import find_go
-from nodebake.builder.tasks.commands.bump import pins_as_text, replace_files
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import Project, copy_project
 from tests.support.certificates import private_ca

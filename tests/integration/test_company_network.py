@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, images
 from nodebake.builder.sources.download import fetch
 from nodebake.builder.sources.http_client import Unreachable
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from tests.support import upstream

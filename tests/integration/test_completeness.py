@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.tasks.commands.validate import run_checks
 from nodebake.builder.tasks.steps.completeness import ObjectsCheck, SystemCheck
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from tests.conftest import Project, copy_project

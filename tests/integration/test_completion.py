@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.tasks.commands.new import create_site
+from nodebake.builder.commands.new import create_site
 
 CANDIDATES = {
     "doit no": ["node", "node:"],

@@ -19,16 +19,16 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.builder.clusterfile import local_packages
+from nodebake.builder.commands import outdated
+from nodebake.builder.commands.result import Result
 from nodebake.builder.model.cluster import Cluster, DownloadHost
 from nodebake.builder.model.files import Origin
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, mirrors, packages, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.download import WrongBytes
 from nodebake.builder.sources.http_client import NotServed
-from nodebake.builder.tasks.commands import outdated
-from nodebake.builder.tasks.commands.result import Result
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile

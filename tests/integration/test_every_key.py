@@ -12,11 +12,11 @@ import pytest
 
 from nodebake.builder.checks import changes
 from nodebake.builder.clusterfile import schema, validation
+from nodebake.builder.commands import diff
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.history import History
-from nodebake.builder.tasks import facts
-from nodebake.builder.tasks.commands import diff
-from nodebake.builder.tasks.last_build import LastBuild
+from nodebake.builder.site import facts
+from nodebake.builder.site.last_build import LastBuild
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import charts, company_ca, samples
 from tests.support.build_host import NOW, Host
@@ -190,7 +190,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 EXEMPT = {
     "acknowledgedWarnings": "only concerns the build host",
     "apiVersion": "has only one value",
-    "name": "another name is another cluster: see tests/unit/builder/tasks/test_ownership.py",
+    "name": "another name is another cluster: see tests/unit/builder/site/test_ownership.py",
     "kubernetes.etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",
     "nodes.extraNetworks.firstAddress": "is never valid",
     "pools.extraNetworks.address": "is never valid",

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 from doit.task import Stream, dict_to_task
 
+from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.render import overlays
+from nodebake.builder.site import handover
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.tasks import handover
-from nodebake.builder.tasks.commands.verify import Verifier
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.doit_plugin.tasks import Task, task, tasks
 from nodebake.builder.tasks.steps.admin import AdminFiles, Schema
 from nodebake.builder.tasks.steps.machines import Seeds

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.tasks.commands.new import create_site
+from nodebake.builder.commands.new import create_site
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 # Start doit as its script does, once for each command line. One process saves the time for the imports.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.tasks import inputs
+from nodebake.builder.site import inputs
 from tests.support.history_simulation import Site
 
 SITUATIONS = {

@@ -16,11 +16,11 @@ import pytest
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.seed import installer_settings
+from nodebake.builder.commands import main
+from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.credentials import passphrases, recovery, store
 from nodebake.builder.formats import iso
-from nodebake.builder.tasks.commands import main
-from nodebake.builder.tasks.commands.verify import Verifier
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.installer import encryption, passphrase
 from nodebake.installer.console import Console

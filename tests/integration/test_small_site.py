@@ -11,8 +11,8 @@ import yaml
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts.charts import RELEASES
 from nodebake.builder.checks import closure
+from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.tasks import nodefiles
-from nodebake.builder.tasks.commands.validate import run_checks
 from nodebake.builder.tasks.prepare import prepare_build
 from tests.support import artifacts, charts, samples
 from tests.support.build_host import Host

@@ -19,14 +19,14 @@ from nodebake.builder.artifacts import disk, seed, update
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.operating_system.media import BootFiles
+from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.formats import targz
 from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.tasks.commands.verify import Verifier
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file

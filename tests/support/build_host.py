@@ -11,10 +11,10 @@ from typing import Any
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.credentials import store
+from nodebake.builder.site import history, lock_file
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian.apt import Deb
-from nodebake.builder.tasks import history, lock_file
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.progress import Lines
 

@@ -16,8 +16,8 @@ from functools import cache
 from pathlib import Path
 
 from nodebake.agent.cli import parser as agent_parser
+from nodebake.builder.commands.new import SETTINGS
 from nodebake.builder.tasks.arguments import ARGUMENTS
-from nodebake.builder.tasks.commands.new import SETTINGS
 
 ROOT = Path(__file__).parents[2]
 FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"

@@ -19,9 +19,9 @@ import pyrage
 import pytest
 
 from nodebake.agent.update import transitions
+from nodebake.builder.commands import main
 from nodebake.builder.credentials import encryption
-from nodebake.builder.tasks import history
-from nodebake.builder.tasks.commands import main
+from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import consent, descent
 from nodebake.protocol.descent import Head

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from xml.etree import ElementTree
 
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.util import atomic

@@ -15,12 +15,12 @@ from nodebake.builder.credentials import store
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.model.cluster import Node, Source
 from nodebake.builder.model.history import ID_DIGITS
+from nodebake.builder.site import lock_file, ownership, site_version
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.paths import BUILD
+from nodebake.builder.site.shared_cache import DOWNLOADS
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.tasks import lock_file, ownership, site_version
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.doit_plugin.loader import Loader, argument, check_argument_names, requested_names
-from nodebake.builder.tasks.paths import BUILD
-from nodebake.builder.tasks.shared_cache import DOWNLOADS
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import for_this_terminal
 from nodebake.protocol.generation import Generation

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import datetime
 
 from nodebake.builder.checks import effect, prerequisites
-from nodebake.builder.tasks.context import Build
-from nodebake.builder.tasks.fingerprint import digest
-from nodebake.builder.tasks.inputs import declared_state
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.fingerprint import digest
+from nodebake.builder.site.inputs import declared_state
 from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warnings import BakeWarning
 

@@ -15,11 +15,11 @@ from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, LoadBalancer, LogCollector, Role
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import images
 from nodebake.builder.sources.debian import apt, packages, runtime, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Topic
 

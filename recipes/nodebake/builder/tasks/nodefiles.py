@@ -16,9 +16,9 @@ from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
+from nodebake.builder.site import history
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, definitions, records
-from nodebake.builder.tasks import history
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.generation import Lineage

@@ -7,8 +7,9 @@ import shutil
 from pathlib import Path
 
 from nodebake.builder.checks import advisories
-from nodebake.builder.tasks import cluster_warnings, history, secret_files
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.site import history, secret_files
+from nodebake.builder.site.context import Build
+from nodebake.builder.tasks import cluster_warnings
 from nodebake.builder.tasks.steps.admin import admin_files
 from nodebake.builder.util.warnings import BakeWarning
 

@@ -11,8 +11,8 @@ from nodebake.builder.artifacts import payload
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.kubernetes import minor_version
 from nodebake.builder.render import objects, operator_objects
+from nodebake.builder.site.outline import outline
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.tasks.outline import outline
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import versions
 from tests.support import samples

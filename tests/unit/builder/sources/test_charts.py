@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, images
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 from tests.support.charts import publish_image, upload

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from doit.task import Stream, dict_to_task
 
-from nodebake.builder.tasks.commands.main import finish
-from nodebake.builder.tasks.commands.validate import run_checks
+from nodebake.builder.commands.main import finish
+from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.tasks.doit_plugin.tasks import task
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util.installation import PACKAGE, RECIPES

@@ -15,11 +15,11 @@ from doit.cmd_base import DoitCmdBase
 from doit.cmd_clean import Clean as DoitClean
 from doit.exceptions import InvalidCommand
 
-from nodebake.builder.tasks.commands import export, main, outdated
-from nodebake.builder.tasks.commands.result import Result, error_document, single_errors
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.commands import export, main, outdated
+from nodebake.builder.commands.result import Result, error_document, single_errors
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.paths import BUILD
 from nodebake.builder.tasks.doit_plugin.errors import without_traceback
-from nodebake.builder.tasks.paths import BUILD
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.locks import locked
 

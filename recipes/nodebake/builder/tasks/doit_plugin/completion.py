@@ -19,8 +19,8 @@ from doit.cmd_base import Command
 from doit.exceptions import InvalidCommand
 from doit.loader import load_tasks
 
+from nodebake.builder.commands.new import SETTINGS
 from nodebake.builder.tasks.arguments import ARGUMENTS
-from nodebake.builder.tasks.commands.new import SETTINGS
 from nodebake.builder.tasks.doit_plugin.loader import Loader
 from nodebake.builder.util.errors import BakeError
 

@@ -20,7 +20,7 @@ class New(Command):  # type: ignore[misc]
 
     @property
     def doc_description(self) -> str:
-        from nodebake.builder.tasks.commands.new import SETTINGS
+        from nodebake.builder.commands.new import SETTINGS
         from nodebake.protocol.tables import table
 
         arguments = table([setting.help for setting in SETTINGS], indent=2)
@@ -32,7 +32,7 @@ class New(Command):  # type: ignore[misc]
         return describe(self)
 
     def parse_execute(self, in_args: list[str]) -> int:
-        from nodebake.builder.tasks.commands.new import SETTINGS, create_site
+        from nodebake.builder.commands.new import SETTINGS, create_site
         from nodebake.builder.tasks.doit_plugin.errors import without_traceback
         from nodebake.builder.tasks.doit_plugin.loader import argument, check_argument_names
         from nodebake.builder.util.errors import BakeError

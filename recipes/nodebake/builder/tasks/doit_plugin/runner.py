@@ -16,11 +16,11 @@ from doit.exceptions import InvalidTask
 from doit.reporter import ConsoleReporter
 from doit.runner import Runner as DoitRunner
 
+from nodebake.builder.site.paths import BUILD
 from nodebake.builder.tasks.doit_plugin.commands import build_lock
 from nodebake.builder.tasks.doit_plugin.errors import error_message, without_traceback
 from nodebake.builder.tasks.doit_plugin.state import Checker, State
 from nodebake.builder.tasks.doit_plugin.tasks import PARALLEL
-from nodebake.builder.tasks.paths import BUILD
 from nodebake.builder.util.atomic import defer_syncs, pending_syncs
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.interrupts import safe_interrupts

@@ -8,8 +8,8 @@ from typing import Any, NoReturn
 
 from doit import doit_cmd
 
+from nodebake.builder.site.shared_cache import link_shared_cache
 from nodebake.builder.tasks.doit_plugin.main import Main, ensure_main
-from nodebake.builder.tasks.shared_cache import link_shared_cache
 from nodebake.builder.util.installation import PROJECT
 
 

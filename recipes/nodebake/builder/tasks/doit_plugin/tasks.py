@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 from doit.exceptions import TaskFailed
 
-from nodebake.builder.tasks import handover
+from nodebake.builder.site import handover
+from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.tasks.doit_plugin.errors import error_message
-from nodebake.builder.tasks.fingerprint import digest
 from nodebake.builder.tasks.steps.step import Step
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of

@@ -10,9 +10,9 @@ from nodebake.builder.artifacts import node, trust
 from nodebake.builder.clusterfile import schema
 from nodebake.builder.credentials import certificates
 from nodebake.builder.render import overlays
-from nodebake.builder.tasks import inputs
-from nodebake.builder.tasks.context import Build
-from nodebake.builder.tasks.inputs import digest_of_overlays
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.inputs import digest_of_overlays
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.media import BootFiles
 from nodebake.builder.model.cluster import Arch
-from nodebake.builder.tasks import inputs
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.tasks.steps.step import ArchitectureStep
 from nodebake.builder.util import atomic

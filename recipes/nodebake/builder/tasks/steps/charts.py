@@ -11,9 +11,9 @@ from typing import Any
 from nodebake.builder.addons import HELM
 from nodebake.builder.checks import charts as chart_checks
 from nodebake.builder.model.files import NamedImage
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, records
-from nodebake.builder.tasks import inputs
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic

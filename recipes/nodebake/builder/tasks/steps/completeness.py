@@ -12,12 +12,12 @@ from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import operator_objects
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.charts import Charts, examine
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.tasks.steps.settings import native_programs

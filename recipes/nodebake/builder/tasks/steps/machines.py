@@ -9,7 +9,7 @@ from pathlib import Path
 from nodebake.builder.artifacts import node, seed
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Node
-from nodebake.builder.tasks import history, inputs
+from nodebake.builder.site import history, inputs
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.boot_media import boot_files
 from nodebake.builder.tasks.steps.step import MachineStep

@@ -10,9 +10,9 @@ from nodebake.builder.artifacts import sbom
 from nodebake.builder.artifacts.operating_system import image
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.model.cluster import Arch, Node
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.debian import metadata
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.step import ArchitectureStep
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError

@@ -18,12 +18,12 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render import overlays
+from nodebake.builder.site.fingerprint import digest_of_files
 from nodebake.builder.sources import records
 from nodebake.builder.sources.debian import metadata, packages, runtime
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks import nodefiles
-from nodebake.builder.tasks.fingerprint import digest_of_files
 from nodebake.builder.tasks.nodefiles import built_payload
 from nodebake.builder.tasks.steps.step import ClusterStep, PayloadKey, PayloadStep
 from nodebake.builder.util import atomic

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from nodebake.builder.model.files import File
 from nodebake.builder.report import page
+from nodebake.builder.site import facts, history
+from nodebake.builder.site.fingerprint import digest_of_files
 from nodebake.builder.sources.debian.versions import security_status
-from nodebake.builder.tasks import facts, history
-from nodebake.builder.tasks.fingerprint import digest_of_files
 from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic

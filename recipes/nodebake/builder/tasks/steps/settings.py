@@ -7,11 +7,11 @@ from pathlib import Path
 
 from nodebake.builder.checks import netplan, settings
 from nodebake.builder.render import overlays
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks import inputs
-from nodebake.builder.tasks.context import Build
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warnings import BakeWarning

@@ -10,11 +10,11 @@ from typing import Any
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
+from nodebake.builder.site.fingerprint import digest_of_files, stamp
 from nodebake.builder.sources import binaries, definitions, images, records
 from nodebake.builder.sources.components import load_components, used_components, versions_of
 from nodebake.builder.sources.debian import packages, runtime
 from nodebake.builder.sources.debian.packages import Request
-from nodebake.builder.tasks.fingerprint import digest_of_files, stamp
 from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from nodebake.builder.util.installation import PACKAGE

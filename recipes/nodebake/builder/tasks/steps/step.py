@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from nodebake.builder.model.cluster import Arch, Node, Role
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.site.context import Build
 
 Key = TypeVar("Key")
 

@@ -10,8 +10,8 @@ from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation
 from nodebake.builder.model.cluster import Arch, Node
-from nodebake.builder.tasks import history
-from nodebake.builder.tasks.context import Build
+from nodebake.builder.site import history
+from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems, built_os
 from nodebake.builder.tasks.steps.step import ClusterStep

@@ -1,0 +1,134 @@
+"""Implement `doit export` and `doit import`. Neither command opens or creates the secret store."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import tarfile
+from collections.abc import Iterator, Sequence
+from datetime import UTC
+from pathlib import Path
+
+from nodebake.builder.addons import HELM
+from nodebake.builder.artifacts.operating_system import image as system_image
+from nodebake.builder.checks import advisories, named_images
+from nodebake.builder.formats.archive import Blob
+from nodebake.builder.site import secret_files
+from nodebake.builder.site.context import Build
+from nodebake.builder.sources import binaries, charts, export_file, host_requirements, images, wheels
+from nodebake.builder.sources.build_host import IMPORTED, BuildHost
+from nodebake.builder.sources.components import components_of
+from nodebake.builder.sources.debian.versions import security_status
+from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.tasks import debian_versions
+from nodebake.builder.tasks.steps.charts import examine
+from nodebake.builder.tasks.steps.settings import native_programs
+from nodebake.builder.tasks.steps.sources import Binaries
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.progress import amount
+from nodebake.protocol.manifest import Part
+
+_CHECKERS = ("kubernetes", "etcd")  # the build host runs these components to check settings and objects
+_ACCEPT_OLDER = "olderExport"  # for `doit accept=`
+
+
+def write_export(build: Build, words: Sequence[str]) -> None:
+    """Download what builds of the cluster file need, and write it into one file. Print the file's SHA-256."""
+    host = build.host
+    if words:
+        raise BakeError(
+            f"cannot export {words[0]}: this command takes no positional arguments", remedy="run doit export"
+        )
+    if host.imported:
+        remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
+        raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
+    host_requirements.check(build.cluster, host)
+    path = host.build / f"{build.cluster.name}-export.tar"
+    with host.cache.temporary_folder() as folder:
+        files = {export_file.DOWNLOADS + file.name: file for file in _downloads(build)}
+        wheels.collect(folder, host)
+        files |= {f"wheels/{file.name}": file for file in folder.iterdir()}
+        blobs = [Blob(Part(name, sha256_of(file), file.stat().st_size), file) for name, file in sorted(files.items())]
+        lock = host.choices.read()
+        manifest = export_file.Manifest(
+            created=build.now,
+            nodebake=hashlib.sha256(wheels.own_wheel()).hexdigest(),
+            lock=lock,
+            verified={(name, key) for name in lock for key in lock[name] if LockEntry(host, name, key).verified()},
+            parts=[blob.part for blob in blobs],
+        )
+        digest = export_file.write(path, manifest, blobs, host)
+    # The connected host runs no build, and inside the air gap another version would cost another trip.
+    for warning in (*advisories.warnings(build.cluster), *secret_files.warnings(build)):
+        host.progress.warn(warning)
+    print(f"Wrote {path} ({amount(path.stat().st_size, 'bytes')}). {security_status(host.choices)}")
+    print(f"Transfer its SHA-256 separately from the file: {digest}")
+
+
+def _downloads(build: Build) -> Iterator[Path]:
+    """Download and lock everything, and yield the files in the cache. The importing host builds the rest from them."""
+    cluster = build.cluster
+    host = build.host
+    files = debian_versions.packages_of_all_roles(build)
+    if native := native_arch():
+        for name in _CHECKERS:
+            files += binaries.obtain(components_of(cluster)[name], native, host)
+    chart_images = {}
+    if cluster.helm_charts:
+        yield native_programs(build, [HELM])[HELM]
+        chart_images = examine(build).images
+        yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)
+    obtained = []
+    for arch in sorted({arch for _, arch in cluster.payloads}):
+        if cluster.extra_packages or cluster.local_packages:  # inside the air gap, their errors would cost another trip
+            system_image.obtain(cluster, arch, host)
+        files += Binaries(build).obtain(arch)
+        for image in images.obtain(cluster, arch, host, (), chart_images):
+            obtained.append(image)
+            if image.archive.origin.version and not image.reference.startswith(images.OURS):  # from a registry
+                with tarfile.open(image.archive.path) as tar:
+                    yield from (host.cache.path(Path(name).name) for name in tar.getnames() if "blobs/" in name)
+    # Inside the air gap, a missing image would cost another trip.
+    for warning in named_images.check(cluster, obtained, ignored=(f"{images.OURS}/*",)):
+        host.progress.warn(warning)
+    yield from (file.path for file in files)
+
+
+def import_export(build: Build, words: Sequence[str]) -> None:
+    """Verify an export, and fill the cache from it. The lock file changes last, so a failure changes no build."""
+    host = build.host
+    if len(words) != 2 or not re.fullmatch("[0-9a-fA-F]{64}", words[1]):
+        remedy = "run doit import FILE SHA256, with the 64 digits that doit export printed"
+        raise BakeError("cannot import: specify one file and its SHA-256", remedy=remedy)
+    path = Path(words[0])
+    digest = words[1].lower()
+    try:
+        with path.open("rb") as file:
+            manifest = export_file.verify(file, digest, host)
+            created = f"{manifest.created.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+            _check(path, manifest, created, host)
+            export_file.unpack(file, manifest, host)
+    except OSError as error:
+        problem = f"cannot import this file: {error.strerror or error}"
+        raise BakeError(problem, where=path, remedy="specify a regular file that you can read") from error
+    for section, entries in manifest.lock.items():
+        for key, value in entries.items():
+            if (section, key) in manifest.verified:
+                LockEntry(host, section, key).mark_verified(value)
+    host.choices.replace({**manifest.lock, IMPORTED: {"created": created, "sha256": digest}})
+    print(f"Imported the export of {created}. {security_status(host.choices)}")
+    print(f"This site downloads nothing. Next: {'doit update' if build.ownership.id_path.exists() else 'doit'}")
+
+
+def _check(path: Path, manifest: export_file.Manifest, created: str, host: BuildHost) -> None:
+    if created < host.imported and _ACCEPT_OLDER not in host.accepted:
+        raise BakeError(
+            f"cannot import the export of {created}: this site has the newer export of {host.imported}",
+            where=path,
+            remedy=f"use the newest export. To go back, and lose security fixes, add accept={_ACCEPT_OLDER}",
+        )
+    if manifest.nodebake != hashlib.sha256(wheels.own_wheel()).hexdigest():
+        problem = "cannot import this export: another Nodebake version wrote it, and may need other downloads"
+        raise BakeError(problem, where=path, remedy=export_file.INSTALL)

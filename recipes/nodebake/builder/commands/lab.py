@@ -1,0 +1,40 @@
+"""Implement `doit lab` and `doit lab:down`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.lab import background
+from nodebake.builder.site.context import Build
+from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.protocol import os_image
+
+
+class LabCommands:
+    """Boots the cluster on this host.
+
+    Args:
+        images: A folder with more image archives to load; None if there are none.
+    """
+
+    def __init__(self, build: Build, images: str | None) -> None:
+        self._build = build
+        self._images = Path(images) if images else None
+
+    def check(self) -> None:
+        """Raise BakeError if this host cannot boot the cluster."""
+        background.check(self._build.cluster, self._images)
+
+    def up(self) -> None:
+        """Boot the cluster. With `operatingSystem.type: none`, the image stands in for the site's own Linux."""
+        build = self._build
+        cluster = build.cluster
+        with_image = replace(cluster, operating_system="debian")  # so that apt reads the index of the firmware
+        system = built_os(build, "amd64") if cluster.has_os_image else image.obtain(with_image, "amd64", build.host)
+        background.up(build.paths.folder, cluster, system.files[os_image.IMAGE].path, self._images)
+
+    def down(self) -> None:
+        self._build.ownership.check()
+        background.down(self._build.paths.folder)

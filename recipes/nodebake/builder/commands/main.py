@@ -1,0 +1,213 @@
+"""Implement the commands that run no tasks, such as `doit info`, and print the result of a build."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from nodebake.builder.checks import prerequisites
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.commands import report
+from nodebake.builder.commands.bump import change_version
+from nodebake.builder.commands.diff import describe
+from nodebake.builder.commands.result import Result, single_errors
+from nodebake.builder.commands.validate import run_checks
+from nodebake.builder.commands.verify import Verifier
+from nodebake.builder.credentials import encryption, recovery, store
+from nodebake.builder.credentials.profiles import admin_owner
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.site import handover, history, last_build, secret_files
+from nodebake.builder.site.context import Build
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.installation import runs_in_checkout
+from nodebake.builder.util.progress import warning_line
+from nodebake.protocol.rotation import KINDS
+
+
+def info(build: Build, names: Sequence[str]) -> Result:
+    """Describe the cluster, or the named machines."""
+    build = replace(build, generates=False)
+    build.ownership.require_store()
+    nodes = [build.cluster.node(name.removeprefix("node:")) for name in names]
+    text = "\n".join(report.machine(build, node) for node in nodes) or report.cluster(build)
+    return Result(text, report.document(build, nodes or build.cluster.nodes))
+
+
+def diff(build: Build, files: Sequence[str]) -> Result:
+    """Describe what would change on the machines, since the last build or since another cluster file."""
+    if len(files) > 1:
+        raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
+    build = replace(build, generates=False)
+    old_cluster = validation.load(Path(files[0]), now=build.now) if files else None
+    result = describe(build, old_cluster)
+    try:
+        if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render
+            prerequisites.check(build.cluster)
+        history.check_changes(build)
+    except BakeError as error:
+        return replace(result, errors=single_errors(error))
+    return result
+
+
+def validate(build: Build, words: Sequence[str]) -> Result:
+    """Check the cluster file and the files that it names, without secrets and without the network."""
+    if words:
+        raise BakeError(
+            f"cannot validate {words[0]}: this command takes no positional arguments",
+            remedy="run doit validate cluster=FILE",
+        )
+    return run_checks(replace(build, generates=False))
+
+
+def rekey(build: Build, names: Sequence[str]) -> None:
+    """Generate new keys, tokens and dates for machines or administrators, or new keys for the whole cluster."""
+    if not names:
+        raise BakeError(
+            "cannot rekey: no machine, administrator or key was specified",
+            remedy=f"run doit rekey NODE ..., doit rekey admin.conf, or doit rekey {' '.join(KINDS)}",
+        )
+    kinds = [kind for kind in KINDS if kind in names]
+    owners = dict.fromkeys(_owner(build.cluster, name.removeprefix("node:")) for name in names if name not in kinds)
+    build = replace(build, generates=False)
+    before = build.secrets
+    build.rekey(owners, kinds)
+    print(report.rekeyed(build, list(owners), before))
+
+
+def _owner(cluster: Cluster, word: str) -> str:
+    """Return the owner of the keys that a word refers to: a machine, or an administrator (alice or alice.conf)."""
+    is_machine = any(node.name == word for node in cluster.nodes)
+    name = word.removesuffix(".conf")
+    if not is_machine and name in cluster.admins:
+        return admin_owner(name)
+    return cluster.node(word).name
+
+
+def verify(build: Build, names: Sequence[str]) -> None:
+    """Print a line for each intact artifact.
+
+    Raises:
+        BakeErrors: With an error for each file that is not an intact artifact.
+    """
+    if not names:
+        raise BakeError("cannot verify: no file was specified", remedy="run doit verify FILE ...")
+    verifier = Verifier(replace(build, generates=False))
+    errors = list[BakeError]()
+    for name in names:
+        try:
+            print(f"{name}: {verifier.verify(Path(name))}", flush=True)
+        except BakeError as error:
+            errors.append(error)
+    if errors:
+        raise BakeErrors(errors)
+
+
+def bump(build: Build, words: Sequence[str]) -> None:
+    """Move a component to another version, and print what remains to be done."""
+    if not runs_in_checkout():
+        raise BakeError(
+            "cannot change a version in a site: doit bump changes Nodebake's source",
+            remedy="write versions: {COMPONENT: VERSION} or kubernetes: {version: VERSION} in the cluster file",
+        )
+    if len(words) != 2:
+        raise BakeError(
+            "cannot change a version: specify the component and its new version",
+            remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.4",
+        )
+    component, version = words
+    for remaining_task in change_version(component, version, build.host):
+        print(f"- {remaining_task}")
+
+
+def encrypt(build: Build, recipients: Sequence[str]) -> None:
+    """Encrypt the secret store with a passphrase, or for age recipients."""
+    _renew_store(build)
+    encryption.encrypt(build.store_dir, build.key, recipients)
+    print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plaintext files.")
+    print(
+        "Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plaintext files."
+    )
+    print("git no longer ignores the store. Commit it together with the cluster file, its ID, history and lock file.")
+    if (public := build.cluster.public_certificate) and public.key_file:
+        print(f"{public.key_file} is not encrypted. After a build, the store has a copy: remove keyFile and that file.")
+    for warning in secret_files.warnings(build):
+        build.host.progress.warn(warning)
+
+
+def decrypt(build: Build, words: Sequence[str]) -> None:
+    """Write the plain files of the secret store again."""
+    if words:
+        raise BakeError(
+            f"cannot decrypt {words[0]}: this command takes no positional arguments", remedy="run doit decrypt"
+        )
+    _renew_store(build)
+    encryption.decrypt(build.store_dir, build.key)
+    print(f"Decrypted the secret store in {build.store_dir}.")
+    print("Do not commit until you have run doit encrypt: the commit would delete the store from the repository.")
+
+
+def _renew_store(build: Build) -> None:
+    """Check the store, and give it a new revision. Otherwise a revert could bring back a removed recipient."""
+    build.ownership.require_store()
+    if secrets := store.renew_revision(build.store_dir, build.cluster, build.key, build.check_store):
+        build.ownership.claim(secrets)
+    else:
+        build.ownership.check_new()
+
+
+def reveal(build: Build, words: Sequence[str]) -> None:
+    """Print the passphrase of a machine's ISO, or the recovery key in a file."""
+    if len(words) != 1:
+        raise BakeError(
+            "cannot reveal a secret: specify one machine or one file",
+            remedy="run doit reveal NODE for the passphrase of an ISO, or doit reveal FILE for a recovery key",
+        )
+    [name] = words
+    secrets = replace(build, generates=False).secrets
+    if name in secrets.iso_passphrases:
+        print(secrets.iso_passphrases[name].decode())
+    elif any(node.name == name for node in build.cluster.nodes):
+        raise BakeError(
+            f"cannot reveal a passphrase: no ISO of {name} was built with one",
+            remedy="for a control plane or an etcd machine, set media.isoPassphrase: true, and run doit. "
+            "For the recovery key of a disk, name a copy of its recovery-key.age",
+        )
+    else:
+        print(recovery.read_key(Path(name), secrets.recovery_identity))
+
+
+def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str, str]]) -> None:
+    """Write SHA256SUMS. Print what was built, what to do next, and the open warnings.
+
+    Args:
+        selected: Names of doit tasks, such as node, node:worker-3 or disk.
+        receipts: The values of the tasks that ran or were up to date, see handover.receipt().
+    """
+    kinds = {task.partition(":")[0] for task in selected}
+    if "lab" in selected or kinds & {"node", "disk", "report", "update"}:
+        last_build.remember(build, _built_machines(build.cluster, selected))
+    current = handover.parts_in(receipts)
+    listed = handover.write(build, current) if current else {}
+    for kind, summarize in (("node", report.summary), ("disk", report.disks)):
+        if kind in kinds:
+            nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
+            print(summarize(build, nodes))
+    if "update" in selected:
+        print(report.update(build, *(path for path in build.paths.updates if path.name in current)))
+    if kinds & {"node", "disk", "update"}:
+        print(report.generation(build))
+    if listed and "lab" not in selected:
+        print(report.checksums(build, listed))
+    if warnings := build.host.progress.warning_log.select(acknowledged=False):
+        print("\nWarnings of this build. To accept one, add its [name] to acknowledgedWarnings in the cluster file.")
+        for warning in warnings:
+            print(warning_line(warning, prefix="-"))
+
+
+def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:
+    """Return the machines whose tarballs are up to date after these tasks."""
+    tasks = set(selected)
+    if tasks & {"node", "disk", "lab", "report", "update"}:
+        return cluster.nodes
+    return [node for node in cluster.nodes if {f"node:{node.name}", f"disk:{node.name}"} & tasks]

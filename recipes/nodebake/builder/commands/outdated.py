@@ -1,0 +1,119 @@
+"""Implement `doit outdated`: newer patch releases of the cluster's components, and Debian's pending updates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from debian.debian_support import Version
+
+from nodebake.builder.checks import advisories
+from nodebake.builder.commands.result import Result
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.versions import setting
+from nodebake.builder.site.context import Build
+from nodebake.builder.sources import patch_releases
+from nodebake.builder.sources.components import used_components
+from nodebake.builder.sources.debian import apt
+from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import warning_line
+from nodebake.protocol.tables import table
+
+
+class _Status(NamedTuple):
+    """One component. The fields are keys of the JSON output. `newest` is None if its source has failed."""
+
+    name: str
+    setting: str
+    version: str
+    newest: str | None
+    advisories: dict[str, str]  # ID -> the release with the fix
+
+
+class _Update(NamedTuple):
+    """A newer version of a locked Debian package. The fields are keys of the JSON output."""
+
+    name: str
+    arch: Arch
+    version: str
+    newest: str
+    security: bool  # the security archive has a version after the locked one
+
+
+def outdated(build: Build, words: Sequence[str]) -> Result:
+    """Ask all sources, also after one has failed. Neither the lock file nor the secret store is changed."""
+    if words:
+        raise BakeError(
+            f"cannot look for {words[0]}: this command takes no positional arguments", remedy="run doit outdated"
+        )
+    if build.host.imported:
+        problem = "cannot look for newer versions: this site builds from an import, and contacts no server"
+        raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")
+    statuses, errors = _components(build)
+    lines = [table([("COMPONENT", "VERSION", "NEWEST PATCH", "SETTING"), *map(_row, statuses)])]
+    lines += [warning_line(warning) for warning in advisories.warnings(build.cluster)]
+    packages = None
+    try:
+        updates = list(_debian_updates(build))
+    except BakeError as error:
+        errors.append(error)
+    else:
+        packages = [update._asdict() for update in updates]
+        lines += ["", *_describe_updates(build, updates)]
+    document = {"components": [status._asdict() for status in statuses], "packages": packages}
+    return Result("\n".join(lines), document, errors)
+
+
+def _components(build: Build) -> tuple[list[_Status], list[BakeError]]:
+    components = used_components(build.cluster)
+    arch = build.cluster.control_planes[0].arch
+    statuses = []
+    errors: dict[str, BakeError] = {}  # one for each host, because many components are on the same one
+    with build.host.progress.step("look for patch releases", len(components), "files") as advance:
+        for name, component in components.items():
+            try:
+                newest = patch_releases.newest(component, arch, build.host)
+            except BakeError as error:
+                newest = None
+                errors.setdefault(urlsplit(str(error.where)).netloc, error)
+            statuses.append(_Status(name, setting(name), component.version, newest, advisories.affecting(component)))
+            advance(len(statuses))
+    return statuses, list(errors.values())
+
+
+def _row(status: _Status) -> tuple[str, ...]:
+    if status.newest in (None, status.version):
+        return status.name, status.version, "up to date" if status.newest else "unknown", ""
+    return status.name, status.version, str(status.newest), status.setting
+
+
+def _debian_updates(build: Build) -> Iterator[_Update]:
+    all_locked = debian_versions(build.host.choices)
+    for arch in sorted({arch for _, arch in build.cluster.payloads}):
+        locked = {key.partition("/")[2]: version for key, version in all_locked.items() if key.startswith(f"{arch}/")}
+        if not locked:
+            continue
+        with apt.connect(arch, build.cluster, build.host) as archive:
+            offers = archive.offers(list(locked))
+        for name, version in sorted(locked.items()):
+            newer = [(offer, suite) for offer, suite in offers.get(name, ()) if Version(offer) > Version(version)]
+            if newer:
+                newest = max((offer for offer, _ in newer), key=Version)
+                yield _Update(name, arch, version, newest, any(suite == apt.SECURITY for _, suite in newer))
+
+
+def _describe_updates(build: Build, updates: Sequence[_Update]) -> list[str]:
+    if not debian_versions(build.host.choices):
+        return ["No Debian package is locked yet. The first build takes Debian's current versions."]
+    if not updates:
+        return ["Debian has no updates for the locked packages."]
+    rows = [
+        (f"{update.arch}/{update.name}", update.version, update.newest, "security fix" if update.security else "update")
+        for update in updates
+    ]
+    return [
+        table([("DEBIAN PACKAGE", "LOCKED", "NEWEST", "KIND"), *rows]),
+        "To apply them, run: doit update os=current",
+    ]

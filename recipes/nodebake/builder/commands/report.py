@@ -1,0 +1,522 @@
+"""Describe builds: the summaries at the end of a build, and the output of `doit info` as text and as JSON."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import datetime
+from pathlib import Path
+
+from nodebake.builder import addons
+from nodebake.builder.addons import installed
+from nodebake.builder.artifacts import disk, payload
+from nodebake.builder.artifacts.operating_system import media
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.credentials import store
+from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
+from nodebake.builder.model import sizing
+from nodebake.builder.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
+from nodebake.builder.render import operator_objects
+from nodebake.builder.report.expiry import public_chain
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.history import bundle_scope
+from nodebake.builder.sources.debian.versions import security_status
+from nodebake.builder.sources.records import read_fetched, read_images
+from nodebake.builder.tasks.steps.boot_media import BootMedia
+from nodebake.builder.util.progress import abbreviate, amount
+from nodebake.protocol.rotation import CA
+from nodebake.protocol.tables import table
+
+ROWS = 24  # machines in the largest table; a longer list is cut to half of this
+
+
+def summary(build: Build, nodes: Sequence[Node]) -> str:
+    """Describe the built machines: artifacts, sizes, sources, expiry dates, and what to do next."""
+
+    def row(node: Node) -> Sequence[str]:
+        sizes = _size(build.paths.tarball(node)), _size(build.paths.seed(node))
+        return node.name, node.role, str(node.address), node.media, *sizes, _first_expiry(build, node)
+
+    head = ("MACHINE", "ROLE", "ADDRESS", "MEDIA", "TARBALL", "SEED", "RENEW BY")
+    lines = [
+        "",
+        *_machine_table(head, nodes, row),
+        "",
+        f"Sources: {_sources(build)}",
+        security_status(build.host.choices),
+        _install_by(build, nodes),
+        _signing_key(build),
+        "",
+        *_next_steps(build),
+    ]
+    return "\n".join(lines)
+
+
+def disks(build: Build, nodes: Sequence[Node]) -> str:
+    """Describe the built disk images: their sizes, and the command that writes one to a disk."""
+
+    def row(node: Node) -> Sequence[str]:
+        image = build.paths.disk(node)
+        return node.name, _short(image), _size(image), amount(disk.size(build.paths.tarball(node)), "bytes")
+
+    lines = ["", *_machine_table(("MACHINE", "DISK IMAGE", "SIZE", "UNPACKED"), nodes, row), ""]
+    lines += [
+        security_status(build.host.choices),
+        _install_by(build, nodes),
+        "Write a disk image to a machine's disk, for example:",
+        f"  gzip -dc {_short(build.paths.disk(nodes[0]))} | sudo dd of=/dev/sdX bs=4M conv=fsync",
+        "Disk images contain secrets, like the seeds.",
+    ]
+    return "\n".join(lines)
+
+
+def update(build: Build, iso: Path, tar: Path) -> str:
+    """Describe the update bundle, and how to use it."""
+    boot = "\nWith thin media, use them together with this build's boot.iso." if BootMedia(build).keys() else ""
+    return (
+        f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
+        "Its secrets are encrypted.\n"
+        f"{security_status(build.host.choices)}\n"
+        "Next, on any one control plane: sudo nodebake update BUNDLE\n"
+        f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
+        f"{boot}\n{_media_to_keep(build, iso)}"
+    )
+
+
+def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
+    """Name the files that restore the site without the build host."""
+    names = ["each machine's newest ISO"]
+    if any(node.media == "thin" for node in build.cluster.nodes):
+        names.append("the shared ISOs of the same build")
+    names.append(bundle.name if bundle else "all later update bundles")
+    line = f"To restore the site, keep there: {', '.join(names)}, and an etcd backup."
+    if bundle is None:
+        return line
+    recorded = build.ownership.history()
+    is_complete = bundle in build.paths.update(recorded.records[-1].generation.number, is_complete=True)
+    base = bundle_scope(recorded, is_complete=is_complete).base
+    if is_complete or base == 1:
+        return f"{line}\nEarlier bundles are not needed once this update has finished."
+    return f"{line}\nKeep the earlier bundles too, unless all ISOs at the site are from generation {base} or later."
+
+
+def generation(build: Build) -> str:
+    """Name the generation that was built, and the checks that the operator has overridden for it."""
+    record = build.ownership.history().records[-1]
+    lines = [
+        f"This is {record.generation}. Commit {_short(build.ownership.history_path)}: the next build continues it."
+    ]
+    if accepted := sorted({*record.accepted, *build.host.accepted}):
+        lines.append(f"Overridden checks: accept={','.join(accepted)}")
+    return "\n".join(lines)
+
+
+def checksums(build: Build, listed: Collection[str]) -> str:
+    """Describe SHA256SUMS, which lists these paths, and name the machines whose ISOs it lacks."""
+    lines = [f"Files to hand over: {len(listed):,}, listed and signed in {_short(build.paths.checksums[0])}."]
+    if build.paths.report.name in listed:
+        lines.append(f"Open {_short(build.paths.report)} for an overview. It has no secrets.")
+    if missing := [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]:
+        lines.append(f"Not listed until you run doit: {abbreviate(missing)}.")
+    return "\n".join(lines)
+
+
+def _machine_table(head: Sequence[str], nodes: Sequence[Node], row: Callable[[Node], Sequence[str]]) -> list[str]:
+    """Return a table with one row for each machine, and a last line if the table is cut."""
+    shown = nodes if len(nodes) <= ROWS else nodes[: ROWS // 2]
+    hidden = len(nodes) - len(shown)
+    lines = [table([head, *map(row, shown)])]
+    if hidden:
+        lines.append(f"... and {hidden} more machines")
+    return lines
+
+
+def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
+    """Describe the result of `doit rekey`: new keys, objects that change in a running cluster, and the next steps.
+
+    Args:
+        owners: Names of machines, or profiles.admin_owner() of administrators.
+        before: The secrets before the command, to name the old tokens.
+    """
+    rows = []
+    changes = list[str]()
+    machines = list[str]()
+    for owner in owners:
+        node = next((node for node in build.cluster.nodes if node.name == owner), None)
+        days = [day for name, day in _expiries(build, node or owner) if not name.endswith("-ca")]
+        certificates = f"{len(days)}, until {min(days)}" if days else "-"
+        if node is None:
+            name = owner_word(owner)
+            rows.append((name, certificates, "-", "-"))
+            changes.append(f"ClusterRoleBinding nodebake:cluster-admins: names the new {name} instead of the old one")
+            continue
+        machines.append(owner)
+        token_ids = [secrets.tokens[owner].id for secrets in (before, build.secrets) if owner in secrets.tokens]
+        tokens = " -> ".join(token_ids) if node.runs_kubelet else "-"
+        rows.append((owner, certificates, tokens, _day(build.secrets.life(owner).install_by)))
+        if node.runs_kubelet:
+            changes += [f"Secret bootstrap-token-{old}: is deleted" for old in token_ids[:-1]]
+            if not node.denied:
+                changes.append(f"Secret bootstrap-token-{token_ids[-1]}: is created, unless {owner} is a Node already")
+    kinds = build.secrets.keys.kinds if build.secrets.keys != before.keys else ()
+    for kind in kinds:
+        certificates = f"until {_day(build.secrets.authorities_end)}" if kind == CA else "-"
+        rows.append((kind, certificates, "-", "-"))
+    steps = [
+        "Run doit update, or doit if the cluster is not installed yet",
+        "On any one control plane: sudo nodebake update BUNDLE",
+    ]
+    if changes:
+        changes.append("ConfigMap nodebake-inventory: gets the next generation")
+        steps[-1] += ". It changes these objects:" + "".join(f"\n       {change}" for change in changes)
+    if kinds:
+        steps.append("Only after the update has finished: replace all ISOs, and the administrators' kubeconfigs")
+    elif machines:
+        steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
+    lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
+    lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
+    lines.append(f"Back up {_short(build.store_dir)} again, and commit {_short(build.ownership.history_path)}.")
+    if machines and CA not in kinds:
+        lines.append("The machines' old certificates stay valid until they expire.")
+    if len(machines) < len(owners):
+        lines.append("The administrators' old certificates lose their permissions in step 2.")
+    return "\n".join(lines)
+
+
+def cluster(build: Build) -> str:
+    """Describe the cluster for `doit info`. Components and expiry dates are listed once it is built."""
+    cluster = build.cluster
+    roles = Counter(node.role for node in cluster.nodes)
+    members = [node.name for node in cluster.etcd_members]
+    endpoint = cluster.control_plane_endpoint or cluster.vip or "each control plane"
+    pairs = [
+        ("cluster", f"{cluster.name} ({_short(cluster.file)})"),
+        ("machines", ", ".join(f"{count} {role}" for role, count in roles.items())),
+        ("etcd", f"{cluster.etcd}: {', '.join(members)}"),
+        ("API", f"load balancer: {cluster.load_balancer}; endpoint: {endpoint}"),
+        ("networks", f"pods {cluster.pod_subnet} ({cluster.pod_network}), Services {cluster.service_subnet}"),
+        ("system", "Debian 13, installed by the ISOs" if cluster.has_os_image else "the machines' own Linux"),
+        ("add-ons", _addons(cluster)),
+        ("secret store", _short(build.store_dir)),
+        ("history", _short(build.ownership.history_path)),
+        ("lock file", _short(build.host.choices.path)),
+        *_size_of(cluster),
+        *_distribution(build),
+    ]
+    if not store.has_secrets(build.store_dir):
+        return "\n".join([table(pairs), "", "Nothing is built yet. Run doit"])
+    # Two administrators who build from copies of one secret store can compare this line.
+    history = build.ownership.history()
+    pairs.append(("generation", f"{history.newest.number} ({history.newest.digest or 'not built'})"))
+    pairs.append(("base of updates", f"generation {history.base.newest.number}"))
+    lines = [table(pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
+    lines += ["", table([("COMPONENT", "VERSION", "SOURCE"), *_components(build)])]
+    lines += ["", table([("CREDENTIAL", "OWNER", "EXPIRES"), *_credentials(build)])]
+    return "\n".join(lines)
+
+
+def document(build: Build, nodes: Sequence[Node]) -> dict[str, object]:
+    """Describe the cluster and these machines for `doit info --json`. Values that need keys are null without keys."""
+    cluster = build.cluster
+    exists = store.has_secrets(build.store_dir)
+    components = [{"name": name, "version": version, "source": source} for name, version, source in _programs(build)]
+    admins = {name: dict(_expiries(build, admin_owner(name))) if exists else None for name in cluster.admins}
+    return {
+        "name": cluster.name,
+        "id": build.secrets.cluster_id if exists else None,
+        "cluster_file": _short(cluster.file),
+        "lock_file": _short(build.host.choices.path),
+        "secret_store": _short(build.store_dir),
+        "generation": build.ownership.history().newest._asdict() if exists else None,
+        "signing_key": build.secrets.cluster_id if exists else None,
+        "components": components,
+        "admins": [{"name": name, "certificates": certificates} for name, certificates in admins.items()],
+        "machines": [_machine_document(build, node, has_secrets=exists) for node in nodes],
+    }
+
+
+def _machine_document(build: Build, node: Node, *, has_secrets: bool) -> dict[str, object]:
+    paths = {"tarball": build.paths.tarball(node), "seed": build.paths.seed(node), "disk_image": build.paths.disk(node)}
+    return {
+        "name": node.name,
+        "role": node.role,
+        "arch": node.arch,
+        "media": node.media,
+        "addresses": [str(address) for address in node.addresses],
+        "install_by": _day(build.secrets.life(node.name).install_by) if has_secrets else None,
+        "certificates": dict(_expiries(build, node)) if has_secrets else None,
+        **{kind: _short(path) if path.exists() else None for kind, path in paths.items()},
+    }
+
+
+def _addons(cluster: Cluster) -> str:
+    kept = installed(cluster, operator_objects.load(cluster.extra_objects, cluster.kubernetes))
+    providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
+    return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
+
+
+def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
+    """Describe the limits and loads that follow from the number of nodes, and the recommended machines.
+
+    recipes/docs/reference/sizes.md explains the values.
+    """
+    size = sizing.for_cluster(cluster)
+    nodes = len(cluster.kubelets)
+    lines = [
+        ("sized for", f"up to {size.workers:,} workers; each API server handles {size.requests:,} requests at a time"),
+        ("heartbeats", f"{sizing.heartbeats(nodes):,.1f} writes/s from {nodes:,} nodes"),
+    ]
+    if cluster.pod_network == "flannel" and size.workers > SCALES[0]:
+        traffic = f"{sizing.watch_bytes(nodes) / 1e6:,.0f} MB/s at {sizing.NODE_OBJECT // 1000} kB for each Node"
+        lines.append(("flannel", f"{sizing.watch_events(nodes):,.0f} events/s from all API servers, {traffic}"))
+    lines += [(f"{role} needs", str(machine)) for role, machine in sizing.machines(cluster).items()]
+    cpus, memory = sizing.WORKER_OVERHEAD
+    lines.append(("worker needs", f"{cpus} CPUs and {memory} MiB more than its pods"))
+    disk = f"one synchronous write in under {sizing.SYNC_LIMIT} ms (99th percentile); first boot measures the average"
+    return [*lines, ("etcd's disk", disk)]
+
+
+def _distribution(build: Build) -> list[tuple[str, str]]:
+    """Describe how much the payload server has to send, and how long that takes. Only built payloads are counted."""
+    paths = {(role, arch): build.paths.payload_record(role, arch) for role, arch in build.cluster.payloads}
+    built = {kind: payload.read(path, build.host.cache).size for kind, path in paths.items() if path.exists()}
+    downloads = [built.get((node.role, node.arch), 0) for node in build.cluster.fetching]
+    total = sum(downloads)
+    if not total:
+        return []
+    window = sizing.fetch_window_s(len(downloads), built.get(("worker", build.cluster.fetching[-1].arch), 0))
+    start = f"workers start within {sizing.duration(window)}" if window else "all machines start at once"
+    servers = f"{sizing.servers(total)} server{'s' if sizing.servers(total) > 1 else ''}"
+    source = build.cluster.payload_server or "the control planes"
+    slow, fast = (sizing.duration(sizing.transfer_s(total, gigabits)) for gigabits in (1, 10))
+    return [
+        ("payloads from", f"{source}: {amount(total, 'bytes')} to {len(downloads):,} machines"),
+        ("", f"{slow} at 1 Gbit/s, {fast} at 10 Gbit/s; to finish within an hour: {servers} with 1 Gbit/s; {start}"),
+    ]
+
+
+def machine(build: Build, node: Node) -> str:
+    """Describe one machine for `doit info NODE`: its settings, artifacts, components and expiry dates."""
+    pairs = [
+        ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
+        *_listed("networks", [_network(network) for network in (node.network, *node.extra_networks)]),
+        *_node_settings(node),
+        ("tarball", _file(build.paths.tarball(node))),
+        ("seed", _file(build.paths.seed(node))),
+        ("disk image", _file(build.paths.disk(node))),
+        ("starts from", _boot_source(build, node)),
+    ]
+    lines = [table(pairs)]
+    if not store.has_secrets(build.store_dir) or not build.paths.tarball(node).exists():
+        return "\n".join([*lines, "", f"Not built yet. Run doit node:{node.name}"])
+    lines += ["", _install_by(build, [node]), _signing_key(build)]
+    if credentials := [*_expiries(build, node), *_issued(build, node)]:
+        lines += ["", table([("CREDENTIAL", "EXPIRES"), *credentials])]
+    lines += ["", table([("COMPONENT", "VERSION", "SOURCE", "FILES", "SIZE"), *_contents(build, node)])]
+    return "\n".join(lines)
+
+
+def _listed(title: str, items: Sequence[str]) -> list[tuple[str, str]]:
+    """Return one row for each item. Only the first row has the title."""
+    first, *others = items or ["none"]
+    return [(title, first), *(("", item) for item in others)]
+
+
+def _network(network: Network) -> str:
+    cards = " and ".join(link.mac or f"interface {link.name}" for link in network.links)
+    settings = {
+        "through": " on ".join(network.virtual_devices),
+        "MTU": network.mtu,
+        "gateway": network.gateway,
+        "DNS": " ".join(map(str, network.nameservers)),
+        "search": " ".join(network.search),
+    }
+    parts = [f"{' '.join(map(str, network.addresses))} on {cards}"]
+    parts += [f"{name} {value}" for name, value in settings.items() if value]
+    parts += [f"route to {route.to} via {route.via}" for route in network.routes]
+    return ", ".join(parts)
+
+
+def _node_settings(node: Node) -> list[tuple[str, str]]:
+    """Return rows with the labels, taints, volumes and data disks that the cluster file gives a machine."""
+    if not node.runs_kubelet:
+        return []
+    labels = {**dict(node.labels), f"{ROLE_LABEL}{node.role}": ""}
+    if node.storage:
+        labels["node-restriction.kubernetes.io/storage"] = node.storage
+    volumes = [f"{item.name}: {item.size} at {item.path}, class {item.storage_class}" for item in node.volumes]
+    data_disks = node.system.disks if node.system else ()
+    return [
+        *_listed("labels", [f"{name}={value}" for name, value in sorted(labels.items())]),
+        *_listed("taints", node.taints),
+        *_listed("volumes", volumes),
+        *_listed("data disks", [f"{item.device}: {item.filesystem} at {item.mount_point}" for item in data_disks]),
+    ]
+
+
+def _boot_source(build: Build, node: Node) -> str:
+    if not build.cluster.has_os_image:
+        return "its own Linux"
+    return "its seed" if node.media == "full" else _short(build.paths.boot_iso(node.arch))
+
+
+def _contents(build: Build, node: Node) -> list[tuple[str, ...]]:
+    """Return (component, version, source, number of files, size) for each component in the machine's payload.
+
+    A machine with thin media gets the same payload from a server or a second volume.
+    """
+    [rows] = payload.read_record(build.paths.payload_record(node.role, node.arch), "components")
+    return [(*origin, str(count), amount(size, "bytes")) for *origin, count, size in rows]
+
+
+def _programs(build: Build) -> list[tuple[str, str, str]]:
+    """Return (name, version, source) of each component and image that was obtained for the build folder."""
+    components: set[tuple[str, str, str]] = set()
+    for record in sorted((build.paths.folder / "binaries").glob("*.json")):
+        files = [file for file in read_fetched(record) if not file.name.endswith(".json")]  # only programs
+        components |= {(file.origin.component, file.origin.version, file.origin.source) for file in files}
+    for record in sorted((build.paths.folder / "images").glob("*.json")):
+        images = read_images(record)
+        components |= {(f"image {image.reference}", "", image.archive.origin.source) for image in images}
+    for arch in {node.arch for node in build.cluster.nodes}:
+        record = build.paths.record("os", arch)
+        if build.cluster.has_os_image and record.exists():
+            components.add((f"operating system ({arch})", OsImage.from_record(read_fetched(record)).version, "debian"))
+    return sorted(components)
+
+
+def _components(build: Build) -> list[tuple[str, str, str]]:
+    """Return the rows of _programs(), and one row that counts all Debian packages."""
+    records = (build.paths.folder / "packages").glob("*.json")
+    debs = {file.name for record in records for file in read_fetched(record)[1:]}  # the first one is their contents
+    rows = _programs(build)
+    if debs:
+        rows.append((f"{len(debs)} packages", "", "debian"))
+    return rows
+
+
+def _sources(build: Build) -> str:
+    components = _components(build)
+    counted = Counter(source.partition(" (")[0] for _, _, source in components if source != "debian")
+    sources = [f"{count} from {source}" for source, count in sorted(counted.items())]
+    return ", ".join([*sources, *(f"{name} from {source}" for name, _, source in components if source == "debian")])
+
+
+def _install_by(build: Build, nodes: Sequence[Node]) -> str:
+    """Say until when these machines can be installed."""
+    dates: dict[str, list[str]] = {}
+    for node in nodes:
+        dates.setdefault(_day(build.secrets.life(node.name).install_by), []).append(node.name)
+    parts = [date if len(dates) == 1 else f"{date} ({abbreviate(names)})" for date, names in sorted(dates.items())]
+    return f"Install by {', '.join(parts)}. After that, no new cluster bootstraps, and workers need `nodebake admit`."
+
+
+def _signing_key(build: Build) -> str:
+    return f"Artifacts are signed with the key {build.secrets.cluster_id}."
+
+
+def _next_steps(build: Build) -> list[str]:
+    steps = [f"Give each machine its own ISO from {_short(build.paths.seeds)} (virtual media, USB stick or CD)."]
+    if architectures := BootMedia(build).keys():
+        isos = " or ".join(_short(build.paths.boot_iso(arch)) for arch in architectures)
+        steps.append(f"Machines with thin media boot from {isos}: in another drive, or over the network (boot.ipxe).")
+        records = filter(Path.exists, (build.paths.record("os", arch) for arch in architectures))
+        if not all(media.suits_network_boot(OsImage.from_record(read_fetched(record))) for record in records):
+            steps.append("Put boot.iso into a drive: some firmware cannot load so large an image over the network.")
+    if any(node.media == "thin" for node in build.cluster.nodes):
+        server = build.cluster.payload_server or ""
+        volume = _short(build.paths.volume)
+        if server:
+            steps.append(
+                f"Machines with thin media also need {volume}, the same for all, or download their payload "
+                f"from {server} (copy {_short(build.paths.volume.parent)} there)."
+            )
+        else:
+            steps.append(f"Attach {volume} to one control plane too. It serves the machines with thin media.")
+    if build.cluster.has_os_image:
+        system = "An empty machine installs itself (UEFI required)."
+    else:
+        system = "Each needs its own Linux with cloud-init."
+    if build.cluster.iso_passphrase:
+        steps.append("Get the passphrase for the console of each control plane and etcd machine: doit reveal NAME")
+    steps += [
+        f"Power on the machines in any order. {system}",
+        f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",
+    ]
+    return [
+        "Next:",
+        *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
+        f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
+        _media_to_keep(build),
+        f"Keep {_short(build.host.choices.path)} with the cluster file: it pins the versions, and has no secrets.",
+    ]
+
+
+def _first_expiry(build: Build, node: Node) -> str:
+    """Return the day when the first of a machine's built certificates expires.
+
+    A kubelet's certificates are not built: the cluster issues and renews them.
+    """
+    days = [day for name, day in _expiries(build, node) if not name.endswith("-ca")]
+    if days:
+        return min(days)
+    return "automatic" if node.runs_kubelet else "-"
+
+
+def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
+    """Yield (name, owners, expiry date) of all certificates and tokens. Each CA appears once."""
+    yield from dict.fromkeys(
+        (name, owner_word(owner) if name == "admin" else "the cluster", day)
+        for owner in map(admin_owner, build.cluster.admins)
+        for name, day in _expiries(build, owner)
+    )
+    owners: dict[tuple[str, str], list[str]] = {}
+    for node in build.cluster.nodes:
+        for name, day in (*_expiries(build, node), *_issued(build, node)):
+            if not name.endswith("-ca"):
+                owners.setdefault((name, day), []).append(node.name)
+    yield from ((name, abbreviate(names), day) for (name, day), names in owners.items())
+    if ends := [lifetime.end for lifetime in public_chain(build.cluster)]:
+        yield "publicCertificate", "the cluster", _day(min(ends))
+
+
+def _issued(build: Build, node: Node) -> list[tuple[str, str]]:
+    """Return (name, expiry) of the token that a machine joins with, and of the certificates that it gets by joining."""
+    if not node.runs_kubelet:
+        return []
+    days = build.cluster.validity.kubelet.days
+    return [
+        ("bootstrap token", _day(build.secrets.life(node.name).install_by)),
+        ("kubelet certificates", f"{days} days, renewed"),
+    ]
+
+
+def _expiries(build: Build, holder: Node | str) -> list[tuple[str, str]]:
+    """Return name and expiry date of the certificates built for a machine, or of an administrator's and the CAs.
+
+    Args:
+        holder: A machine, or profiles.admin_owner().
+    """
+    secrets = build.secrets
+    node = holder if isinstance(holder, Node) else None
+    generated = secrets.life(holder.name if isinstance(holder, Node) else holder).generated
+    dates = expiries(build.cluster, node, generated=generated, authorities_end=secrets.authorities_end)
+    return [(name, _day(date)) for name, date in dates]
+
+
+def _day(time: datetime) -> str:
+    return time.strftime("%Y-%m-%d")
+
+
+def _file(path: Path) -> str:
+    return f"{_short(path)} ({_size(path)})" if path.exists() else "not built"
+
+
+def _short(path: Path) -> str:
+    """Return a path relative to the current folder if it is below, for shorter lines and commands."""
+    path = path.absolute()
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
+
+
+def _size(path: Path) -> str:
+    return amount(path.stat().st_size, "bytes") if path.exists() else "-"

@@ -1,0 +1,1 @@
+"""A site's state on the build host: its identity, history, locked versions and build folder."""

@@ -1,0 +1,164 @@
+"""The state of one build: what every step reads."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import cached_property
+from pathlib import Path
+
+from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.credentials import rotation, store
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.credentials.profiles import owner_word
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.site.fingerprint import source_code
+from nodebake.builder.site.ownership import NO_HISTORY, Ownership
+from nodebake.builder.site.paths import Paths
+from nodebake.builder.sources import records
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.generation import Generation
+
+
+@dataclass(eq=False)  # functions cache results for a Build
+class Build:
+    """A cluster, the build host and the secret store.
+
+    Attributes:
+        store_dir: The secret store's folder.
+        now: Current time with time zone; new certificates and tokens are valid from then on.
+        key: Opens the secret store if it is encrypted.
+        generates: Whether missing secrets are generated; False to look at a cluster without changing it.
+        round: Build with the keys of this round of the last key rotation; 0 for the keys from before it.
+        after: The installed generation of a lost history, which becomes a second parent.
+        since: The number of a generation that the cluster has finished.
+        debian: The value of `os=`: "current" with Debian's updates, "locked" without them.
+    """
+
+    cluster: Cluster
+    host: BuildHost
+    store_dir: Path
+    now: datetime
+    key: Key = field(default_factory=Key, repr=False)
+    generates: bool = True
+    round: int | None = None
+    after: Generation | None = None
+    since: int | None = None
+    debian: str | None = None
+
+    @cached_property
+    def paths(self) -> Paths:
+        return Paths(self.host.build, self.cluster)
+
+    @property
+    def updates_debian(self) -> bool:
+        """Whether `doit update` and `doit export` take Debian's updates. An import brings its own versions."""
+        default = "locked" if self.host.imported else self.cluster.packages
+        return (self.debian or default) == "current"
+
+    @property
+    def code(self) -> str:
+        return source_code()
+
+    @cached_property
+    def secrets(self) -> store.Secrets:
+        """The secrets in the round of this build."""
+        return self.newest_secrets if self.round is None else rotation.in_round(self.newest_secrets, self.round)
+
+    @cached_property
+    def newest_secrets(self) -> store.Secrets:
+        """The content of the secret store. Missing secrets are generated, unless `generates` is false.
+
+        Raises:
+            BakeError: If the store is damaged, forged or reverted, or is missing although the cluster exists.
+        """
+        self.ownership.require_store()
+        return store.open(
+            self.store_dir,
+            self.cluster,
+            now=self.now,
+            generate=self.generates,
+            key=self.key,
+            creating=self._create,
+            opening=self.check_store,
+        )
+
+    def check_store(self, summary: store.Summary) -> None:
+        """Raise BakeError unless the cluster's ID and history vouch for a secret store."""
+        self.ownership.check_store(self.host.accepted | ({NO_HISTORY} if self.after else set()), summary)
+
+    def rekey(self, owners: Collection[str], kinds: Collection[str] = ()) -> None:
+        """Replace secrets as store.rekey() does. From now on, the history refuses the store from before."""
+        _ = self.newest_secrets  # checks the store
+        self.newest_secrets = store.rekey(self.store_dir, self.cluster, owners, now=self.now, kinds=kinds, key=self.key)
+        vars(self).pop("secrets", None)
+        self.ownership.claim(self.newest_secrets, [*map(owner_word, owners), *kinds])
+
+    def with_secrets(self, secrets: store.Secrets) -> Build:
+        """Return the same build with the secrets of another round of a key rotation."""
+        other = replace(self)
+        other.newest_secrets = self.newest_secrets
+        other.secrets = secrets
+        return other
+
+    def _create(self) -> None:
+        self.ownership.check_new()
+        self.host.progress.note(
+            f"Creating a new cluster, {self.cluster.name}, with its keys in {self.store_dir}. Machines that were "
+            "installed with other keys cannot join this cluster."
+        )
+
+    @cached_property
+    def ownership(self) -> Ownership:
+        return Ownership(self.cluster, self.store_dir, self.paths.folder)
+
+    @property
+    def record_digests(self) -> StateFile:
+        """The digests of the records in the build folder. They depend on this host's paths, so git ignores them."""
+        return StateFile(self.store_dir / ".records.json")
+
+    def remember_lock(self) -> None:
+        """Record that the records in the build folder agree with the lock file as it is now."""
+        self.record_digests.remember("lock", "sha256", self._lock_digest())
+
+    def follow_lock(self) -> None:
+        """Make the steps that read the lock file run again if something else has changed it, such as `git pull`."""
+        if self.record_digests.get("lock", "sha256") != self._lock_digest():
+            self.record_digests.path.unlink(missing_ok=True)
+            self.remember_lock()
+
+    def _lock_digest(self) -> str:
+        return hash_file(self.host.choices.path) if self.host.choices.path.exists() else ""
+
+    @cached_property
+    def audit(self) -> Audit:
+        return Audit(self.cluster, self.secrets)
+
+    @cached_property
+    def mtime(self) -> int:
+        """Modification time of all files in artifacts, in seconds since 1970.
+
+        SOURCE_DATE_EPOCH if set, else the time when the cluster's keys were generated.
+        """
+        epoch = os.environ.get("SOURCE_DATE_EPOCH", "")
+        if not epoch:
+            return int(self.secrets.generated.timestamp())
+        if not epoch.isdecimal():
+            raise BakeError(
+                f'cannot use SOURCE_DATE_EPOCH: it must be whole seconds since 1970, got "{epoch}"',
+                remedy="correct or unset it",
+            )
+        return int(epoch)
+
+    def record(self, kind: str, name: str) -> Path:
+        """Return the path of an earlier step's record.
+
+        Raises:
+            BakeError: If the record was changed since.
+        """
+        return records.verified(self.paths.record(kind, name), self.record_digests)

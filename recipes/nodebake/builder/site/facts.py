@@ -1,0 +1,180 @@
+"""Collect the facts of a build, which the history records. recipes/nodebake/protocol/facts.py describes their form."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, fields, replace
+from functools import cache, partial
+from ipaddress import IPv4Address, IPv4Network
+
+from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.artifacts import payload as payload_recipe
+from nodebake.builder.artifacts.operating_system.image import OsImage
+from nodebake.builder.artifacts.payload import NOT_BUILT
+from nodebake.builder.credentials import fingerprints
+from nodebake.builder.credentials.store import Token
+from nodebake.builder.formats import helm
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Network, Node
+from nodebake.builder.model.history import blob_id
+from nodebake.builder.report import components
+from nodebake.builder.report.machines import grouped
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
+from nodebake.builder.sources import records
+from nodebake.builder.sources.charts import pinned_digest
+from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, Facts, Topic, login_ids
+from nodebake.protocol.versions import NODEBAKE_VERSION
+
+# Topics that are not shown
+SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
+BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
+_SHARED_FILES = "shared node files"  # _kind() -> keyed digest
+_NOT_SETTINGS = ("nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
+_COMPONENT_TOPICS = {components.Category.PROGRAM: Topic.PROGRAMS, components.Category.IMAGE: Topic.IMAGES}
+Conceal = Callable[[object], str]
+
+
+def declared(build: Build) -> Facts:
+    """Return the facts that follow from the site's files and the secret store, and need no download."""
+    cluster = build.cluster
+    conceal = partial(_conceal, build)
+    return {
+        Topic.MACHINES: _machines(cluster, cache(conceal)),
+        Topic.ADDRESSES: {node.name: " ".join(map(str, node.network.addresses)) for node in cluster.nodes},
+        Topic.ADMINISTRATORS: dict.fromkeys(cluster.admins, ""),
+        Topic.USERS: {user.name: conceal(user) for user in cluster.users},
+        LOGINS: {
+            login_id: user.name
+            for user in cluster.users
+            for login_id in login_ids(user.name, user.ssh_authorized_keys, user.password_hash)
+        },
+        **fingerprints.of(cluster, build.newest_secrets),
+        Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal),
+        Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},
+        Topic.CHARTS: {
+            chart.title: (chart.version or "") + conceal((pinned_digest(chart, build.host), helm.values(chart)))
+            for chart in cluster.helm_charts
+        },
+    }
+
+
+def built(build: Build) -> Facts:
+    """Return the other facts. All payloads and operating systems must be built before."""
+    nodebake = {"nodebake": NODEBAKE_VERSION}
+    facts: dict[str, dict[str, str]] = {
+        SOFTWARE: inputs.software(build),
+        BLOBS: _holders(build),
+        _SHARED_FILES: _shared_files(build),
+        Topic.PACKAGES: debian_versions(build.host.choices),
+        Topic.PROGRAMS: dict(nodebake),
+        NODEBAKE: nodebake,
+    }
+    for (category, name), variants in grouped(contents(build), lambda item: (item.category, item.name)).items():
+        if topic := _COMPONENT_TOPICS.get(category):
+            versions = {component.version or component.source for component in variants}
+            facts.setdefault(topic, {})[name] = ", ".join(sorted(versions))
+    return facts
+
+
+def contents(build: Build) -> list[components.Component]:
+    """Return the components in the bills of materials of the payloads and operating systems that are built.
+
+    Raises:
+        BakeError: A bill of materials has changed since.
+    """
+    paths = {build.paths.payload_sbom(*kind) for kind in build.cluster.payloads}
+    if build.cluster.has_os_image:
+        paths |= {build.paths.os_sbom(arch) for _, arch in build.cluster.payloads}
+    verified = [records.verified(path, build.record_digests) for path in paths if path.exists()]
+    return components.collect([json.loads(path.read_bytes()) for path in verified], build.cluster.helm_charts)
+
+
+def of_machine(node: Node) -> list[tuple[str, str]]:
+    """Return (topic, name) of the facts that decide the node files of a worker or a load balancer."""
+    by_name = [(topic, node.name) for topic in (Topic.MACHINES, Topic.ADDRESSES, Topic.CREDENTIALS)]
+    return [*by_name, (_SHARED_FILES, _kind(node)), (SOFTWARE, f"{node.role}-{node.arch}")]
+
+
+def _holders(build: Build) -> dict[str, str]:
+    holders: dict[str, set[str]] = {}
+    for holder, digests in _held_blobs(build):
+        for digest in digests:
+            holders.setdefault(blob_id(digest), set()).add(holder)
+    return {name: " ".join(sorted(names)) for name, names in holders.items()}
+
+
+def _held_blobs(build: Build) -> Iterator[tuple[str, list[str]]]:
+    """Yield each holder of blobs with their digests. A bundle carries every blob that has got a new holder.
+
+    Control planes hold the blobs of thin media. Each version of the operating system is a holder of its own, because a
+    machine needs all files to fill a slot.
+    """
+    cluster = build.cluster
+    served = distribution.served_payloads(cluster)
+    for kind in {(node.role, node.arch) for node in cluster.nodes if not node.denied}:  # as in a bundle
+        if (record := build.paths.payload_record(*kind)).exists():
+            digests = [part.digest for part in payload_recipe.read(record, build.host.cache).payload.parts]
+            yield record.stem, digests
+            if record.stem in served:
+                yield "thin-media", digests
+    for arch in {arch for _, arch in cluster.payloads if cluster.has_os_image}:
+        if (record := build.paths.record("os", arch)).exists():
+            system = OsImage.from_record(records.read_fetched(record))
+            yield f"os-{system.version}", [file.sha256 for file in system.files.values()]
+
+
+def _conceal(build: Build, value: object) -> str:
+    return "\t" + inputs.keyed_digest(build, {"value": value})[:16]
+
+
+def _machines(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
+    machines = {}
+    for node in cluster.nodes:
+        # The machines of a pool differ only in name and addresses, so they share one digest and one line.
+        rest = node._replace(name="", network=node.network._replace(addresses=()))
+        machines[node.name] = f"{node.role}{DENIED if node.denied else ''}{conceal(rest)}"
+    return machines
+
+
+def _settings(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
+    """Show single values. Lists, mappings and URLs may have secrets, such as flags or a login."""
+    settings = {
+        f"{name.replace('_', ' ')} settings": conceal(value) for name, value in asdict(cluster.settings).items()
+    }
+    for field in fields(cluster):
+        value = getattr(cluster, field.name)
+        name = field.name.replace("_", " ")
+        if isinstance(value, bool | None):
+            settings[name] = str(value).lower()
+        elif isinstance(value, str | int | IPv4Address | IPv4Network | Endpoint) and "://" not in str(value):
+            settings[name] = str(value)
+        elif field.name not in _NOT_SETTINGS:
+            settings[name] = conceal(value)
+    return settings
+
+
+def _kind(node: Node) -> str:
+    return f"worker {node.arch} {node.media}" if node.role == "worker" else node.name
+
+
+def _shared_files(build: Build) -> dict[str, str]:
+    """Render each load balancer, and one example of each kind of worker. Rendering all workers would take a minute."""
+    kinds = {_kind(node): node for node in build.cluster.nodes if not node.has_generation}
+    return {kind: _conceal(build, _example_files(build, node)) for kind, node in kinds.items()}
+
+
+def _example_files(build: Build, node: Node) -> object:
+    cluster = build.cluster
+    secrets = build.newest_secrets
+    if node.role == "worker":
+        address = Address(IPv4Address("192.0.2.1"), IPv4Network("192.0.2.0/24"))  # RFC 5737
+        node = Node("example", node.role, node.arch, Network((Link("eth0"),), (address,)), node.media)
+        secrets = replace(secrets, tokens={node.name: Token("", "")}, later={})
+    fetch = distribution.fetch(cluster, node, size=1)
+    view = replace(cluster.payload_view, bake_ssh_host_keys=False)
+    files = node_recipe.settings(cluster, node.role, node_recipe.any_images())
+    files += node_recipe.own_files(view, node, secrets, NOT_BUILT, fetch=fetch)
+    return [(file.path, file.data, file.link) for file in files], cluster.bake_ssh_host_keys

@@ -1,0 +1,96 @@
+"""Write the manifest SHA256SUMS and the public key, with which a reviewer checks the files that enter a site.
+
+Each task hashes its files right after it has written them, and doit keeps this receipt with the task's state. The list
+is made of receipts, never of the folder's content. So no file is read again for the list, and no build signs a file
+that was changed or added afterwards. recipes/docs/how-to/hand-over-media.md has the reviewer's side.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from nodebake.builder.credentials import store
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.fingerprint import digest
+from nodebake.builder.util import atomic
+from nodebake.builder.util.hashing import sha256_of_each
+from nodebake.protocol.manifest import Manifest, ManifestKind, Part, parse
+
+_LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
+
+
+def receipt(build: Build, paths: Sequence[Path]) -> dict[str, str]:
+    """Hash files that were just written into the cluster's build folder.
+
+    Returns:
+        Their parts in JSON, as "checksums". The receipt of no files is empty.
+    """
+    if not paths:
+        return {}
+    names = [str(path).removeprefix(f"{build.paths.folder}/") for path in paths]
+    sizes = [path.stat().st_size for path in paths]
+    return {"checksums": json.dumps(list(map(Part, names, sha256_of_each(paths), sizes)))}
+
+
+def seal(build: Build, values: Mapping[str, str], inputs_digest: str) -> dict[str, str]:
+    """Return the "mac" to store with the receipt among a task's values, or nothing if the task has no receipt.
+
+    Other programs can change doit's state. The MAC covers the task's inputs, so an earlier receipt cannot be replayed.
+    """
+    if "checksums" not in values:
+        return {}
+    message = f"receipt\n{inputs_digest}\n{values['checksums']}"
+    return {"mac": hmac.digest(build.secrets.serial_seed, message.encode(), "sha256").hex()}
+
+
+def is_forged(build: Build, stored: Mapping[str, str], inputs_digest: str) -> bool:
+    """Return whether a stored receipt has checksums that no build of this cluster has computed for these inputs."""
+    return stored.get("mac") != seal(build, stored, inputs_digest).get("mac")
+
+
+def parts_in(receipts: Iterable[Mapping[str, str]]) -> dict[str, Part]:
+    """Return the files of receipts that are not forged, by their paths below the cluster's build folder."""
+    parts = (Part(*fields) for stored in receipts for fields in json.loads(stored.get("checksums", "[]")))
+    return {part.name: part for part in parts}
+
+
+def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:
+    """Write the list and the public key, unless they are unchanged. Return the list as parts_in() does.
+
+    A partial build cannot know whether other files are out of date. They stay in the list only while nothing has
+    changed for any machine.
+
+    Args:
+        current: The files that this build has written or found up to date, from parts_in().
+
+    Raises:
+        BakeError: The disk is full or read-only, or access is denied.
+    """
+    listed = dict(current)
+    last = _content(build.paths.checksums[0])
+    if build.record_digests.get(*_LAST_LIST) == _identity(build, last):
+        for part in parse(last).parts:
+            if part.name not in current and (build.paths.folder / part.name).exists():
+                listed[part.name] = part
+    manifest = Manifest(ManifestKind.HANDOVER, build.secrets.cluster_id, {}, sorted(listed.values()))
+    text = store.sign_manifest(build.secrets, manifest)
+    contents = (text, build.secrets.signing.public_pem)
+    for path, content in zip(build.paths.checksums, contents, strict=True):
+        if _content(path) != content:
+            atomic.write(path, content)
+    build.record_digests.remember(*_LAST_LIST, _identity(build, text))
+    return listed
+
+
+def _identity(build: Build, text: bytes) -> str:
+    """Return a digest of a list, and of everything that can make its files out of date."""
+    generation = build.ownership.history().newest
+    return digest({"list": text, "state": inputs.desired_state(build), "generation": generation, "round": build.round})
+
+
+def _content(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""

@@ -1,0 +1,161 @@
+"""Check a build against the cluster's history, and record the build as a generation."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache, partial
+from typing import NamedTuple
+
+from nodebake.builder.checks import changes, downgrades
+from nodebake.builder.credentials import fingerprints
+from nodebake.builder.credentials.profiles import admin_owner, owner_word
+from nodebake.builder.model.cluster import Node, join_ranges
+from nodebake.builder.model.history import History
+from nodebake.builder.site import facts, inputs
+from nodebake.builder.site.context import Build
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.facts import Facts
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rotation import KINDS
+from nodebake.protocol.versions import distance
+
+# A topic that is not shown. Its keyed digests cover all that the other topics may leave out.
+_STATE = "state"
+_DECLARED = "declared"
+_ALL = "all"
+_ROUNDS = "rounds of key rotations"
+
+
+@cache
+def recorded(build: Build) -> History:
+    """Return the history that ends with this build. All payloads and operating systems must be built before.
+
+    Raises:
+        BakeError: The build has a change that a running cluster cannot take, or a downgrade.
+    """
+    return build.ownership.change_history(partial(_with_build, build), build.newest_secrets)
+
+
+def _with_build(build: Build, history: History) -> History:
+    history = _with_base(build, history)
+    second_parent = build.after if build.after and not history.knows(build.after) else None
+    state = inputs.desired_state(build)
+    if history.facts.get(_STATE, {}).get(_ALL) == state and not second_parent:
+        return history
+    # Each round that the keys have had takes a number, because a bundle may contain all these rounds.
+    rounds = build.newest_secrets.keys.number
+    current: Facts = {
+        **facts.declared(build),
+        **facts.built(build),
+        **(check_changes(build) or {topic.value: history.facts.get(topic, {}) for topic in changes.Restricted}),
+        _STATE: {_DECLARED: inputs.declared_state(build), _ALL: state, _ROUNDS: str(rounds)},
+    }
+    downgrades.check(history, current, build.host.accepted, build.host.choices.path)
+    return history.extended(current, rounds=rounds, second_parent=second_parent, accepted=build.host.accepted)
+
+
+def _with_base(build: Build, history: History) -> History:
+    if build.since is None:
+        return history
+    if build.since not in {record.generation.number for record in history.records}:
+        raise BakeError(
+            f"cannot use since={build.since}: the history has no such generation. Its last is {history.newest.number}",
+            where=build.ownership.history_path,
+            remedy="use the number that nodebake update printed. If another clone has built it, run git pull",
+        )
+    return replace(history, since=build.since)
+
+
+def generation(build: Build) -> Generation:
+    """Return the generation of this build. An earlier round of a key rotation has the same ID, and a lower number."""
+    newest = recorded(build).newest
+    later_rounds = build.newest_secrets.keys.number - build.secrets.keys.number
+    return newest._replace(number=newest.number - later_rounds)
+
+
+def lineage(build: Build, node: Node | None = None) -> Lineage:
+    """Return the lineage of this build. For a worker or a load balancer, return that of the machine's last change."""
+    if node is None or node.has_generation:
+        return replace(recorded(build).lineage, generation=generation(build))
+    return recorded(build).last_change(facts.of_machine(node))
+
+
+class BundleScope(NamedTuple):
+    """The parts that an update bundle leaves out, because the cluster has them whichever bundles were skipped.
+
+    Attributes:
+        base: Number of the oldest generation that can take the bundle.
+        omitted: blob_id() of layers, of blobs of images, and of files of operating systems.
+        finished_rounds: How many rounds of key rotations are left out.
+    """
+
+    base: int
+    omitted: frozenset[str] = frozenset()
+    finished_rounds: int = 0
+
+
+def bundle_scope(history: History, *, is_complete: bool) -> BundleScope:
+    """Return the scope of the bundle for the last generation."""
+    if not history.is_base_known:
+        return BundleScope(1)
+    if is_complete:
+        return BundleScope(_oldest_updatable(replace(history, since=0)))
+    omitted = frozenset(history.held_since_base(facts.BLOBS))
+    return BundleScope(_oldest_updatable(history), omitted, int(history.base.facts[_STATE][_ROUNDS]))
+
+
+def _oldest_updatable(history: History) -> int:
+    """Return the base's number, or a later one if an update from the base would skip a minor version of Kubernetes."""
+    topic = changes.Restricted.VERSIONS
+    number = history.base.newest.number
+    version = history.base.facts[topic]["kubernetes"]
+    for record in history.after_base:
+        if distance(version, history.facts[topic]["kubernetes"]) > 1:
+            number = record.generation.number
+        version = record.difference.get(topic, {}).get("kubernetes") or version
+    return number
+
+
+@cache
+def check_changes(build: Build) -> Facts | None:
+    """Return the facts that a running cluster restricts, or None if the site's files are those of the last generation.
+
+    Raises:
+        BakeError: For changes that a running cluster cannot take.
+    """
+    history = _with_base(build, build.ownership.history())
+    if history.facts.get(_STATE, {}).get(_DECLARED) == inputs.declared_state(build):
+        return None
+    current = changes.restricted_values(build.cluster, build.secrets.serial_seed)
+    changes.check(build.cluster, history, current, build.host.accepted)
+    return current
+
+
+def check_changes_without_secrets(build: Build) -> None:
+    """Check as check_changes() does, except for objects: the digests of their immutable fields need a secret key.
+
+    Raises:
+        BakeError: For changes that a running cluster cannot take.
+    """
+    history = _with_base(build, build.ownership.history())
+    changes.check(build.cluster, history, changes.restricted_values(build.cluster, None), build.host.accepted)
+
+
+def replace_revoked(build: Build) -> None:
+    """Replace the credentials that the history has revoked: of a machine that returns, or in a restored store.
+
+    Raises:
+        BakeError: A shared key was revoked. Replacing such a key restarts all machines, so the operator decides.
+    """
+    names = build.ownership.history().revoked_among(fingerprints.of(build.cluster, build.newest_secrets))
+    if shared := [name for name in names if name in KINDS]:
+        raise BakeError(
+            f"cannot use this secret store: the history has replaced its keys for {', '.join(shared)}",
+            where=build.store_dir,
+            remedy=f"restore the newest store. If the cluster never got its keys, run "
+            f"doit rekey {' '.join(shared)} accept=secretStore",
+        )
+    if names:
+        admins = {owner_word(owner): owner for owner in map(admin_owner, build.cluster.admins)}
+        build.rekey({admins.get(name, name) for name in names})
+        build.host.progress.note(f"Generated new credentials for {join_ranges(names)}: the earlier ones were revoked.")

@@ -1,0 +1,18 @@
+"""The lock file: what the builds of a cluster have resolved. It has no secret, and does not name the cluster.
+
+The file is beside the cluster file, and belongs into version control. Its content must not depend on the build host's
+paths or on the time, so that a build of the same state leaves the file as it is. The modules in builder/sources/
+write its sections.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from nodebake.builder.site import ownership
+from nodebake.builder.util.statefile import StateFile
+
+
+def beside(cluster_file: Path) -> StateFile:
+    """Return the lock file of a cluster file: fra1.lock for fra1.yaml. The file need not exist."""
+    return StateFile(ownership.beside(cluster_file, ".lock"), mode=0o644)

@@ -1,0 +1,162 @@
+"""Check that ID file, history, secret store and build folder belong to one cluster, and that the store is current.
+
+Nobody can review an encrypted store, and whoever knows its recipients can write another one. So the files that a
+reviewer can read vouch for the store, before anything is generated or overwritten:
+
+    NAME.id                         the cluster's ID, which is the SHA-256 of its signing key
+    NAME.history                    signed with that key; names a revision that the store must have had
+    build/<cluster>/cluster.json    the ID of the cluster whose artifacts are in that folder
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodebake.builder.clusterfile import locations
+from nodebake.builder.credentials.store import Secrets, Summary, has_secrets
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.history import History
+from nodebake.builder.site import history_file
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.locks import locked
+from nodebake.builder.util.statefile import StateFile
+
+RECORD = "cluster.json"  # in the build folder
+_OLDER_STORE = "secretStore"  # for accept=
+NO_HISTORY = "history"  # for accept=
+
+
+def beside(cluster_file: Path, suffix: str) -> Path:
+    """Return a file that belongs to a cluster file, such as fra1.id for fra1.yaml."""
+    return cluster_file.with_name(cluster_file.name.removesuffix(".yaml") + suffix)
+
+
+@dataclass(frozen=True)
+class Ownership:
+    """A cluster, its secret store and its build folder. All methods raise BakeError if they do not belong together."""
+
+    cluster: Cluster
+    store: Path
+    folder: Path
+
+    @property
+    def id_path(self) -> Path:
+        return beside(self.cluster.file, ".id")
+
+    @property
+    def history_path(self) -> Path:
+        return beside(self.cluster.file, ".history")
+
+    def history(self) -> History:
+        """Return the verified history, which is empty if its file is missing. No secret is needed."""
+        signed = history_file.read(self.history_path)
+        if signed is None:
+            return History()
+        if signed.cluster_id != self._cluster_id():
+            raise BakeError(
+                f"cannot use this history: it belongs to a different cluster than {self.id_path}",
+                where=self.history_path,
+                remedy="find out who changed one of the two files, and restore that file from version control",
+            )
+        return signed.history
+
+    def change_history(self, change: Callable[[History], History], secrets: Secrets) -> History:
+        """Replace the history with change(history), and return the result. An equal result writes nothing."""
+        with locked(self.store / ".lock"):  # machines are built in several processes
+            old = self.history()
+            if (new := change(old)) != old:
+                history_file.write(self.history_path, new, secrets)
+        return new
+
+    def require_store(self) -> None:
+        """Refuse a secret store without keys if the cluster exists."""
+        if not has_secrets(self.store):
+            self.check_new()
+
+    def check_new(self) -> None:
+        """Refuse to generate the keys of a new cluster in place of an existing cluster."""
+        if existing := [str(path) for path in (self.id_path, self.history_path) if path.exists()]:
+            raise BakeError(
+                f"cannot open the secret store: {existing[0]} says that the cluster exists, and its keys are missing",
+                where=self.store,
+                remedy="restore the directory from a backup, or pass secrets=DIR. git ignores the keys until you "
+                "run doit encrypt on the host that has them.\n  -> To create a new cluster, which the installed "
+                f"machines cannot join: rm {shlex.join(existing)}",
+            )
+        self._check_folder(None)
+
+    def check_store(self, accepted: Collection[str], summary: Summary) -> None:
+        """Refuse a secret store that is forged or was reverted, or whose history is missing."""
+        if self._cluster_id() not in (None, summary.cluster_id):
+            raise BakeError(
+                f"cannot use this secret store: it is forged, or belongs to a different cluster than {self.id_path}. "
+                f"The store has the ID {summary.cluster_id}",
+                where=self.store,
+                remedy="find out who changed the store, and restore it from version control or from a backup. "
+                "Or name the right store with secrets=DIR",
+            )
+        history = self.history()
+        is_missing = self.id_path.exists() and not self.history_path.exists()
+        is_reverted = summary.last_build not in ("", *(record.generation.digest for record in history.records))
+        if (is_missing or is_reverted) and NO_HISTORY not in accepted:
+            raise BakeError(
+                "cannot find the history of this cluster: the file is missing, or lacks the secret store's last build. "
+                "The machines refuse a build that does not continue their generation",
+                where=self.history_path,
+                remedy="restore history and store from the same commit or backup. If they are lost, follow "
+                "recipes/docs/runbook/restore-the-secret-store.md",
+            )
+        if history.store_revision not in ("", *summary.revisions) and _OLDER_STORE not in accepted:
+            raise BakeError(
+                f"cannot use this secret store: it is older than {self.history_path}, or from another branch. "
+                "It may have keys and recipients that were revoked",
+                where=self.store,
+                remedy="restore the store that was committed or backed up together with the history. If that store is "
+                "lost, follow recipes/docs/runbook/restore-the-secret-store.md",
+            )
+
+    def check(self) -> None:
+        """Refuse a build folder with another cluster's artifacts. Works with an encrypted store."""
+        self._check_folder(self._cluster_id())
+
+    def claim(self, secrets: Secrets, rekeyed: Collection[str] = ()) -> None:
+        """Record that the files belong to this cluster, and that its store must never be older than it is now."""
+        self._check_folder(secrets.cluster_id)
+        self.change_history(lambda history: history.with_store(secrets.revision, rekeyed), secrets)
+        if not self.id_path.exists():  # after the history, because an ID without a history stops the next build
+            atomic.write(self.id_path, f"{secrets.cluster_id}\n".encode(), mode=0o644)
+        self._build_record.remember("cluster", "id", secrets.cluster_id)
+        self._build_record.remember("cluster", "store", str(self.store.absolute()))
+
+    def _cluster_id(self) -> str | None:
+        try:
+            return self.id_path.read_text(errors="replace").strip()
+        except FileNotFoundError:
+            signed = history_file.read(self.history_path)
+            return signed.cluster_id if signed else None
+        except OSError as error:
+            remedy = "correct the owner or the permissions of the file"
+            raise BakeError(
+                f"cannot read the cluster's ID: {error.strerror}", where=self.id_path, remedy=remedy
+            ) from error
+
+    @property
+    def _build_record(self) -> StateFile:
+        return StateFile(self.folder / RECORD)
+
+    def _check_folder(self, cluster_id: str | None) -> None:
+        if self._build_record.get("cluster", "id") in (None, cluster_id):
+            return
+        other_store = str(self._build_record.get("cluster", "store"))
+        raise BakeError(
+            f"cannot use {self.folder}: it belongs to another cluster named {self.cluster.name}. Its secret store is "
+            f"{other_store}, this cluster file's secret store is {self.store}",
+            where=locations.parse(self.cluster.file).place("name"),
+            remedy="if the cluster file was renamed, also rename its .id, .history, .lock and .secrets. For a second "
+            "cluster, change name in the cluster file. If the other cluster no longer exists, run "
+            f"rm -r {shlex.quote(str(self.folder))}",
+        )

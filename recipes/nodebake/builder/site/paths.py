@@ -1,0 +1,126 @@
+"""The paths of all files that a build writes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
+from nodebake.builder.site.ownership import RECORD
+
+
+@dataclass(frozen=True)
+class Paths:
+    """The files of one cluster below build/."""
+
+    build: Path
+    cluster: Cluster
+
+    @cached_property
+    def folder(self) -> Path:
+        return self.build / self.cluster.name
+
+    @cached_property
+    def nodes(self) -> Path:
+        return self.folder / "nodes"
+
+    @cached_property
+    def seeds(self) -> Path:
+        return self.folder / "seeds"
+
+    def record(self, kind: str, name: str) -> Path:
+        """JSON that lists what a step obtained: binaries, packages, images or os."""
+        return self.folder / kind / f"{name}.json"
+
+    def served_blob(self, digest: str) -> Path:
+        """A blob for the operator's payload server."""
+        return self.folder / "payloads" / digest
+
+    def payload_record(self, role: Role, arch: Arch) -> Path:
+        return self.folder / "payloads" / f"{role}-{arch}.json"
+
+    def payload_sbom(self, role: Role, arch: Arch) -> Path:
+        return self.folder / "payloads" / f"{role}-{arch}.cdx.json"
+
+    @property
+    def volume(self) -> Path:
+        """An ISO with all payloads, for machines with thin media."""
+        return self.folder / "payloads" / "payloads.iso"
+
+    def tarball(self, node: Node) -> Path:
+        return self.nodes / f"{node.name}.tar"
+
+    def seed(self, node: Node) -> Path:
+        return self.seeds / f"{node.name}.iso"
+
+    def boot_iso(self, arch: Arch) -> Path:
+        """The ISO from which machines with thin media start. Its folder has no secret."""
+        return self.folder / f"boot-{arch}" / "boot.iso"
+
+    def ipxe_script(self, arch: Arch) -> Path:
+        return self.boot_iso(arch).with_suffix(".ipxe")
+
+    def os_sbom(self, arch: Arch) -> Path:
+        return self.folder / "os" / f"{arch}.cdx.json"
+
+    def disk(self, node: Node) -> Path:
+        return self.folder / "disks" / f"{node.name}.raw.gz"
+
+    @property
+    def kubeconfigs(self) -> dict[str, Path]:
+        """Administrator -> kubeconfig."""
+        return {name: self.folder / f"{name}.conf" for name in self.cluster.admins}
+
+    def update(self, generation: int, *, is_complete: bool) -> tuple[Path, Path]:
+        """An update bundle: as an ISO, and as a tar archive."""
+        stem = f"update-{generation}-full" if is_complete else f"update-{generation}"
+        return self.folder / f"{stem}.iso", self.folder / f"{stem}.tar"
+
+    @property
+    def updates(self) -> list[Path]:
+        """The existing update bundles of all generations."""
+        return sorted([*self.folder.glob("update*.iso"), *self.folder.glob("update*.tar")])
+
+    @property
+    def known_hosts(self) -> Path:
+        return self.folder / "known_hosts"
+
+    @property
+    def trust(self) -> Path:
+        """Keys for an operating system that accepts only this cluster's installation media."""
+        return self.folder / "trust.tar.gz"
+
+    @property
+    def checksums(self) -> tuple[Path, Path]:
+        """The manifest of the files to hand over, and the public key."""
+        return self.folder / "SHA256SUMS", self.folder / "signing.pub"
+
+    @property
+    def report(self) -> Path:
+        return self.folder / "report.html"
+
+    @property
+    def schema(self) -> Path:
+        return self.build / "cluster-file.schema.json"
+
+    @property
+    def artifacts(self) -> list[Path]:
+        """All existing files in the build folder that steps have written, including those of removed machines."""
+        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks"))
+        others = (
+            self.folder / RECORD,
+            *self.folder.glob("*.conf"),
+            *self.folder.glob("boot-*/*"),
+            *self.folder.glob("os/*"),
+            self.known_hosts,
+            self.trust,
+            *self.updates,
+            *self.checksums,
+            *self.folder.glob(".verify-*"),
+        )
+        in_folders = [path for folder in folders if folder.is_dir() for path in sorted(folder.iterdir())]
+        return [*in_folders, *(path for path in others if path.exists())]
+
+
+BUILD = Path("build")

@@ -1,0 +1,49 @@
+"""Warn about the operator's secret files that git would commit: keys and passwords."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+from nodebake.builder.site.context import Build
+from nodebake.builder.util.warnings import BakeWarning
+
+_NOT_IGNORED = 1  # exit code of `git check-ignore`, also for a file that is committed already
+_NO_REPOSITORY = 128
+
+
+def warnings(build: Build) -> list[BakeWarning]:
+    """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
+    files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
+    files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
+    if target := build.cluster.backup_target:
+        files[target.password_file] = f"the password for {target.host}"
+    files[build.key.file] = "the key of the secret store"
+    if build.cluster.public_certificate:
+        files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"
+    site = build.cluster.file.resolve().parent
+    return [
+        BakeWarning(
+            f"secret-in-git:{path.name}",
+            f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it to "
+            ".gitignore. If the file was committed, replace the secret",
+        )
+        for path, content in files.items()
+        if path is not None and path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), site)
+    ]
+
+
+def _would_be_committed(file: Path, site: Path) -> bool:
+    code = _git(file.parent, "check-ignore", str(file))
+    if code == _NO_REPOSITORY and file.is_relative_to(site) and (site / ".gitignore").exists():
+        # A new site becomes a repository later. Until then, git needs an empty repository to read the site's rules.
+        with tempfile.TemporaryDirectory() as repository:
+            _git(site, "init", "--bare", repository)
+            code = _git(site, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file))
+    return code == _NOT_IGNORED
+
+
+def _git(folder: Path, *words: str) -> int:
+    return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False).returncode

@@ -1,0 +1,48 @@
+"""Share one download cache between all sites of a user."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from nodebake.builder.site.paths import BUILD
+from nodebake.builder.util.errors import BakeError
+
+DOWNLOADS = BUILD / "downloads"
+
+
+def link_shared_cache() -> None:
+    """Make build/downloads a link to the user's cache. An existing folder or link stays.
+
+    With a link, `sudo doit` uses the same cache, although root has another home folder.
+
+    Raises:
+        BakeError: If the cache or the link cannot be created.
+    """
+    if DOWNLOADS.is_dir():
+        return
+    if os.geteuid() == 0 and "SUDO_UID" in os.environ and Path().stat().st_uid != 0:
+        raise BakeError(
+            "cannot create the download cache under sudo: it would belong to root",
+            where=DOWNLOADS,
+            remedy="run doit once without sudo",
+        )
+    cache = DOWNLOADS.resolve() if DOWNLOADS.is_symlink() else _default_cache()
+    try:
+        cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may hold images from private registries
+        BUILD.mkdir(exist_ok=True)
+        with suppress(FileExistsError):  # the cache was removed and the link was not, or another build was faster
+            DOWNLOADS.symlink_to(cache)
+    except OSError as error:
+        raise BakeError(
+            f"cannot create the download cache: {error.strerror}",
+            where=error.filename,
+            remedy=f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a directory that you can write to",
+        ) from error
+
+
+def _default_cache() -> Path:
+    """Return Nodebake's folder by the XDG Base Directory Specification 0.8, which ignores a relative path."""
+    base = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    return (base if base.is_absolute() else Path.home() / ".cache") / "nodebake"

@@ -1,0 +1,165 @@
+"""`doit export` and `doit import`, with one small download. integration/test_air_gap.py has a whole cluster."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import zipfile
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.commands import export, outdated
+from nodebake.builder.formats.archive import Blob
+from nodebake.builder.site.context import Build
+from nodebake.builder.sources import binaries, definitions, export_file, wheels
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.debian import packages
+from nodebake.builder.sources.download import fetch_unpinned
+from nodebake.builder.sources.lock_entry import LockEntry
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
+from tests.support.build_host import FILE, NOW, Host
+from tests.support.sources import plant, sha256
+
+
+def site(folder: Path) -> Build:
+    folder.mkdir()
+    return Host(folder).create_build(Host(folder).file("ha.yaml"))
+
+
+@pytest.fixture
+def outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Build:
+    build = site(tmp_path / "outside")
+    digest = plant(build.host)
+    LockEntry(build.host, "charts", "app").replace(digest)
+    monkeypatch.setattr(export, "_downloads", lambda _: [build.host.cache.path(digest)])
+    monkeypatch.setattr(wheels, "collect", lambda folder, _: (folder / f"{'long' * 30}.whl").write_text("wheel"))
+    monkeypatch.setattr(wheels, "own_wheel", lambda: b"Nodebake")
+    return build
+
+
+@pytest.fixture
+def inside(tmp_path: Path) -> Build:
+    return site(tmp_path / "inside")
+
+
+def exported(build: Build) -> tuple[str, str]:
+    export.write_export(build, [])
+    path = build.host.build / "ha-export.tar"
+    return str(path), hash_file(path)
+
+
+def assert_refused(build: Build, words: tuple[str, ...], message: str) -> None:
+    with pytest.raises(BakeError, match=message):
+        export.import_export(build, words)
+    assert [path.name for path in build.cluster.file.parent.rglob("*") if path.is_file()] == ["ha.yaml"]
+
+
+def test_an_import_trusts_only_what_the_exporting_host_has_verified(outside: Build, inside: Build) -> None:
+    outside.host.choices.remember("charts", "forged", plant(outside.host))
+    export.import_export(inside, exported(outside))
+    assert inside.host.cache.find(LockEntry(inside.host, "charts", "app").verified())
+    assert LockEntry(inside.host, "charts", "forged").verified() is None
+    assert not outside.store_dir.exists() and not inside.store_dir.exists()
+
+
+def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) -> None:
+    host = Host(outside.cluster.file.parent)
+    host.file(".gitignore", "/build/\n")
+    host.file("password", "hunter2\n")
+    settings = "versions: {runc: v1.5.0}\ndownloads: {hosts: [{host: a.test, username: u, passwordFile: password}]}\n"
+    build = host.create_build(host.file("ha.yaml", FILE + settings))
+    exported(build)
+    kinds = {warning.name.partition(":")[0] for warning in build.host.progress.warning_log.entries}
+    assert kinds == {"advisories", "secret-in-git"}
+
+
+def test_after_an_import_outdated_asks_no_server(outside: Build, inside: Build) -> None:
+    export.import_export(inside, exported(outside))
+    with pytest.raises(BakeError, match="run doit outdated on the connected host"):
+        outdated.outdated(inside, [])
+
+
+def test_tar_reads_an_export(outside: Build) -> None:
+    assert subprocess.check_output(["tar", "-xOf", exported(outside)[0], "wheels"]) == b"wheel"
+
+
+def test_a_changed_truncated_or_extended_file_is_refused(outside: Build, inside: Build) -> None:
+    path, digest = exported(outside)
+    data = Path(path).read_bytes()
+    changed = [data[:offset] + b"\xff" + data[offset + 1 :] for offset in range(0, len(data), 199)]
+    for content in (b"", data[:-1], data + b"\0", *changed):
+        Path(path).write_bytes(content)
+        assert_refused(inside, (path, digest), "SHA-256 does not match")
+
+
+def test_a_file_that_changes_after_its_verification_is_refused(outside: Build, inside: Build) -> None:
+    path, digest = exported(outside)
+    with Path(path).open("rb") as file:
+        manifest = export_file.verify(file, digest, inside.host)
+        Path(path).write_bytes(Path(path).read_bytes().replace(b"foreign", b"hostile"))
+        with pytest.raises(BakeError, match="differs from the export's manifest"):
+            export_file.unpack(file, manifest, inside.host)
+
+
+def test_a_manifest_cannot_name_a_path(outside: Build, inside: Build, tmp_path: Path) -> None:
+    blob = Blob.of("downloads/../../../dodo.py", b"")
+    parts = [(blob.part.name, "../../../dodo.py", 0)]
+    manifest = export_file.Manifest(created=NOW, nodebake=sha256(b"Nodebake"), lock={}, verified=set(), parts=parts)
+    digest = export_file.write(tmp_path / "hostile", manifest, [blob], outside.host)
+    assert_refused(inside, (str(tmp_path / "hostile"), digest), "differs from the export's manifest")
+
+
+def test_wrong_arguments_are_refused(inside: Build) -> None:
+    file = inside.cluster.file
+    assert_refused(inside, (str(file),), "specify one file and its SHA-256")
+    assert_refused(inside, (str(file.parent), "0" * 64), "Is a directory")
+    assert_refused(inside, (str(file), hash_file(file)), "not an export")
+
+
+def test_an_export_needs_its_own_nodebake(outside: Build, inside: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+    words = exported(outside)
+    monkeypatch.setattr(wheels, "own_wheel", lambda: b"an older Nodebake")
+    assert_refused(inside, words, "another Nodebake")
+
+
+def test_an_older_export_needs_permission(outside: Build, inside: Build) -> None:
+    newer = exported(replace(outside, now=NOW + timedelta(days=1)))
+    export.import_export(inside, newer)
+    export.import_export(inside, newer)
+    with pytest.raises(BakeError, match="accept=olderExport"):
+        export.import_export(inside, exported(outside))
+    inside.host.accepted = frozenset({"olderExport"})
+    export.import_export(inside, exported(outside))
+    assert inside.host.imported == "2026-12-01 00:00:00 UTC"
+    with pytest.raises(BakeError, match="builds from an import"):  # it would give old packages a new date
+        exported(inside)
+
+
+@pytest.mark.parametrize(
+    "obtain",
+    [
+        lambda build: fetch_unpinned("https://127.0.0.1:1/index.yaml", build.host, limit=1),
+        lambda build: packages.obtain(["tree"], "amd64", build.cluster, build.host),
+        lambda build: binaries.obtain(load_components()["runc"], "amd64", replace(build.host, source="modules")),
+        lambda build: definitions.obtain(load_components()["metallb"], build.host, released=False),
+    ],
+)
+def test_after_an_import_nothing_is_downloaded_or_compiled(
+    outside: Build, inside: Build, obtain: Callable[[Build], object]
+) -> None:
+    assert inside.updates_debian
+    export.import_export(inside, exported(outside))
+    with pytest.raises(BakeError, match=r"(?s)this site downloads nothing.*doit export"):
+        obtain(inside)
+    assert not inside.updates_debian
+
+
+def test_the_wheel_has_executable_programs_and_no_cluster_files() -> None:
+    with zipfile.ZipFile(io.BytesIO(wheels.own_wheel())) as wheel:
+        assert wheel.getinfo("nodebake/overlays/common/opt/nodebake/first-boot").external_attr >> 16 == 0o100755
+        assert [name for name in wheel.namelist() if "/clusters/" in name or name.endswith(".pyc")] == []

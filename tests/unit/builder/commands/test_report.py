@@ -1,0 +1,86 @@
+"""The output of `doit info` for a cluster that is not built completely."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from nodebake.builder.artifacts import payload
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.commands import report
+from nodebake.builder.formats.archive import Blob
+from nodebake.builder.site.context import Build
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.progress import Lines
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.manifest import Part
+from tests.support import artifacts, samples
+
+LONG_NAME = "w" * 63
+CLUSTER = f"""
+apiVersion: nodebake/v1
+name: long
+machineNetwork: {{subnet: 192.168.10.0/24, gateway: 192.168.10.1}}
+addons: {{storageClasses: [local-nvme]}}
+nodes:
+  - {{name: control-1, role: control-plane, address: 192.168.10.11, machineNetwork: {{interface: eno1}}}}
+  - name: {LONG_NAME}
+    role: worker
+    address: 192.168.10.21
+    machineNetwork:
+      interface: bond0
+      netplan:
+        ethernets:
+          nic0: {{match: {{macaddress: "52:54:00:00:10:15"}}, set-name: nic0}}
+          nic1: {{match: {{macaddress: "52:54:00:00:11:15"}}, set-name: nic1}}
+        bonds:
+          bond0: {{interfaces: [nic0, nic1], parameters: {{mode: active-backup, mii-monitor-interval: 100}}}}
+        vlans:
+          vlan30: {{id: 30, link: bond0}}
+    extraNetworks: [{{subnet: 10.30.0.0/24, address: 10.30.0.21, interface: vlan30}}]
+    storage: nvme
+    labels: {{example.internal/rack: r07}}
+    taints: ["dedicated=db:NoSchedule"]
+    volumes: [{{name: data, path: /srv/data, size: 5Gi}}]
+    operatingSystem:
+      disks: [{{device: /dev/vdb, mountPoint: /srv/data}}]
+"""
+
+
+def test_a_machine_is_shown_with_its_settings_in_80_columns(tmp_path: Path) -> None:
+    (tmp_path / "long.yaml").write_text(CLUSTER)
+    cluster = validation.load(tmp_path / "long.yaml", now=artifacts.NOW)
+    build_host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
+    build = Build(
+        replace(cluster, file=tmp_path / "site.yaml"), build_host, tmp_path / "secrets", artifacts.NOW, generates=False
+    )
+    output = report.machine(build, cluster.node(LONG_NAME)).partition("\n\n")[0]
+    assert max(map(len, output.splitlines())) <= 80
+    for part in (
+        "192.168.10.21/24 on 52:54:00:00:10:15 and 52:54:00:00:11:15, through bond0, gateway 192.168.10.1",
+        "10.30.0.21/24 on 52:54:00:00:10:15 and 52:54:00:00:11:15, through vlan30 on bond0",
+        "labels example.internal/rack=r07 node-restriction.kubernetes.io/storage=nvme node-role.kubernetes.io/worker=",
+        "taints dedicated=db:NoSchedule",
+        "volumes data: 5Gi at /srv/data, class local-nvme",
+        "data disks /dev/vdb: ext4 at /srv/data",
+    ):
+        assert part in " ".join(output.split())
+
+
+def test_the_report_estimates_the_load_of_the_server(tmp_path: Path) -> None:
+    """The estimate needs the size of the payloads. Only machines with thin media download them."""
+    workers = [samples.node(f"worker-{i}", "worker", 1)._replace(media="thin") for i in range(500)]
+    cluster = samples.ha(nodes=(*samples.ha().control_planes, *workers), payload_server="https://files.test/a")
+    build_host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
+    build = Build(
+        replace(cluster, file=tmp_path / "site.yaml"), build_host, tmp_path / "secrets", artifacts.NOW, generates=False
+    )
+    assert "payloads from" not in report.cluster(build)
+    built = payload.BuiltPayload.of([Blob(Part("large", "0" * 64, 181_000_000), Path("large"))], "")
+    payload.write_record(build.paths.payload_record("worker", "amd64"), built, build_host.cache)
+    output = " ".join(report.cluster(build).split())
+    assert "payloads from https://files.test/a: 90 GB to 500 machines" in output
+    assert (
+        "13 min at 1 Gbit/s, 77 s at 10 Gbit/s; to finish within an hour: 1 server with 1 Gbit/s; "
+        "workers start within 15 min" in output
+    )

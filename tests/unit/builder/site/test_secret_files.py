@@ -1,0 +1,86 @@
+"""No secret gets into the operator's repository, or into the log of a pipeline."""
+
+from __future__ import annotations
+
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from nodebake.builder.commands import main
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.site import secret_files
+from nodebake.builder.util.errors import BakeError
+from tests.support.build_host import FILE, Host
+
+REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(tmp_path)
+
+
+def test_the_committed_digest_of_the_inputs_depends_on_the_stores_keys(tmp_path: Path) -> None:
+    digests = set()
+    for name in ("one", "other"):
+        (tmp_path / name).mkdir()
+        host = Host(tmp_path / name)
+        host.build(host.file("ha.yaml"))
+        digests.add(host.create_build(host.root / "ha.yaml").ownership.history().facts["contents"]["extraObjects"])
+    assert len(digests) == 2
+
+
+@pytest.mark.parametrize("is_repository", [False, True])
+def test_a_password_file_that_git_does_not_ignore_gives_a_warning(host: Host, is_repository: bool) -> None:
+    if is_repository:
+        subprocess.run(["git", "init", "--quiet", str(host.root)], check=True)
+    host.file("password", "hunter2\n")
+    host.file(".gitignore", "/build/\n")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY))
+    [(_, warning)] = secret_files.warnings(build)
+    assert "the password for registry.example.internal" in warning
+    host.file(".gitignore", "/pass*\n")
+    assert secret_files.warnings(build) == []
+
+
+def test_encrypt_and_decrypt_say_what_must_not_be_committed(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+    host.file(".gitignore", "/build/\n")
+    key = host.file("key", f"{pyrage.x25519.Identity.generate()}\n")
+    key.chmod(0o600)
+    build = replace(host.create_build(host.file("ha.yaml")), key=Key(key))
+    main.encrypt(build, [])
+    assert f"git does not ignore {key}, which contains the key" in capsys.readouterr().err
+    main.decrypt(build, [])
+    assert "Do not commit until you have run doit encrypt" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", [".gitignore", ".gitattributes"])
+def test_a_folder_with_the_operators_files_for_git_is_not_a_store(host: Host, name: str) -> None:
+    folder = host.root / "mine"
+    folder.mkdir(mode=0o700)
+    (folder / name).write_text("*.iso\n")
+    file = host.file("ha.yaml")
+    with pytest.raises(BakeError, match="lines that Nodebake did not write"):
+        host.build(file, folder)
+    with pytest.raises(BakeError, match="lines that Nodebake did not write"):
+        main.encrypt(host.create_build(file, folder), [])
+    assert {path.name: path.read_text() for path in folder.iterdir()} == {name: "*.iso\n"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ("stringData: {pin: 73519}", "stringData.pin: must be of type string"),
+        ("stringData: [a73519]", "stringData: must be of type object"),
+        ("stringData: {pin: !!int a73519}", "does not match its tag"),
+        ("stringdata: {pin: a73519}", "'stringdata' was unexpected"),
+    ],
+)
+def test_an_error_in_a_secret_does_not_show_the_value(host: Host, fields: str, expected: str) -> None:
+    host.file("secret.yaml", f"{{apiVersion: v1, kind: Secret, metadata: {{name: a}}, {fields}}}\n")
+    with pytest.raises(BakeError) as caught:
+        host.build(host.file("ha.yaml", f"{FILE}extraObjects: [secret.yaml]\n"))
+    assert expected in str(caught.value) and "73519" not in str(caught.value)

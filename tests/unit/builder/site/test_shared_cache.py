@@ -1,0 +1,60 @@
+"""The link from a site to the user's download cache."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.site.shared_cache import DOWNLOADS, link_shared_cache
+from nodebake.builder.util.errors import BakeError
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Work in an empty site, as a user with an empty home folder."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
+    monkeypatch.delenv("SUDO_UID", raising=False)
+    return tmp_path / "home"
+
+
+@pytest.mark.parametrize(("variable", "cache"), [("", ".cache"), ("relative", ".cache"), ("{home}/large", "large")])
+def test_the_cache_is_private_and_where_xdg_says(
+    home: Path, monkeypatch: pytest.MonkeyPatch, variable: str, cache: str
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", variable.format(home=home))
+    link_shared_cache()
+    assert DOWNLOADS.readlink() == home / cache / "nodebake"
+    assert DOWNLOADS.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_folder_of_the_site_stays(home: Path) -> None:
+    DOWNLOADS.mkdir(parents=True)
+    link_shared_cache()
+    assert not DOWNLOADS.is_symlink() and not home.exists()
+
+
+def test_a_removed_cache_is_created_again_where_the_link_leads(home: Path) -> None:
+    DOWNLOADS.parent.mkdir()
+    DOWNLOADS.symlink_to(home / "elsewhere")
+    link_shared_cache()
+    assert [path.name for path in home.iterdir()] == ["elsewhere"]
+
+
+def test_a_home_folder_that_cannot_be_written_is_reported(home: Path) -> None:
+    home.touch()
+    with pytest.raises(BakeError, match="set XDG_CACHE_HOME"):
+        link_shared_cache()
+
+
+def test_sudo_does_not_tie_a_users_site_to_roots_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    if os.geteuid() == 0:
+        os.chown(".", 1000, 1000)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setenv("SUDO_UID", "1000")
+    with pytest.raises(BakeError, match="once without sudo"):
+        link_shared_cache()
+    assert not DOWNLOADS.parent.exists()
