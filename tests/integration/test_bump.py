@@ -1,9 +1,11 @@
-"""`doit bump` in a copy of the project, with a small component from a local web server and a local Go proxy."""
+"""Run `bump` in a copy of the project, with a small component from a local web server and a local Go proxy."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import subprocess
+import sys
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,14 +13,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodebake.builder.commands.bump import pins_as_text, replace_files
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.golang import find_go
 from nodebake.builder.util.errors import BakeError
-from tests.conftest import Project, copy_project
+from tests.conftest import ROOT, Project, copy_project
 from tests.support.certificates import private_ca
 from tests.support.needs import unavailable
 from tests.support.servers import Server, body, serving
+from tests.tools.bump import pins_as_text, replace_files
 
 COMPONENTS = """\
 # The components
@@ -104,6 +106,13 @@ def upstream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server
         yield server
 
 
+def bump(project: Project, *words: str, fails: bool = False) -> str:
+    command = ["env", f"PYTHONPATH={project.root}/recipes:{ROOT}", sys.executable, "-m", "tests.tools.bump", *words]
+    result = subprocess.run(command, cwd=project.root, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert (result.returncode != 0) == fails, result.stdout
+    return result.stdout
+
+
 def contents(project: Project) -> dict[Path, bytes]:
     files = [path for path in (project.root / "recipes").rglob("*") if path.suffix not in ("", ".pyc")]
     return {path: path.read_bytes() for path in files if path.is_file()}
@@ -111,7 +120,7 @@ def contents(project: Project) -> dict[Path, bytes]:
 
 @pytest.mark.built
 def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> None:
-    output = project.doit("bump", "tool", "v1.1.0", f"mirror={upstream.url}").stdout
+    output = bump(project, "tool", "v1.1.0", f"--mirror={upstream.url}")
     sources = project.root / "recipes/nodebake/builder/sources"
     expected = COMPONENTS.replace("version: v1.0.0", "version: v1.1.0")
     expected = expected.replace("a" * 64, sha256("v1.1.0amd64")).replace('""', sha256("v1.1.0arm64"))
@@ -124,8 +133,8 @@ def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> 
     assert "notes.md:2" not in output
 
     # The command's last line says how to pin the digests: build the new version, then run the command again.
-    assert "run the same command again: doit bump tool v1.1.0" in output
-    project.doit("bump", "tool", "v1.1.0")
+    assert "run the same command again: python -m tests.tools.bump tool v1.1.0" in output
+    bump(project, "tool", "v1.1.0")
     text = (sources / "modules/pins.yaml").read_text()
     assert text.startswith("# The pins\n\ngo1.")
     [pins] = yaml.safe_load(text).values()
@@ -133,8 +142,6 @@ def test_every_file_gets_the_new_version(project: Project, upstream: Server) -> 
         ("amd64", "tool v1.1.0", "tool"),
         ("arm64", "tool v1.1.0", "tool"),
     }
-    choices = project.lock("ha").path
-    assert not choices.exists() or "tool" not in choices.read_text(), "the cluster's own source must not change"
 
 
 @pytest.mark.built
@@ -143,9 +150,9 @@ def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Serve
     for tag, manifests in {"3.11": platforms, "3.12": platforms[:1]}.items():
         index = json.dumps({"manifests": manifests})
         upstream.answers[f"/registry.invalid/v2/pause/manifests/{tag}"] = [body(index.encode())]
-    output = project.doit("bump", "pause", "3.12", f"mirror={upstream.url}", fails=True).stdout
+    output = bump(project, "pause", "3.12", f"--mirror={upstream.url}", fails=True)
     assert "not for linux/arm64" in output
-    project.doit("bump", "pause", "3.11", f"mirror={upstream.url}")
+    bump(project, "pause", "3.11", f"--mirror={upstream.url}")
     expected = COMPONENTS.replace('"3.10"', '"3.11"').replace("c" * 64, sha256(json.dumps({"manifests": platforms})))
     assert (project.root / "recipes/nodebake/builder/sources/components.yaml").read_text() == expected
 
@@ -159,15 +166,14 @@ def test_an_image_gets_the_digest_of_its_index(project: Project, upstream: Serve
         (("tool", "1.1.0"), "write it like the current one, v1.0.0"),
         (("tool", "v9.9.9"), "cannot find tool v9.9.9"),
         (("tool", "v1.2.0"), "cannot find the Go modules"),
-        (("tool", "v1.1.0", "mirror=https://127.0.0.1:1"), "cannot look for tool v1.1.0"),
-        (("tool", "v1.1.0", "mirror=http://127.0.0.1:1"), "uses plain HTTP"),
-        (("tool",), "specify the component and its new version"),
+        (("tool", "v1.1.0", "--mirror=https://127.0.0.1:1"), "cannot look for tool v1.1.0"),
+        (("tool", "v1.1.0", "--mirror=http://127.0.0.1:1"), "uses plain HTTP"),
     ],
 )
 def test_an_error_changes_nothing(project: Project, upstream: Server, words: tuple[str, ...], message: str) -> None:
     before = contents(project)
-    mirror = () if "mirror=" in words[-1] else (f"mirror={upstream.url}",)
-    output = project.doit("bump", *words, *mirror, fails=True).stdout
+    mirror = () if "--mirror=" in words[-1] else (f"--mirror={upstream.url}",)
+    output = bump(project, *words, *mirror, fails=True)
     assert message in output
     assert output.count("ERROR") == 1 and "Traceback" not in output
     assert contents(project) == before

@@ -204,7 +204,6 @@ def test_messages_do_not_assume_the_checkout(installation: Installation, sites: 
     output += installation.run(sites.complete, "doit", f"cluster={tmp_path}/empty.yaml", code=3)
     paths = [Path(text.rstrip(".")) for text in re.findall(r"\S*(?:recipes|nodebake)/(?:docs|clusters)\S*", output)]
     assert [path.is_relative_to(installation.venv) and path.exists() for path in paths] == [True, True]
-    assert "in a site" in installation.run(sites.complete, "doit", "bump", "runc", "v9.9.9", code=3)
 
 
 def test_the_lab_of_a_wheel_has_its_programs_and_keeps_its_disks_in_the_site(

@@ -9,7 +9,6 @@ from pathlib import Path
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import report
-from nodebake.builder.commands.bump import change_version
 from nodebake.builder.commands.diff import describe
 from nodebake.builder.commands.result import Result, single_errors
 from nodebake.builder.commands.validate import run_checks
@@ -20,7 +19,6 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors
-from nodebake.builder.util.installation import runs_in_checkout
 from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.rotation import KINDS
 
@@ -101,23 +99,6 @@ def verify(build: Build, names: Sequence[str]) -> None:
             errors.append(error)
     if errors:
         raise BakeErrors(errors)
-
-
-def bump(build: Build, words: Sequence[str]) -> None:
-    """Move a component to another version, and print what remains to be done."""
-    if not runs_in_checkout():
-        raise BakeError(
-            "cannot change a version in a site: doit bump changes Nodebake's source",
-            remedy="write versions: {COMPONENT: VERSION} or kubernetes: {version: VERSION} in the cluster file",
-        )
-    if len(words) != 2:
-        raise BakeError(
-            "cannot change a version: specify the component and its new version",
-            remedy="run doit bump COMPONENT VERSION, for example doit bump kubernetes v1.37.4",
-        )
-    component, version = words
-    for remaining_task in change_version(component, version, build.host):
-        print(f"- {remaining_task}")
 
 
 def encrypt(build: Build, recipients: Sequence[str]) -> None:

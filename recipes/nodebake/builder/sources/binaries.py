@@ -9,8 +9,8 @@ import shutil
 import subprocess
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, replace
+from contextlib import contextmanager
+from dataclasses import asdict
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, get_args
@@ -22,7 +22,6 @@ from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component
-from nodebake.builder.sources.debian.packages import seccomp_headers
 from nodebake.builder.sources.golang import (
     COMPILER_FLAGS,
     Build,
@@ -41,7 +40,6 @@ from nodebake.builder.util.errors import BakeError, combined
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import counter
-from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.builder.util.workers import CORES
 
@@ -420,20 +418,6 @@ class _ModuleBuild:
                 )
             self._build_host.progress.note(f"{title}: the toolchain changed from {previous} to {identity}")
         return self._target.keep(digests, identity)
-
-
-def build_for_pins(component: Component, arch: Arch, build_host: BuildHost) -> tuple[str, dict[str, str]]:
-    """Build a component from Go modules without changing the source that is stored for the cluster.
-
-    Returns:
-        The identity of the toolchain, and the digests of the files: file name -> SHA-256 in hex.
-    """
-    with build_host.cache.temporary_folder() as folder, ExitStack() as stack:
-        choices = StateFile(folder / "choices.json")
-        host = replace(build_host, source="modules", choices=choices)
-        obtain(component, arch, host, headers=lambda: stack.enter_context(seccomp_headers(arch, host)))
-        record = choices.get("components", f"{component.name}/{arch}") or {}
-        return record["toolchain"], record["files"]
 
 
 def _is_well_formed(entry: object) -> bool:

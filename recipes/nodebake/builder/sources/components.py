@@ -31,7 +31,7 @@ class Release:
         url: Where to download a file or an archive.
         image: Reference of an image that contains the files.
         member: Path in the archive or image, usually with {file}.
-        checksums: URL of upstream's list of digests, for `doit bump` and for versions that are not pinned.
+        checksums: URL of upstream's list of digests, for versions that are not pinned.
     """
 
     sha256: Mapping[Arch, Mapping[str, str]] | str = ""

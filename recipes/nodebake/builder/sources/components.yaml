@@ -25,7 +25,7 @@
 # Placeholders: {version}; {number}, the version without "v"; {major}; {minor}; {arch}, amd64 or arm64; {file};
 # {part}, the file without "<component>-".
 #
-# To change a version, run `doit bump kubernetes v1.37.4`. It also changes modules/.
+# To change a version, run `python -m tests.tools.bump kubernetes v1.37.4`. It also changes modules/.
 
 kubernetes:
   version: v1.37.3

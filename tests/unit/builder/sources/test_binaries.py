@@ -35,6 +35,7 @@ from nodebake.builder.util.workers import CORES
 from tests.support.needs import unavailable
 from tests.support.servers import serving
 from tests.support.sources import RecordedProgress, messages, new_run, plant, sha256, tar_gz
+from tests.tools.bump import build_for_pins
 
 RELEASES = "https://releases.invalid/v1.2.3"
 needs_arm64_compiler = pytest.mark.needs("aarch64-linux-gnu-gcc")
@@ -142,7 +143,7 @@ def test_every_component_has_pins_for_both_architectures(wanted: str) -> None:
                 assert sorted(files) == files_of.get(label), f"pins.yaml has wrong files for {label}"
                 pinned.add((label, arch))
     missing = {(label, wanted) for label in files_of} - pinned
-    assert not missing, "run doit bump COMPONENT VERSION for each of these: it compiles them and writes pins.yaml"
+    assert not missing, "run python -m tests.tools.bump COMPONENT VERSION for each of these: it writes pins.yaml"
 
 
 def test_an_invalid_components_file_is_an_error(tmp_path: Path) -> None:
@@ -593,7 +594,7 @@ def test_changed_sources_in_gos_module_cache_are_not_compiled(
 def test_runc_for_arm64_is_cross_compiled(tmp_path: Path) -> None:
     """The C library also comes from an arm64 package. If the toolchain has pins, the file must match them."""
     build_host = new_run(tmp_path)
-    toolchain, digests = binaries.build_for_pins(load_components()["runc"], "arm64", build_host)
+    toolchain, digests = build_for_pins(load_components()["runc"], "arm64", build_host)
     assert re.fullmatch(r"go\S+ gcc \S+ \(\w+\) libseccomp \S+ \(\w+\)", toolchain)
     assert build_host.choices.get("components", "runc/arm64") is None, "the cluster's own source must not change"
     program = build_host.cache.path(digests["runc"])

@@ -6,7 +6,7 @@
 # Static C programs contain parts of the C library. Their toolchain therefore names the compiler and the C libraries.
 # The digests of these parts are in brackets.
 #
-# `doit bump COMPONENT VERSION` writes this file.
+# `python -m tests.tools.bump COMPONENT VERSION` writes this file.
 
 go1.26.8:
   amd64:

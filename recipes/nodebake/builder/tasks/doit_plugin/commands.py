@@ -214,14 +214,6 @@ class Reveal(Command):
     implementation = staticmethod(main.reveal)
 
 
-class Bump(_ExclusiveCommand):
-    """`doit bump COMPONENT VERSION`: change the version of a component in components.yaml and modules/."""
-
-    doc_purpose = "in Nodebake's checkout: change the version of a component, with its digests, Go modules and pins"
-    doc_usage = "COMPONENT VERSION"
-    implementation = staticmethod(main.bump)
-
-
 class Diff(_JsonCommand, _ExclusiveCommand):
     """`doit diff [FILE]`: show what an update would change."""
 

@@ -48,7 +48,6 @@ class Main(DoitMain):  # type: ignore[misc]
         commands.Decrypt,
         commands.Reveal,
         commands.Clean,
-        commands.Bump,
         Completion,
         Help,
     )

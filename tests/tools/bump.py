@@ -1,9 +1,12 @@
-"""Change the version of a component, with its digests, Go modules and pins: `doit bump`."""
+"""Change the version of a component, with its digests, Go modules and pins."""
 
 from __future__ import annotations
 
+import argparse
 import hashlib
 import re
+import sys
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -16,6 +19,7 @@ from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import binaries, checksums
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import COMPONENTS, Component, load_components
+from nodebake.builder.sources.debian.packages import seccomp_headers
 from nodebake.builder.sources.definitions import MAX_MANIFEST_BYTES
 from nodebake.builder.sources.download import fetch_unpinned
 from nodebake.builder.sources.http_client import NotServed, Unreachable
@@ -23,7 +27,26 @@ from nodebake.builder.sources.oci.pull import find_index
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.installation import PROJECT
-from nodebake.builder.util.progress import counter
+from nodebake.builder.util.progress import Lines, counter
+from nodebake.builder.util.statefile import StateFile
+
+COMMAND = "python -m tests.tools.bump"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
+    parser.add_argument("component")
+    parser.add_argument("version")
+    parser.add_argument("--mirror", help="URL or directory that replaces upstream's release hosts")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        choices = StateFile(Path(folder, "lock"))
+        host = BuildHost(build=PROJECT / "build", progress=Lines(), choices=choices, mirror=options.mirror)
+        try:
+            for remaining_task in change_version(options.component, options.version, host):
+                print(f"- {remaining_task}")
+        except BakeError as error:
+            sys.exit(f"ERROR: {error}")
 
 
 def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
@@ -82,7 +105,7 @@ def _new_digests(component: Component, host: BuildHost) -> list[str]:
         raise BakeError(
             f"cannot look for {title}: {error.problem}",
             where=error.where,
-            remedy="check the network, or add mirror=URL-or-DIR. No file was changed",
+            remedy="check the network, or add --mirror URL-or-DIR. No file was changed",
         ) from error
     return digests
 
@@ -102,7 +125,7 @@ def _published_digests(component: Component, host: BuildHost) -> Iterator[str]:
 def _with_digests(text: str, old: Component, version: str, digests: Sequence[str]) -> str:
     """Return components.yaml with another version of one component. Comments and layout stay."""
     start = re.search(rf"^{re.escape(old.name)}:", text, re.MULTILINE)
-    assert start  # noqa: S101 - it was loaded from there
+    assert start
     end = re.compile(r"^\S", re.MULTILINE).search(text, start.end())
     entry = text[start.start() : end.start() if end else None]
     new_entry = re.sub(rf'^(  version: "?){re.escape(old.version)}\b', rf"\g<1>{version}", entry, flags=re.MULTILINE)
@@ -142,10 +165,24 @@ def _with_new_pins(component: Component, host: BuildHost) -> str:
         binaries.check_toolchain([component], arch)
     pins = {toolchain: {**archs} for toolchain, archs in binaries.load_pins().items()}
     for arch in architectures:
-        toolchain, files = binaries.build_for_pins(component, arch, host)
+        toolchain, files = build_for_pins(component, arch, host)
         archs = pins.setdefault(toolchain, {})
         archs[arch] = {**archs.get(arch, {}), f"{component.name} {component.version}": files}
     return pins_as_text(pins)
+
+
+def build_for_pins(component: Component, arch: Arch, build_host: BuildHost) -> tuple[str, dict[str, str]]:
+    """Build a component from Go modules, with an empty lock file.
+
+    Returns:
+        The identity of the toolchain, and the digests of the files: file name -> SHA-256 in hex.
+    """
+    with build_host.cache.temporary_folder() as folder, ExitStack() as stack:
+        choices = StateFile(folder / "choices.json")
+        host = replace(build_host, source="modules", choices=choices)
+        binaries.obtain(component, arch, host, headers=lambda: stack.enter_context(seccomp_headers(arch, host)))
+        record = choices.get("components", f"{component.name}/{arch}") or {}
+        return record["toolchain"], record["files"]
 
 
 def pins_as_text(pins: binaries.Pins) -> str:
@@ -195,5 +232,9 @@ def _how_to_pin(component: Component) -> Iterator[str]:
         yield (
             f"{binaries.PINS.relative_to(PROJECT)} has no digests of {component.name} {component.version} yet. To "
             f"compile it for {' and '.join(get_args(Arch))} and pin the results, run the same command again: "
-            f"doit bump {component.name} {component.version}"
+            f"{COMMAND} {component.name} {component.version}"
         )
+
+
+if __name__ == "__main__":
+    main()
