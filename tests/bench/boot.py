@@ -82,7 +82,7 @@ class Boots:
     steps: list[Mapping[str, float]] = field(default_factory=list)
 
 
-def main(rounds: int, build_host: str) -> None:
+def main(build_host: str, rounds: int = 7) -> None:
     """Write build/bench/boot.md and boot.json, and print the former."""
     load = os.getloadavg()[0]
     folder = ROOT / "build" / "bench"

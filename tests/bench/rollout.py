@@ -108,7 +108,7 @@ class SimulatedFollower:
         self._report = MachineReport(rollout.attempt_id, self.phase, needs_drain=self.phase == Phase.READY)
 
 
-def main(build_host: str, machines: int) -> None:
+def main(build_host: str, machines: int = MACHINES) -> None:
     """Write build/bench/rollout.md and rollout.json, and print the former."""
     folder = ROOT / "build" / "bench"
     folder.mkdir(parents=True, exist_ok=True)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.lab import host
 from nodebake.builder.lab.lab import Lab, running
-from tests.bench import crowd
 from tests.lab import rootfs
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, alone
@@ -18,6 +18,20 @@ pytestmark = pytest.mark.vm
 IPXE = replace(rootfs.FIRMWARE["amd64"], packages=("ipxe",))
 # In QEMU's user network, which has DHCP and TFTP, this address is the lab's loopback interface.
 AUTOEXEC = "#!ipxe\ndhcp\nchain http://10.0.2.2/boot-amd64/boot.ipxe\n"
+NGINX = """\
+daemon off;
+user root;
+pid nginx.pid;
+error_log error.log;
+events {}
+http {
+    access_log off;
+    sendfile on;
+    client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi;
+    scgi_temp_path scgi;
+    server { listen 127.0.0.1:80; root .; }
+}
+"""
 
 
 def serve(lab: Lab, folder: Path) -> None:
@@ -25,8 +39,9 @@ def serve(lab: Lab, folder: Path) -> None:
     shutil.copytree(lab.build / "boot-amd64", folder / "boot-amd64")
     shutil.copy(rootfs.obtain(IPXE) / "usr/lib/ipxe/snponly.efi", folder)
     (folder / "autoexec.ipxe").write_text(AUTOEXEC)
-    (folder / "nginx.conf").write_text(crowd.NGINX.format(server="127.0.0.1", limit=""))
-    lab.namespaces.start([crowd.obtain(), "-e", "error.log", "-p", folder, "-c", "nginx.conf"])
+    (folder / "nginx.conf").write_text(NGINX)
+    host.run(["sh", "-c", 'cd "$0" && apt-get -qq download nginx && dpkg-deb -x nginx_*.deb .', folder], timeout=120)
+    lab.namespaces.start([folder / "usr/sbin/nginx", "-e", "error.log", "-p", folder, "-c", "nginx.conf"])
 
 
 def test_ipxe_installs_a_server_and_then_starts_its_disk(bake: Baker, tmp_path: Path) -> None:
