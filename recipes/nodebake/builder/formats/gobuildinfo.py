@@ -7,18 +7,17 @@ and the module list.
 
 from __future__ import annotations
 
-import mmap
-import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-_SECTION = b".go.buildinfo"
+from elftools.common.exceptions import ELFError
+from elftools.elf.elffile import ELFFile
+
 _MAGIC = b"\xff Go buildinf:"
 _INLINE = 2  # flag: the strings are in the section itself, as in all programs since Go 1.18
 _GUARD = 16  # bytes; length of the markers before and after the module list
-_SECTION_HEADER = struct.Struct("<IIQQQQ")  # name, type, flags, address, offset, size
 _NO_VERSION = ("", "(devel)", "v0.0.0", "v0.0.0-00010101000000-000000000000")
-_LARGEST = 1 << 20  # bytes; maximum size of a string
+_LARGEST = 2 << 20  # bytes; maximum size of the section
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,14 +49,12 @@ class BuildInfo:
 def read(program: Path) -> BuildInfo | None:
     """Return the build information of a program, or None if the file is unreadable or has no build information."""
     try:
-        with program.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-            return _read(data)
-    except (OSError, ValueError, LookupError, OverflowError, struct.error):  # for example an empty or damaged file
+        return _parse(_section(program))
+    except (OSError, ValueError, LookupError, OverflowError, ELFError):  # for example an empty or damaged file
         return None
 
 
-def _read(data: mmap.mmap) -> BuildInfo | None:
-    section = _section(data)
+def _parse(section: bytes) -> BuildInfo | None:
     if not section.startswith(_MAGIC) or not section[15] & _INLINE:
         return None
     go, rest = _text(section[32:])
@@ -75,21 +72,11 @@ def _read(data: mmap.mmap) -> BuildInfo | None:
     return BuildInfo(go.decode(), package, tuple(modules))
 
 
-def _section(data: mmap.mmap) -> bytes:
-    """Return the content of the section .go.buildinfo, or b"" if the file has none.
-
-    Only 64-bit little-endian ELF files are supported. Programs for amd64 and arm64 have this format.
-    """
-    if data[:6] != b"\x7fELF\x02\x01":
-        return b""
-    (table,) = struct.unpack_from("<Q", data, 0x28)
-    size, count, names = struct.unpack_from("<HHH", data, 0x3A)
-    headers = [_SECTION_HEADER.unpack_from(data, table + number * size) for number in range(count)]
-    strings = headers[names][4]
-    for name, _, _, _, offset, length in headers:
-        if data[strings + name : strings + name + len(_SECTION) + 1] == _SECTION + b"\0":
-            return data[offset : offset + min(length, 2 * _LARGEST)]
-    return b""
+def _section(program: Path) -> bytes:
+    """Return the content of the section .go.buildinfo, or b"" if the program has none."""
+    with program.open("rb") as file:
+        section = ELFFile(file).get_section_by_name(".go.buildinfo")
+        return section.data() if section and section.data_size <= _LARGEST else b""
 
 
 def _text(data: bytes) -> tuple[bytes, bytes]:

@@ -200,7 +200,7 @@ def test_a_module_that_a_folder_replaces_keeps_its_path(tmp_path: Path, monkeypa
     """etcd builds its releases with such replacements."""
     modules = bytes(16) + b"mod\te/server\t(devel)\t\ndep\te/api\tv3.7.2\n=>\t../api\t(devel)\t\n" + bytes(16)
     section = b"\xff Go buildinf:\x08\x02" + bytes(16) + b"\x03go1" + bytes([len(modules)]) + modules
-    monkeypatch.setattr(gobuildinfo, "_section", lambda data: data[:])
+    monkeypatch.setattr(gobuildinfo, "_section", Path.read_bytes)
     (tmp_path / "etcd").write_bytes(section)
     expected = (gobuildinfo.Module("e/server", ""), gobuildinfo.Module("e/api", "v3.7.2"))
     assert gobuildinfo.read(tmp_path / "etcd") == gobuildinfo.BuildInfo("go1", "", expected)
