@@ -33,7 +33,7 @@ from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support import results, samples
+from tests.support import results, samples, seeds
 from tests.support.needs import programs_required, require
 
 ROOT = Path(__file__).parent.parent
@@ -89,6 +89,10 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(results.Recorder())
     config.option.loadscopereorder = False  # xdist would leave files with a few slow tests for the end
     gc.set_threshold(50_000)  # with Python's default, collections take a tenth of pytest's own processor time
+
+
+def pytest_report_header() -> str:
+    return f"to repeat this run's simulations: SIMULATION_SEED={seeds.SEED}"
 
 
 def selects_built_tests(config: pytest.Config) -> bool:

@@ -1,7 +1,7 @@
 """Hit real etcd members and the agent with random faults, while clients record every acknowledged write.
 
 A power cut kills the programs, but keeps what they have written. A clock jump only reaches the agent, because etcd
-shares the host's clock. To try another history: FAULT_SEED=2 pytest -m long THIS_FILE
+shares the host's clock. Each run has a new seed, which pytest prints in its header.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import ctypes
 import json
-import os
 import random
 import re
 import subprocess
@@ -32,6 +31,7 @@ from tests.support import samples, shifted_clock
 from tests.support.layout import on_loopback
 from tests.support.members import Members
 from tests.support.plane import eventually
+from tests.support.seeds import SEED
 
 PLANES = ("control-1", "control-2", "control-3")
 FAULTS = 50
@@ -246,7 +246,7 @@ def stored_keys(members: Members) -> set[str]:
 @pytest.mark.needs("root", "nft")
 @pytest.mark.timeout(3600)
 def test_no_acknowledged_write_is_lost_unless_a_recovery_has_named_it(members: Members) -> None:
-    chance = random.Random(int(os.environ.get("FAULT_SEED", "1")))  # noqa: S311
+    chance = random.Random(SEED)  # noqa: S311
     roster = {name: members.url(name) for name in PLANES}
     members.set_roster(PLANES[0], members={PLANES[0]: roster[PLANES[0]]})  # the cluster grows from one member
     members.on(PLANES[0])

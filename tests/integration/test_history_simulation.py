@@ -11,6 +11,7 @@ import pytest
 
 from nodebake.builder.site import inputs
 from tests.support.history_simulation import Site
+from tests.support.seeds import new_seeds
 
 SITUATIONS = {
     "adoption",
@@ -29,14 +30,15 @@ SITUATIONS = {
 
 @pytest.mark.parametrize(
     "sites",
-    [pytest.param(4, marks=pytest.mark.slow), pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])],
+    [pytest.param(1, marks=pytest.mark.slow), pytest.param(40, marks=[pytest.mark.long, pytest.mark.simulation])],
 )
 def test_the_cluster_only_fast_forwards_and_removes_only_with_consent(
     tmp_path: Path, sites: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inputs, "digest_of_overlays", cache(inputs.digest_of_overlays))  # no event changes them
     outcomes = Counter[str]()
-    for seed in range(sites):
+    for seed in [*range(4), *new_seeds(sites)]:  # the fixed seeds reach every situation
+        print(f"seed: {seed}")
         folder = tmp_path / f"seed-{seed}"
         folder.mkdir()
         site = Site(folder, seed)

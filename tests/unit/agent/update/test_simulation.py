@@ -10,8 +10,8 @@ import pytest
 from nodebake.agent.update import assessment, scheduler, transitions
 from nodebake.protocol.rollout import Rollout, RolloutState
 from tests.support.rollout_simulation import Restarts, Simulation
+from tests.support.seeds import new_seeds
 
-QUICK = range(200)
 ADVANCE = scheduler.advance
 NEXT_ACTION = assessment.next_action
 
@@ -32,7 +32,7 @@ def simulate(seeds: range, restarts: Restarts = None) -> set[RolloutState]:
 
 @pytest.mark.slow
 def test_the_invariants_hold_in_200_histories() -> None:
-    assert simulate(QUICK) == set(RolloutState)
+    assert simulate(new_seeds(200)) == set(RolloutState)
 
 
 @pytest.mark.parametrize("restarts", ["os", "reboot"])
@@ -48,7 +48,7 @@ def test_a_rollback_that_ends_after_the_next_rollout_began_is_not_taken_for_a_ch
 @pytest.mark.simulation
 @pytest.mark.parametrize("first", range(0, 100_000, 20_000))
 def test_the_invariants_hold_in_100_000_histories(first: int) -> None:
-    assert simulate(range(first, first + 20_000)) == set(RolloutState)
+    assert simulate(new_seeds(20_000, first)) == set(RolloutState)
 
 
 def without_deadlines(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
@@ -84,4 +84,4 @@ def test_the_simulation_finds_the_faults_of_simpler_rules(
 ) -> None:
     monkeypatch.setattr(module, name, old_rule)
     with pytest.raises(AssertionError, match=finding):
-        simulate(QUICK)
+        simulate(range(200))  # these seeds are known to reach each fault

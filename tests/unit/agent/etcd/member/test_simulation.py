@@ -11,6 +11,7 @@ from nodebake.agent.etcd.member import decide, recovery
 from nodebake.agent.etcd.member.recovery import RecoveryPlan
 from nodebake.agent.etcd.member.state import ClusterView, answering
 from tests.support.etcd_simulation import Machine, World
+from tests.support.seeds import new_seeds
 
 
 def run_histories(seeds: Iterable[int], kind: type[World] = World) -> list[tuple[int, int]]:
@@ -33,7 +34,7 @@ def search_from(seed: int, kind: type[World] = World) -> None:
 
 @pytest.mark.slow
 def test_no_history_breaks_an_invariant() -> None:
-    writes, recoveries = map(sum, zip(*run_histories(range(200)), strict=True))
+    writes, recoveries = map(sum, zip(*run_histories(new_seeds(200)), strict=True))
     assert writes > 500 and recoveries > 100, "the histories exercise too little"
 
 
@@ -41,7 +42,7 @@ def test_no_history_breaks_an_invariant() -> None:
 @pytest.mark.simulation
 @pytest.mark.parametrize("first", range(0, 100_000, 20_000))
 def test_none_of_100_000_histories_breaks_an_invariant(first: int) -> None:
-    assert len(run_histories(range(first, first + 20_000))) == 20_000
+    assert len(run_histories(new_seeds(20_000, first))) == 20_000
 
 
 def test_the_simulation_excuses_a_lost_write_only_when_no_readable_copy_is_left() -> None:
