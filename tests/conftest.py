@@ -96,7 +96,7 @@ def pytest_report_header() -> str:
 
 
 def selects_built_tests(config: pytest.Config) -> bool:
-    return bool(config.option.markexpr == "built and not long")
+    return config.option.markexpr in ("built and not long", "built and not (gate or long)", "gate")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -118,15 +118,14 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests of tests/lab with `lab`, and tests that need real components or compile Go programs with `built`.
 
-    The tests of tests/lab are also `long`, except the two that `.ci/run` runs for every change.
+    The tests of tests/lab are also `long`.
     """
     for item in items:
         if {"baked", "binaries", "go", "unsquashfs"} & set(getattr(item, "fixturenames", ())):
             item.add_marker("built")
         if ROOT / "tests" / "lab" in item.path.parents:
             item.add_marker("lab")
-            if item.path.name not in ("test_empty_server.py", "test_lifecycle.py"):
-                item.add_marker("long")
+            item.add_marker("long")
         if item.get_closest_marker("long"):
             hours = 2 if item.get_closest_marker("vm") else 1
             item.add_marker(pytest.mark.timeout(hours * 3600))

@@ -45,7 +45,6 @@ def run_pytest(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str
 def test_the_table_has_a_row_for_each_long_test() -> None:
     """To update the rows: pytest --collect-only --record"""
     output = run_pytest(ROOT, "--collect-only", "-m", "long").stdout
-    output += run_pytest(ROOT, "--collect-only", "-m", "lab", "tests/lab").stdout
     collected = {line for line in output.splitlines() if "::" in line}
     assert collected == set(results.read()) != set()
 

@@ -49,7 +49,7 @@ pools:
   - {name: worker, role: worker, count: 60, firstAddress: 192.168.10.21}
 """
 
-pytestmark = pytest.mark.built
+pytestmark = [pytest.mark.built, pytest.mark.gate]
 
 
 @pytest.fixture(scope="module")

@@ -160,6 +160,7 @@ def test_the_umask_does_not_change_modes(baked: Project, again: Again) -> None:
             assert other.stat().st_mode == path.stat().st_mode, path.name
 
 
+@pytest.mark.gate
 def test_source_date_epoch_sets_all_times(rebaking: Project, baked: Project) -> None:
     folder = rebaking.root / "build" / "ha"
     names = ("payloads/worker-amd64.cdx.json", "nodes/worker-1.tar", "seeds/worker-1.iso")

@@ -162,7 +162,7 @@ class BuildHost:
         return lines
 
 
-@pytest.fixture(scope="module", params=["plain", "encrypted"])
+@pytest.fixture(scope="module", params=["plain", pytest.param("encrypted", marks=pytest.mark.gate)])
 def build_host(warm_cache: None, module_path: Path, request: pytest.FixtureRequest) -> BuildHost:
     """A build host after one build that worked, one that failed by a defect, and one with a damaged secret store.
 

@@ -19,7 +19,7 @@ from tests.support.cluster_files import edit
 from tests.support.doit_runs import sha256, tasks_in
 from tests.support.environments import locked_environment
 
-pytestmark = pytest.mark.built
+pytestmark = [pytest.mark.built, pytest.mark.gate]
 SETTINGS = ("subnet=192.168.10.0/24", "interface=eno1", "controlPlanes=1")
 OTHER_DODO = 'def task_hello():\n    """greet"""\n    return {"actions": ["echo hello >greeting"]}\n'
 

@@ -20,6 +20,8 @@ from tests.conftest import Project, copy_project
 from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
+pytestmark = [pytest.mark.built, pytest.mark.gate]
+
 OS_FILES = ["os-amd64/initrd.img", "os-amd64/os.img", "os-amd64/vmlinuz"]
 
 

@@ -1,4 +1,4 @@
-"""Install one emulated server beside a control plane in a container. `.ci/run` runs it unless the host is slow."""
+"""Install one emulated server beside a control plane in a container."""
 
 from __future__ import annotations
 

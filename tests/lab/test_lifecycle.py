@@ -1,4 +1,4 @@
-"""One cluster's whole life, under a write load. `.ci/run` runs this test for every change.
+"""One cluster's whole life, under a write load.
 
 The previous release builds and installs the cluster. All later builds come from the working tree.
 """

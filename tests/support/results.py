@@ -17,7 +17,7 @@ NEVER = "never"
 _HEAD = """\
 # The last pass of each long test
 
-`sudo .ci/run long`, `vm` and `simulation` write this table. Commit it after a run. The seconds include the setup.
+`sudo .ci/run gate`, `long`, `vm` and `simulation` write this table. Commit it after a run. Times include the setup.
 
 "never" means that the test has not passed since this table exists.
 No document may cite a test as proof if the test has never passed.
@@ -69,7 +69,7 @@ class Recorder:
         """Add a row for each new test, also if -k or -m deselects it. Remove the rows of tests that are gone."""
         collected = list(items)
         yield
-        recorded = {item.nodeid: item for item in collected if _is_recorded(item)}
+        recorded = {item.nodeid: item for item in collected if item.get_closest_marker("long")}
         if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
             self._rows = {test: row for test, row in self._rows.items() if test in recorded}
         for test, item in recorded.items():
@@ -94,10 +94,6 @@ class Recorder:
     def _git(self, *arguments: str) -> str:
         command = ["git", "-c", "safe.directory=*", *arguments]  # under sudo, the repository belongs to another user
         return subprocess.check_output(command, cwd=self._table.parent, text=True).strip()
-
-
-def _is_recorded(item: pytest.Item) -> bool:
-    return item.nodeid.startswith("tests/lab/") or item.get_closest_marker("long") is not None
 
 
 def _machines(item: pytest.Item) -> str:
