@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -235,15 +236,13 @@ def test_only_the_operating_system_needs_a_mirror_with_firmware(world: World) ->
 
 
 @needs_apt
-@pytest.mark.parametrize("fault", ["expired on 2026-01-08", "does not have a Release", "503", "another index"])
-def test_versions_are_chosen_only_from_a_current_security_index(
+@pytest.mark.parametrize("fault", ["does not have a Release", "503", "another index"])
+def test_versions_are_not_chosen_without_a_security_index(
     world: World, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mirrors, "connection_settings", lambda: 'Acquire::Check-Date "false";\n')
     shutil.rmtree(world.security.root)
-    if fault.startswith("expired"):
-        world.security.publish(apt.SECURITY, until="Thu, 08 Jan 2026")
-    elif fault == "503":
+    if fault == "503":
         monkeypatch.setattr(QuietHandler, "do_GET", failing_for_security(QuietHandler.do_GET))
     elif fault == "another index":
         shutil.copytree(world.archive.root / "dists/trixie-updates", world.security.root / "dists" / apt.SECURITY)
@@ -256,6 +255,33 @@ def test_versions_are_chosen_only_from_a_current_security_index(
     assert world.choose("haproxy") == [], "a build from the lock file needs no current index"
     assert list(world.obtain("haproxy", build_host="other")) == HAPROXY_PACKAGES
     assert "may lack security fixes" in versions.security_status(lock)
+
+
+@needs_apt
+@pytest.mark.needs("faketime")
+@pytest.mark.parametrize("days", [10, 396])
+def test_an_expired_index_stops_only_a_request_for_fixes(
+    world: World, days: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = datetime.now(UTC)
+    for archive, suite in ((world.archive, apt.SUITE), (world.security, apt.SECURITY)):
+        archive.publish(suite, until=f"{now + timedelta(days=7):%a, %d %b %Y}")
+    library = subprocess.check_output(["faketime", "now", "printenv", "LD_PRELOAD"], text=True).strip()
+    monkeypatch.setenv("LD_PRELOAD", library)  # for apt and gpgv
+    monkeypatch.setenv("FAKETIME", f"+{days}d")
+    monkeypatch.setattr(apt, "datetime", Mock(now=lambda _: now + timedelta(days=days)))
+    for names in (["haproxy"], ["haproxy"], ["haproxy", "apt"]):
+        world.progress = RecordedProgress()
+        world.choose(*names)
+        [warning] = world.progress.warning_log.entries
+        assert warning.name == "old-security-index:2026-01-01" and "of 2026-01-01 00:00 UTC" in warning.text
+    assert world.obtain("liblua")
+    with pytest.raises(BakeError, match="expired on"):
+        world.choose("haproxy", refresh=True)
+    world.security.publish(apt.SECURITY)
+    world.progress = RecordedProgress()
+    world.choose("haproxy", refresh=True)
+    assert world.progress.warning_log.entries == []
 
 
 @needs_apt

@@ -150,7 +150,7 @@ class Archive:
             f'APT::Architectures {{ "{arch}"; }};\n'
             'APT::Sandbox::User "";\n'
             'APT::Update::Error-Mode "any";\n'
-            'Acquire::Check-Valid-Until "false";\n'  # choose() checks it: an old index can still verify a lock file
+            'Acquire::Check-Valid-Until "false";\n'  # see require_security_index()
             'Acquire::Languages "none";\n'
             'Acquire::Retries "2";\n'
             'Acquire::Retries::Delay "false";\n'  # with delays, apt 2.6 has hung after a 503
@@ -240,18 +240,18 @@ class Archive:
         """Return the newest versions of the named packages and of the dependencies that scope adds, sorted by name.
 
         Raises:
-            BakeError: The security index is missing or has expired, and the operator has not accepted that.
+            BakeError: The security index is missing, and the operator has not accepted that.
         """
-        self._require_security_index()
+        self.require_security_index(current=False)
         return self._resolve(names, scope, "")
 
     def offers(self, names: Sequence[str]) -> dict[str, list[tuple[str, str]]]:
         """Return package -> each listed version with its suite, such as SECURITY.
 
         Raises:
-            BakeError: As in choose(), or apt cannot read the index.
+            BakeError: The security index is missing or has expired, or apt cannot read an index.
         """
-        self._require_security_index()
+        self.require_security_index(current=True)
         result = self._call("apt-cache", "madison", *names)  # prints NAME | VERSION | URI SUITE/COMPONENT ARCH Packages
         if result.returncode:
             raise BakeError(f"cannot read Debian's index: {first_line(result.stderr)}", where=self.main)
@@ -260,8 +260,10 @@ class Archive:
             offers.setdefault(name, []).append((version, suite))
         return offers
 
-    def _require_security_index(self) -> None:
-        if not (self.security_index.current or self._accepts_any_index):
+    def require_security_index(self, *, current: bool) -> None:
+        """Raise BakeError if the index is missing, or has expired and must be current. `accept=` overrides both."""
+        is_usable = self.security_index.current if current else bool(self.security_index.date)
+        if not (is_usable or self._accepts_any_index):
             raise BakeError(
                 f"cannot choose versions of Debian packages: {self.security_problem}",
                 where=self._security or self.main,

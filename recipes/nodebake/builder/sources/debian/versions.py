@@ -6,13 +6,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, packages
 from nodebake.builder.sources.debian.apt import Deb
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.warnings import BakeWarning
 
 # Section of the lock file: architecture -> "securityIndex", and the keys of the "requests" that machines get
 SECTION = "debian"
@@ -32,7 +33,7 @@ def choose(
     Args:
         shipped: The packages that machines get.
         tools: The packages that only the build host uses.
-        refresh: Replace all locked versions with the mirror's current ones.
+        refresh: Replace all locked versions with the mirror's current ones. Only this refuses an expired index.
         check: Gets the next result of debian_versions() if that differs, and may refuse it with BakeError.
 
     Raises:
@@ -51,7 +52,10 @@ def choose(
         is_new = bool(keys) and arch not in indexes
         missing = [request for request in requests if request.arch == arch and (is_new or request.key not in locked)]
         if missing:
-            index, chosen = _resolve(missing, arch, cluster, host)
+            with apt.connect(arch, cluster, host) as archive:
+                archive.require_security_index(current=refresh)
+                index = archive.security_index
+                chosen = {request.key: packages.choose(request, archive, host) for request in missing}
             keeps_versions = not chosen.keys() >= set(keys)
             indexes[arch] = min(index, indexes[arch]) if keeps_versions else index
             locked |= chosen
@@ -62,6 +66,7 @@ def choose(
     if after != before:
         check(after)
     host.choices.replace({packages.SECTION: locked, SECTION: sets})
+    _warn_about_old_index(host)
     return list(_differences(before, after)) if before else []
 
 
@@ -86,20 +91,21 @@ def security_status(choices: StateFile) -> str:
     if index.current:
         return f"Debian's packages have the security fixes up to {index.date}."
     reason = f"the security index of {index.date} had expired" if index.date else "the security index was missing"
-    return f"Debian's packages may lack security fixes: {reason} (accept={apt.ACCEPT_INDEX})."
+    return f"Debian's packages may lack security fixes: {reason}."
+
+
+def _warn_about_old_index(host: BuildHost) -> None:
+    """Warn if the locked versions were chosen without a current security index."""
+    index = min(_security_indexes(host.choices).values(), default=None)
+    if index and not index.current:
+        command = "export" if host.imported else "update"
+        text = f"{security_status(host.choices)} With a current mirror, run: doit {command} os=current"
+        host.progress.warn(BakeWarning(f"old-security-index:{index.date[:10] or 'missing'}", text))
 
 
 def _security_indexes(choices: StateFile) -> dict[str, apt.SecurityIndex]:
     with packages.reading(choices):
         return {arch: apt.SecurityIndex(**entry["securityIndex"]) for arch, entry in choices.section(SECTION).items()}
-
-
-def _resolve(
-    requests: Iterable[Request], arch: Arch, cluster: Cluster, host: BuildHost
-) -> tuple[apt.SecurityIndex, dict[str, Any]]:
-    """Choose all versions from one index. Return its state, and the entries for the lock file."""
-    with apt.connect(arch, cluster, host) as archive:
-        return archive.security_index, {request.key: packages.choose(request, archive, host) for request in requests}
 
 
 def _debs(keys: Iterable[str], locked: Mapping[str, Any], choices: StateFile) -> list[Deb]:
