@@ -10,7 +10,7 @@ from functools import partial
 from nodebake.builder.commands.lab import LabCommands
 from nodebake.builder.commands.main import finish
 from nodebake.builder.sources import host_requirements
-from nodebake.builder.tasks.arguments import read_build, requested_machines, wants_debian_updates
+from nodebake.builder.tasks.arguments import is_update, read_build, requested_machines
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
 from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.tasks.doit_plugin.loader import argument
@@ -72,7 +72,7 @@ def task__store() -> Task:
 
 def task__debian() -> Task:
     """choose the versions of Debian's packages, for the operating system and all payloads together"""
-    choose = action(lock_debian_versions, build, wants_debian_updates(build))
+    choose = action(lock_debian_versions, build, is_update())
     return {"actions": [choose], "task_dep": ["_store"], "uptodate": [False]}
 
 

@@ -30,11 +30,12 @@ from nodebake.builder.sources.debian import apt, mirrors, packages, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.download import WrongBytes
 from nodebake.builder.sources.http_client import NotServed
+from nodebake.builder.tasks import debian_versions
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
 from tests.support import samples
-from tests.support.build_host import NOW
+from tests.support.build_host import NOW, Host
 from tests.support.company import PASSWORD, Company, with_login
 from tests.support.debs import build as build_deb
 from tests.support.progress import RecordedProgress
@@ -602,6 +603,33 @@ def test_outdated_lists_pending_updates(world: World, monkeypatch: pytest.Monkey
     security.publish(apt.SECURITY, until="Fri, 02 Jan 2026")
     result = run()
     assert result.document["packages"] is None and "expired on 2026-01-02" in str(result.errors[0])
+
+
+@needs_apt
+def test_an_update_keeps_its_versions_and_names_pending_fixes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def update(debian: str | None = None) -> str:
+        world.progress = RecordedProgress()
+        host = Host(world.tmp)
+        cluster = replace(host.create_build(host.file("ha.yaml")).cluster, debian_mirror=world.url)
+        build = Build(cluster, world.build_host(), world.tmp / "secrets", NOW, debian=debian)
+        debian_versions.lock_debian_versions(build, is_update=True)
+        return "".join(map(str, world.progress.warning_log.entries))
+
+    monkeypatch.setattr(debian_versions, "_shipped", lambda _: [Request.of(["haproxy"], "whole", "amd64")])
+    monkeypatch.setattr(debian_versions, "_tools", lambda _: [])
+    assert update() == update() == ""
+    lock = world.build_host().choices
+    before = lock.read()
+    security = world.security
+    security.add("libssl", "3.5.10-1")
+    security.publish(apt.SECURITY)
+    assert update().endswith("for libssl. To take them, run: doit update os=current [security-fixes]")
+    assert lock.read() == before
+    assert update("current") == update() == ""
+    assert versions.debian_versions(lock)["amd64/libssl"] == "3.5.10-1"
+    shutil.rmtree(security.root)
+    assert update().endswith("[unchecked-security-fixes]")
+    assert update("locked") == ""
 
 
 @needs_apt

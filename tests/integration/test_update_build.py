@@ -126,7 +126,7 @@ def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Pro
 def test_an_update_without_a_mirror_says_how_to_do_without(tmp_path: Path) -> None:
     project = copy_project(tmp_path)
     file = project.clusters / "ha.yaml"
-    edit(file, "downloads: {debianMirror: http://localhost:9/debian}")
+    edit(file, "downloads: {debianMirror: http://localhost:9/debian, debianVersions: current}")
     done = subprocess.run([*project.command(), "os", "update"], cwd=project.root, capture_output=True, text=True)
     output = done.stdout + done.stderr
     assert done.returncode and "cannot get Debian's updates" in output and "use os=locked" in output, output

@@ -526,7 +526,7 @@ class DownloadHostEntry(Section):
 class Downloads(Section):
     hosts: list[DownloadHostEntry] = Field([], description="Mirrors, CAs and logins that only the build host uses")
     debian_versions: Literal["current", "locked"] = Field(
-        "current",
+        "locked",
         description="Debian versions for doit update. current: take Debian's updates; locked: keep the locked ones",
     )
     debian_mirror: Url | None = Field(None, description="Debian mirror, if it differs from the build host's")

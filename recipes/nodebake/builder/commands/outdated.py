@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from debian.debian_support import Version
-
 from nodebake.builder.checks import advisories
 from nodebake.builder.commands.result import Result
-from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.versions import setting
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import patch_releases
 from nodebake.builder.sources.components import used_components
-from nodebake.builder.sources.debian import apt
+from nodebake.builder.sources.debian import pending
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import warning_line
@@ -32,16 +29,6 @@ class _Status(NamedTuple):
     advisories: dict[str, str]  # ID -> the release with the fix
 
 
-class _Update(NamedTuple):
-    """A newer version of a locked Debian package. The fields are keys of the JSON output."""
-
-    name: str
-    arch: Arch
-    version: str
-    newest: str
-    security: bool  # the security archive has a version after the locked one
-
-
 def outdated(build: Build, words: Sequence[str]) -> Result:
     """Ask all sources, also after one has failed. Neither the lock file nor the secret store is changed."""
     if words:
@@ -56,7 +43,7 @@ def outdated(build: Build, words: Sequence[str]) -> Result:
     lines += [warning_line(warning) for warning in advisories.warnings(build.cluster)]
     packages = None
     try:
-        updates = list(_debian_updates(build))
+        updates = list(pending.updates(build.cluster, build.host))
     except BakeError as error:
         errors.append(error)
     else:
@@ -89,22 +76,7 @@ def _row(status: _Status) -> tuple[str, ...]:
     return status.name, status.version, str(status.newest), status.setting
 
 
-def _debian_updates(build: Build) -> Iterator[_Update]:
-    all_locked = debian_versions(build.host.choices)
-    for arch in sorted({arch for _, arch in build.cluster.payloads}):
-        locked = {key.partition("/")[2]: version for key, version in all_locked.items() if key.startswith(f"{arch}/")}
-        if not locked:
-            continue
-        with apt.connect(arch, build.cluster, build.host) as archive:
-            offers = archive.offers(list(locked))
-        for name, version in sorted(locked.items()):
-            newer = [(offer, suite) for offer, suite in offers.get(name, ()) if Version(offer) > Version(version)]
-            if newer:
-                newest = max((offer for offer, _ in newer), key=Version)
-                yield _Update(name, arch, version, newest, any(suite == apt.SECURITY for _, suite in newer))
-
-
-def _describe_updates(build: Build, updates: Sequence[_Update]) -> list[str]:
+def _describe_updates(build: Build, updates: Sequence[pending.Update]) -> list[str]:
     if not debian_versions(build.host.choices):
         return ["No Debian package is locked yet. The first build takes Debian's current versions."]
     if not updates:

@@ -414,7 +414,7 @@ class Cluster:
         return tuple(registry.host for registry in self.registries if registry.pull_all)
 
     def without_download_settings(self) -> Cluster:
-        """Return the cluster with the defaults of `downloads`, which must change no artifact and no generation."""
+        """Return the cluster with constant values for `downloads`, which must change no artifact and no generation."""
         return replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
 
     def needs_passphrase(self, node: Node) -> bool:

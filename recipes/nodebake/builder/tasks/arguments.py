@@ -98,9 +98,9 @@ def _second_parent() -> Generation | None:
     )
 
 
-def wants_debian_updates(build: Build) -> bool:
-    """Return whether this run replaces the locked versions of Debian's packages with the mirror's current ones."""
-    return build.updates_debian if "update" in (Loader.requested or ()) else build.debian == "current"
+def is_update() -> bool:
+    """Return whether the command line asks for an update bundle."""
+    return "update" in (Loader.requested or ())
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:

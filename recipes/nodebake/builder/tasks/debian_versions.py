@@ -17,20 +17,20 @@ from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import images
-from nodebake.builder.sources.debian import apt, packages, runtime, versions
+from nodebake.builder.sources.debian import apt, packages, pending, runtime, versions
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Topic
 
 
-def lock_debian_versions(build: Build, refresh: bool) -> None:
-    """Complete the lock file, and report the changes. With `refresh`, take the mirror's current versions.
+def lock_debian_versions(build: Build, is_update: bool = False) -> None:
+    """Complete the lock file, and report the changes.
 
     Raises:
         BakeError: Versions have to be chosen, but the mirror or its security index is unusable.
     """
-    _lock(build, refresh, _tools(build.cluster))
+    _lock(build, _tools(build.cluster), "update" if is_update else None)
     build.remember_lock()
 
 
@@ -40,7 +40,7 @@ def packages_of_all_roles(build: Build) -> list[Fetched]:
     choices = build.host.choices
     payloads = list(_possible_payloads(cluster))
     others = [*_tools(cluster), netplan.request(cluster), *payloads]
-    _lock(build, build.updates_debian, others)
+    _lock(build, others, "export")
     for arch in {request.arch for request in payloads}:  # inside the air gap, a conflict would cost another trip
         keys = dict.fromkeys(request.key for request in (*_shipped(cluster), *payloads) if request.arch == arch)
         versions.require_one_version(keys, choices.section(packages.SECTION), choices)
@@ -63,7 +63,9 @@ def _possible_payloads(cluster: Cluster) -> Iterator[Request]:
             yield Request.of(overlays.packages(variant, role), "whole", arch)
 
 
-def _lock(build: Build, refresh: bool, others: list[Request]) -> None:
+def _lock(build: Build, others: list[Request], command: str | None) -> None:
+    """Lock the shipped packages and others. `command` is None unless it brings updates to a site."""
+    refresh = build.updates_debian if command else build.debian == "current"
     cluster = build.cluster
 
     def check(chosen: dict[str, str]) -> None:  # otherwise a lagging mirror leaves a lock file that no build accepts
@@ -92,6 +94,8 @@ def _lock(build: Build, refresh: bool, others: list[Request]) -> None:
         build.host.progress.note(f"Debian package {change}")
     if refresh and had_versions and not changes:
         build.host.progress.note("Debian has no updates.")
+    if command and had_versions and not (refresh or build.debian or build.host.imported):
+        pending.warn_about_fixes(cluster, build.host, command)
 
 
 def _shipped(cluster: Cluster) -> list[Request]:

@@ -57,7 +57,7 @@ def test_a_part_that_needs_a_download_is_unknown(tmp_path: Path, change: str, de
 
 
 def test_a_locked_image_restarts_nothing_unless_debian_has_updates(tmp_path: Path) -> None:
-    result = compare(tmp_path, "images: ['example.test/locked:1']", debian=None)
+    result = compare(tmp_path, "images: ['example.test/locked:1']\ndownloads: {debianVersions: current}", debian=None)
     *lines, warning = map(str.strip, result.text.splitlines())
     assert lines[-4:] == ["+ image example.test/locked:1", "payload: new", "restarts nothing", "drain: no"]
     assert "os=locked" in warning and result.document["warnings"] == [warning]

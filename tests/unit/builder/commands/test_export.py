@@ -152,6 +152,7 @@ def test_an_older_export_needs_permission(outside: Build, inside: Build) -> None
 def test_after_an_import_nothing_is_downloaded_or_compiled(
     outside: Build, inside: Build, obtain: Callable[[Build], object]
 ) -> None:
+    inside.cluster = replace(inside.cluster, packages="current")
     assert inside.updates_debian
     export.import_export(inside, exported(outside))
     with pytest.raises(BakeError, match=r"(?s)this site downloads nothing.*doit export"):

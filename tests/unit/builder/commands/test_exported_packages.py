@@ -28,11 +28,12 @@ COLLECTOR = {"log_collector": LogCollector(Endpoint("logs.example"), "")}
 def archive(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Replace Debian's archive. It has every package in the version `archive.version`."""
     archive = Mock(security_index=apt.SecurityIndex(True, "2026-12-01 00:00 UTC"), version="1")
+    archive.offers.return_value = {}
     archive.download.return_value = []
     archive.choose = lambda names, _: [
         apt.Deb(name.lstrip("?"), archive.version, "all", "any.deb", False, 1, "0" * 64) for name in names
     ]
-    monkeypatch.setattr(apt, "connect", lambda arch, _, host: host.require_network(arch) or nullcontext(archive))
+    monkeypatch.setattr(apt, "connect", lambda arch, _, host, **__: host.require_network(arch) or nullcontext(archive))
     return archive
 
 
@@ -47,7 +48,7 @@ def export_and_import(build: Build) -> None:
 
 
 def shipped(build: Build) -> dict[str, str]:
-    lock_debian_versions(build, refresh=False)
+    lock_debian_versions(build)
     return debian_versions(build.host.choices)
 
 

@@ -11,7 +11,7 @@ from tests.support.build_host import FILE, Host
 
 SETTINGS = """\
 downloads:
-  debianVersions: locked
+  debianVersions: current
   debianMirror: https://m.test/debian
   debianSecurityMirror: https://m.test/security
   hosts:

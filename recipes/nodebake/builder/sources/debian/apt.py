@@ -178,9 +178,8 @@ class Archive:
             for failed, output in failures:
                 self._progress.note(f"cannot use the mirror {failed}: {first_line(output)}")
             self.main = _with_slash(uri)
-            self._add_updates(security_uris.get(uri, ()))
-            (self.root / "etc/sources.list").write_text("".join(self._sources))
-            self._call("apt-cache", "gencaches")
+            self._try_suite(uri, f"{SUITE}-updates")  # a mirror need not have it
+            self.add_security_index(security_uris.get(uri, ()))
             return
         uri, output = failures[0]
         if _BAD_SIGNATURE.search(output):
@@ -196,31 +195,35 @@ class Archive:
             "Or set `downloads.debianMirror` to a mirror of Debian 13",
         )
 
-    def _add_updates(self, security_uris: Sequence[str]) -> None:
-        """Add trixie-updates if it exists, and trixie-security from the first URI that has it.
-
-        Raises:
-            BakeError: A signature is not Debian's.
-        """
-        reason = f"not found at {' or '.join(security_uris) or self.main}"
-        for uri, suite in [(self.main, f"{SUITE}-updates"), *((uri, SECURITY) for uri in security_uris)]:
-            try:
-                self._load(uri, suite)
-            except _UpdateFailed as error:
-                if _BAD_SIGNATURE.search(str(error)):
-                    raise BakeError(
-                        f"cannot use this mirror: its signature is not Debian's: {first_line(str(error))}",
-                        where=uri,
-                        remedy="set `downloads.debianMirror` and `downloads.debianSecurityMirror` to other mirrors",
-                    ) from None
-                if suite == SECURITY and not _NOT_FOUND.search(str(error)):
-                    reason = f"{uri}: {first_line(str(error))}"
-                continue
-            if suite == SECURITY:
+    def add_security_index(self, uris: Sequence[str]) -> None:
+        """Add trixie-security from the first URI that has it, and make all loaded indexes usable."""
+        reason = f"not found at {' or '.join(uris) or self.main}"
+        for uri in uris:
+            failure = self._try_suite(uri, SECURITY)
+            if failure is None:
                 self._security = _with_slash(uri)
                 self._read_security_index()
-                return
-        self.security_problem = f"the security index is missing: {reason}"
+                break
+            if not _NOT_FOUND.search(failure):
+                reason = f"{uri}: {first_line(failure)}"
+        else:
+            self.security_problem = f"the security index is missing: {reason}"
+        (self.root / "etc/sources.list").write_text("".join(self._sources))
+        self._call("apt-cache", "gencaches")
+
+    def _try_suite(self, uri: str, suite: str) -> str | None:
+        """Load an index, or return apt's error output. Raise BakeError if its signature is not Debian's."""
+        try:
+            self._load(uri, suite)
+        except _UpdateFailed as error:
+            if _BAD_SIGNATURE.search(str(error)):
+                raise BakeError(
+                    f"cannot use this mirror: its signature is not Debian's: {first_line(str(error))}",
+                    where=uri,
+                    remedy="set `downloads.debianMirror` and `downloads.debianSecurityMirror` to other mirrors",
+                ) from None
+            return str(error)
+        return None
 
     def _read_security_index(self) -> None:
         """Read the dates of the index, whose signature apt has verified."""
@@ -409,13 +412,16 @@ class Archive:
 
 
 @contextmanager
-def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Iterator[Archive]:
+def connect(
+    arch: Arch, cluster: Cluster | None, build_host: BuildHost, *, security_only: bool = False
+) -> Iterator[Archive]:
     """Connect to the first usable Debian archive. Only the first call of a run loads the indexes.
 
     Each architecture has its own private root directory. A lock lets only one process at a time use the directory.
 
     Args:
         cluster: Names the mirrors. None stands for the build host's mirrors.
+        security_only: Load only the security index, which is small. Packages cannot be resolved then.
 
     Raises:
         BakeError: There is no usable mirror.
@@ -432,7 +438,7 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
     mirrored = partial(at_mirror_of_host, build_host=build_host)
     security_uris = {mirrored(uri): list(map(mirrored, security_uris[uri])) for uri in uris}
     uris = list(security_uris)
-    root = (build_host.build / "apt" / arch).resolve()
+    root = (build_host.build / "apt" / (f"{arch}-security" if security_only else arch)).resolve()
     firmware = cluster and cluster.has_os_image  # a site with its own Linux need not mirror it
     components = "main non-free-firmware" if firmware else "main"
     stamp = root / "state/loaded-by"  # another run may have used the directory since the last call
@@ -443,7 +449,10 @@ def connect(arch: Arch, cluster: Cluster | None, build_host: BuildHost) -> Itera
                 shutil.rmtree(root / name, ignore_errors=True)
             _archives[root] = Archive(root, arch, build_host, components, chain(uris, *security_uris.values()))
             with build_host.progress.step(f"Debian's index ({arch})", None, "files"):
-                _archives[root].use_first(uris, security_uris)
+                if security_only:
+                    _archives[root].add_security_index(list(dict.fromkeys(chain(*security_uris.values()))))
+                else:
+                    _archives[root].use_first(uris, security_uris)
             stamp.write_text(identity)
         yield _archives[root]
 

@@ -1,0 +1,57 @@
+"""Find Debian's updates of the locked packages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from debian.debian_support import Version
+
+from nodebake.builder.model.cluster import Arch, Cluster
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.debian import apt
+from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import abbreviate
+from nodebake.builder.util.warnings import BakeWarning
+
+
+class Update(NamedTuple):
+    """A newer version of a locked Debian package. The fields are keys of `doit outdated --json`."""
+
+    name: str
+    arch: Arch
+    version: str
+    newest: str
+    security: bool  # the security archive has a version after the locked one
+
+
+def updates(cluster: Cluster, host: BuildHost, *, security_only: bool = False) -> Iterator[Update]:
+    """Yield the updates of the packages that machines get. Raise BakeError without a current security index."""
+    all_locked = debian_versions(host.choices)
+    for arch in sorted({arch for _, arch in cluster.payloads}):
+        locked = {key.partition("/")[2]: version for key, version in all_locked.items() if key.startswith(f"{arch}/")}
+        if not locked:
+            continue
+        with apt.connect(arch, cluster, host, security_only=security_only) as archive:
+            offers = archive.offers(list(locked))
+        for name, version in sorted(locked.items()):
+            newer = [(offer, suite) for offer, suite in offers.get(name, ()) if Version(offer) > Version(version)]
+            if newer:
+                newest = max((offer for offer, _ in newer), key=Version)
+                yield Update(name, arch, version, newest, any(suite == apt.SECURITY for _, suite in newer))
+
+
+def warn_about_fixes(cluster: Cluster, host: BuildHost, command: str) -> None:
+    """Warn if the locked versions lack security fixes, or if that is unknown. `command` is "update" or "export"."""
+    try:
+        names = sorted({update.name for update in updates(cluster, host, security_only=True)})
+    except BakeError:
+        text = (
+            "cannot check for Debian's security fixes: no current index is available. For details, run: doit outdated"
+        )
+        host.progress.warn(BakeWarning("unchecked-security-fixes", text))
+        return
+    if names:
+        text = f"Debian has security fixes for {abbreviate(names)}. To take them, run: doit {command} os=current"
+        host.progress.warn(BakeWarning("security-fixes", text))
