@@ -84,7 +84,7 @@ def test_the_root_partition_has_the_files_of_the_seed(small: BuildHost, raw: Pat
 def test_a_disk_image_is_private_signed_and_reproducible(small: BuildHost) -> None:
     image = small.build / IMAGE
     assert image.stat().st_mode & 0o777 == 0o600
-    assert "worker-1 (worker, amd64) of the cluster small, intact" in small.doit("verify", str(image))
+    assert f"{IMAGE} of the cluster small, intact" in small.doit("verify", str(image))
     assert tasks_in(small.doit("disk:worker-1")) == set()
     digest = sha256(image)
     image.unlink()

@@ -241,7 +241,7 @@ def test_rekeying_a_control_plane_and_an_administrator_renews_their_files(small:
     assert (small.build / "admin.conf").read_bytes() != admin
     assert artifacts_of("control-1") <= changed(before, small.times())
     output = small.doit("verify", str(small.build / "nodes/control-1.tar"))
-    assert "control-1 (control-plane, amd64) of the cluster small, intact" in output
+    assert "nodes/control-1.tar of the cluster small, intact" in output
 
 
 def test_wrong_names_for_rekey_are_reported(small: BuildHost) -> None:
@@ -469,9 +469,8 @@ def test_a_changed_installer_rebuilds_only_the_media(editing: BuildHost) -> None
     with edited(editing.project.root / "overlays/media-grub.cfg", lambda text: f"{text}# edited\n"):
         output = editing.doit("node", "boot")
         assert tasks_in(output) == {"boot:amd64", "node:control-1", "node:worker-1", "node:worker-2"}
-        assert "boot.iso (amd64) for the cluster small, intact" in editing.doit("verify", str(iso))
-        output = editing.doit("verify", str(old_seed), str(iso), fails=True)
-    assert "of the cluster small, intact" in output and "from another build" in output
+        output = editing.doit("verify", str(old_seed), str(iso))
+    assert output.count("of the cluster small, intact") == 2 and output.count("but the history is at") == 1
     assert iso.stat().st_mode & 0o777 == 0o644
 
 

@@ -185,24 +185,46 @@ def test_a_receipt_for_other_outputs_of_earlier_steps_is_not_accepted(build: Bui
     assert values_after(definition, earlier) is not earlier
 
 
-def test_verify_checks_files_that_contain_no_signature(build: Build, tmp_path: Path) -> None:
-    paths = build.paths
-    Schema(build).run(None)
+def test_verify_refuses_every_changed_or_unlisted_file(build: Build, tmp_path: Path) -> None:
     verifier = Verifier(build)
-    for path in (*paths.checksums, *AdminFiles(build).outputs(None), paths.schema, paths.folder / SBOM):
-        assert ", intact" in verifier.verify(path)
-        content = path.read_bytes()
-        path.write_bytes(content + b"\n")
-        with pytest.raises(BakeError, match=r"changed|damaged"):
+    copy = tmp_path / "renamed"
+    content = (build.paths.folder / SEED).read_bytes()
+    copy.write_bytes(content)
+    assert verifier.verify(copy).startswith(f"{SEED} of the cluster ha, intact")
+    for other in (content + b"\0", content[:-1], content.upper(), b"seeds/removed.iso"):
+        copy.write_bytes(other)
+        with pytest.raises(BakeError, match="it was changed"):
+            verifier.verify(copy)
+    for path in (tmp_path, tmp_path / "missing", Path("/dev/zero")):
+        with pytest.raises(BakeError, match="not a regular file"):
             verifier.verify(path)
-        path.write_bytes(content)
-    earlier = hand_over(paths.folder, tmp_path / "earlier")
-    (paths.folder / SBOM).write_text("later")
-    finish_with(build, SBOM)
-    assert verifier.verify(earlier / SBOM) == f"{SBOM} of the cluster ha, intact"
-    bash(f"{SIGN}; openssl pkey -in ../key -pubout -out signing.pub", earlier).check_returncode()
-    with pytest.raises(BakeError, match=r"changed|damaged"):
-        verifier.verify(earlier / SBOM)
+
+
+def test_verify_knows_the_files_of_every_build(build: Build, tmp_path: Path) -> None:
+    shutil.rmtree(build.paths.kept_checksums)  # as after Nodebake 0.2.0
+    shutil.copy(build.paths.folder / SEED, tmp_path / "oldest")
+    for names in (["first", "repeated"], ["second"]):
+        build.ownership.change_history(lambda history: history.extended({}), build.secrets)
+        for name in names:
+            for path in (build.paths.folder / SEED, tmp_path / name):
+                path.write_text(name)
+            finish_with(build, SEED)
+    for path in build.paths.artifacts:  # doit clean
+        path.unlink()
+    verifier = Verifier(build)
+    assert "intact" in verifier.verify(tmp_path / "oldest")
+    for name in ("first", "repeated"):
+        assert verifier.verify(tmp_path / name).endswith("generation 1, but the history is at generation 2")
+    assert verifier.verify(tmp_path / "second").endswith("intact; generation 2")
+
+
+def test_verify_accepts_an_accompanying_list_only_with_the_clusters_signature(build: Build, tmp_path: Path) -> None:
+    copy = hand_over(build.paths.folder, tmp_path / "copy")
+    shutil.rmtree(build.paths.folder)
+    assert "intact" in Verifier(build).verify(copy / SEED)
+    bash(SIGN, copy).check_returncode()
+    with pytest.raises(BakeError, match="no known SHA256SUMS"):
+        Verifier(build).verify(copy / SEED)
 
 
 # ---- with real components -------------------------------------------------------------------------------------------
@@ -231,16 +253,15 @@ def test_the_reviewer_accepts_a_real_build(complete: doit_runs.BuildHost, tmp_pa
     assert failing_step(hand_over(complete.build, tmp_path / "copy"), fingerprint) is None
     files = {str(path.relative_to(complete.build)) for path in complete.build.rglob("[!.]*") if path.is_file()}
     records = {name for name in files if name.endswith(".json") and not name.endswith(".cdx.json")}
+    records |= {name for name in files if name.startswith("checksums/")}
     assert files - listed(complete.build) == {*records, "admin.conf", "SHA256SUMS", "signing.pub"}
 
 
 @pytest.mark.built
 def test_verify_knows_every_file_of_a_real_build(complete: doit_runs.BuildHost) -> None:
-    files = [path for path in complete.build.rglob("*") if path.is_file()]
-    output = complete.doit("verify", *map(str, files), fails=True)
-    for path in files:
-        is_state = path.name == "cluster.json" or path.name.startswith(".")
-        assert re.search(f"{re.escape(str(path))}: .*{'working file' if is_state else ', intact'}", output), output
+    names = sorted(listed(complete.build))
+    output = complete.doit("verify", *(str(complete.build / name) for name in ("admin.conf", *names)), fails=True)
+    assert output.count("ERROR") == 1 and output.count("intact; generation 1\n") == len(names), output
 
 
 @pytest.mark.built
@@ -254,7 +275,7 @@ def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost)
     outdated = {*artifacts_of("worker-2"), "disks/worker-1.raw.gz", "update-1.iso", "update-1.tar"}
     assert listed(editing.build) == before - outdated | {"update-2.iso", "update-2.tar"}
     assert "update-2-full.iso" in editing.doit("update", "include=all")
-    assert "update to generation 2 " in editing.doit("verify", str(editing.build / "update-2-full.tar"))
+    assert "intact; generation 2" in editing.doit("verify", str(editing.build / "update-2-full.tar"))
     assert (editing.build / "update-1.iso").read_bytes() == first_bundle
     editing.doit("clean")
     assert not [*editing.build.glob("update*"), *editing.build.glob("SHA256SUMS*")]

@@ -17,7 +17,7 @@ import socket
 import tarfile
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nodebake.builder.credentials import pki
-from nodebake.builder.formats import iso
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.files import Fetched, Origin
@@ -48,7 +47,6 @@ from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import untrusted
 from nodebake.protocol.manifest import Manifest, ManifestKind
 from nodebake.protocol.media import check_archive
-from nodebake.protocol.untrusted import InvalidArchive
 from tests.support import manifests, samples
 from tests.support.image_archives import docker, oci, tar_of
 from tests.support.servers import Request, Server, serving, status
@@ -564,29 +562,6 @@ def test_any_bytes_as_a_package(data: bytes, work_dir: Path) -> None:
     path.write_bytes(data)
     fetched = Fetched("a.deb", path, hashlib.sha256(data).hexdigest(), len(data), Origin("a", "1", "debian"))
     accepts(lambda: unpack_package(fetched, work_dir))
-
-
-# ---- disks and volumes ----------------------------------------------------------------------------------------------
-
-
-@pytest.mark.needs("sfdisk")
-@few
-@given(changes=st.lists(st.tuples(st.integers(0, 8191), st.binary(min_size=1, max_size=40)), min_size=1, max_size=5))
-def test_any_iso_volume(changes: list[tuple[int, bytes]], work_dir: Path) -> None:
-    from nodebake.builder.artifacts import seed
-
-    path = work_dir / "good.iso"
-    if not path.exists():
-        (work_dir / "node").write_bytes(b"\x1f\x8b" * 9)
-        seed.write_iso({"user-data": b"x", "node.tar": work_dir / "node"}, path, label="cidata", mtime=0)
-    data = bytearray(path.read_bytes())
-    for place, piece in changes:
-        data[32768 + place : 32768 + place + len(piece)] = piece
-    changed = work_dir / "changed.iso"
-    changed.write_bytes(data)
-    with fail_if_endless(), suppress(InvalidArchive):
-        volume = iso.read(changed)
-        assert all(0 <= start <= start + length <= volume.size <= len(data) for start, length in volume.files.values())
 
 
 # ---- the operator's manifests ---------------------------------------------------------------------------------------

@@ -17,9 +17,7 @@ from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.seed import installer_settings
 from nodebake.builder.commands import main
-from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.credentials import passphrases, recovery, store
-from nodebake.builder.formats import iso
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.installer import encryption, passphrase
@@ -132,15 +130,6 @@ def test_an_iso_with_a_passphrase_has_no_plain_secret(build: Build, tmp_path: Pa
     encrypted = seed.encrypted_files(node, secrets, verified.thin(), payload.blobs)
     seed.write_iso({**documents, **encrypted}, image, label=seed.LABEL, mtime=artifacts.MTIME)
     scan(build, image)
-    assert Verifier(build).verify(image).startswith("etcd-1 ")  # builds the same bytes again
-
-    intact = image.read_bytes()
-    for name, message in (("payloads.tar", "cannot accept layers/"), ("node.tar.age", "cannot decrypt")):
-        changed = bytearray(intact)
-        changed[sum(iso.read(image).files[name]) - 1] ^= 1
-        image.write_bytes(changed)
-        with pytest.raises(BakeError, match=message):
-            Verifier(build).verify(image)
 
 
 def test_a_machine_without_a_tpm_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

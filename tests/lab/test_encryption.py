@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import mmap
 import os
+import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from nodebake.builder.formats import iso
 from nodebake.protocol import paths
 from tests.lab.etcd_machine import REFUSALS, etcdctl
 from tests.lab.scenario import Baker
@@ -82,7 +82,7 @@ def test_only_the_tpm_and_the_recovery_key_open_the_disk(bake: Baker, tmp_path: 
     with alone(bake.project, "encrypted", "etcd-1") as machine:
         bake.project.share_choices("encrypted")
         seed = bake.project.root / "build/encrypted/seeds/etcd-1.iso"
-        assert "node.tar" not in iso.read(seed).files
+        assert b"node.tar" not in subprocess.check_output(["bsdtar", "-tf", seed]).split()
         assert "intact" in bake.run("encrypted", "verify", str(seed))
         machine.disks = [machine.new_disk(size=9 << 30), machine.new_disk(size=1 << 30, serial="data")]
         machine.tpm = machine.new_tpm()

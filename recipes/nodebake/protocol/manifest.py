@@ -50,7 +50,6 @@ class ManifestKind(StrEnum):
     SEED = "seed"
     VOLUME = "volume"
     UPDATE = "update"
-    DISK = "disk"
     HANDOVER = "handover"
 
 

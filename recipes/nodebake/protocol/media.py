@@ -61,10 +61,8 @@ def check_archive(
     return manifest, archive.carried
 
 
-def check_tarball(
-    seed: Manifest, tarball: Path, volume: Path | None, key: bytes, is_valid: SignatureCheck = check_with_openssl
-) -> Manifest:
-    """Check the node tarball of a seed, and return the machine's manifest.
+def check_tarball(seed: Manifest, tarball: Path, volume: Path | None, key: bytes) -> None:
+    """Check the node tarball of a seed.
 
     Args:
         volume: The archive with the payload, if the seed has that archive.
@@ -72,17 +70,16 @@ def check_tarball(
     Raises:
         InstallError: An archive is damaged, incomplete, or from another seed.
     """
-    machine, carried = check_archive(tarball, ManifestKind.MACHINE, key, is_valid)
+    machine, carried = check_archive(tarball, ManifestKind.MACHINE, key)
     if machine.parts[0].digest != seed.fields["node-files"]:
         raise BadPartError(TARBALL, "it belongs to another machine, or to another build")
     if volume:
-        carried = {*carried, *check_archive(volume, ManifestKind.VOLUME, key, is_valid)[1]}
+        carried = {*carried, *check_archive(volume, ManifestKind.VOLUME, key)[1]}
     expected = machine.parts if seed.fields["media"] == "full" else machine.parts[:1]
     if missing := [part for part in expected if part not in carried]:
         raise BadPartError(missing[0].name, "it is missing from the ISO")
     if surplus := [part for part in carried if part not in expected]:
         raise BadPartError(surplus[0].name, "it does not belong on this ISO")
-    return machine
 
 
 def _regular_file(folder: Path, name: str) -> Path:

@@ -1,7 +1,6 @@
 """Build a machine's disk image: what the installer would write, with a root partition that grows at the first start.
 
 Debian's own programs write the partitions into a file. They need no root, and always write the same bytes.
-The last gzip member of an image is empty. Its comment (RFC 1952, 2.3.1) is a manifest, whose part is all earlier bytes.
 """
 
 from __future__ import annotations
@@ -16,22 +15,15 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 from uuid import UUID, uuid5
 
-from nodebake.builder.credentials import pki, store
 from nodebake.builder.formats import squashfs, targz
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File
 from nodebake.builder.sources.debian.tools import Tools
-from nodebake.builder.util.hashing import hash_range
 from nodebake.builder.util.progress import Advance
 from nodebake.protocol import disk_layout, os_image
-from nodebake.protocol.archive import BadPartError
 from nodebake.protocol.disk_layout import ESP_START, ROOT_START
-from nodebake.protocol.manifest import Manifest, ManifestKind, Part, verify
 
 TOOLS = ("e2fsprogs", "fdisk", "libarchive13t64", "mtools", squashfs.PACKAGE)  # mke2fs reads tar with libarchive
-_MEMBER_START = b"\x1f\x8b\x08\x10\0\0\0\0\0\xff"  # with the flag FCOMMENT
-_MEMBER_END = b"\0\x03\0" + bytes(8)  # the comment's end, an empty block, and the checksum and size of no data
-_PART = "disk.raw.gz"
 _MIB = 1 << 20
 _SECTOR = 512  # bytes
 _ROOT_SPARE = 256 * _MIB  # for the journal, and for the first start until the file system has grown
@@ -84,26 +76,6 @@ def write(installation: Installation, out: IO[bytes], tools: Tools, advance: Adv
         _write_esp(installation, raw, tools)
         with raw.open("rb") as source:
             targz.compress_range(source, disk_size, out, advance)
-
-
-def append_manifest(file: IO[bytes], fields: Mapping[str, str], secrets: store.Secrets) -> None:
-    """Sign an image that is open for reading and writing."""
-    length = file.seek(0, os.SEEK_END)
-    part = Part(_PART, hash_range(file, 0, length), length)
-    signed = store.sign_manifest(secrets, Manifest(ManifestKind.DISK, secrets.cluster_id, fields, [part]))
-    file.write(_MEMBER_START + signed + _MEMBER_END)
-
-
-def check(path: Path, key: bytes) -> Manifest:
-    """Return the manifest of an image, or raise InstallError unless every byte is as this key (PEM) has signed it."""
-    with path.open("rb") as file:
-        offset = file.seek(max(0, file.seek(0, os.SEEK_END) - _MIB))
-        before, _, comment = file.read().rpartition(_MEMBER_START)
-        signed = comment.removesuffix(_MEMBER_END) if comment.endswith(_MEMBER_END) else b""
-        manifest = verify(signed, ManifestKind.DISK, key, pki.is_valid_signature)
-        if hash_range(file, 0, offset + len(before)) != manifest.part(_PART).digest:
-            raise BadPartError("the disk image", "it is damaged: its SHA-256 differs from the signed manifest")
-    return manifest
 
 
 def _root_size(tarball: Path) -> int:

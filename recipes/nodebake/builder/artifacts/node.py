@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import io
 import json
-import tarfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -77,13 +76,6 @@ class Packed:
     def blob(self) -> Blob:
         """The first part of the machine's manifest."""
         return Blob.of(NODE_FILES, self.data)
-
-    def about(self) -> dict[str, str]:
-        """Return node.json from verified node files."""
-        with tarfile.open(fileobj=io.BytesIO(self.data)) as tar:
-            file = tar.extractfile(ABOUT.lstrip("/"))
-            assert file is not None  # noqa: S101 - this cluster has signed the archive
-            return dict(json.load(file))
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +351,7 @@ def _control_plane(
 
 
 def _about(cluster: Cluster, node: Node, secrets: store.Secrets, payload: BuiltPayload) -> bytes:
-    """Return node.json, which tells the agent and `doit verify` what these node files are for."""
+    """Return node.json, which tells the agent what these node files are for."""
     life = secrets.life(node.name)
     document = {
         "cluster": cluster.name,

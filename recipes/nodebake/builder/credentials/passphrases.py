@@ -10,12 +10,8 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
-import re
 import secrets
-from collections.abc import Iterable
-from contextlib import suppress
 
-import pyrage
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -47,16 +43,6 @@ def encrypt(content: bytes, passphrase: bytes, seed: bytes) -> bytes:
         is_last = end >= len(content)
         parts.append(cipher.encrypt(number.to_bytes(11, "big") + bytes([is_last]), content[start:end], None))
     return b"".join(parts)
-
-
-def decrypt(encrypted: bytes, candidates: Iterable[bytes]) -> bytes | None:
-    """Return the content of an untrusted result of encrypt(), or None if none of these passphrases opens it."""
-    if not re.match(rb"\S+\n-> scrypt \S+ %d\n" % _WORK_FACTOR, encrypted):
-        return None  # a forged work factor could use up the memory
-    for passphrase in candidates:
-        with suppress(pyrage.DecryptError):
-            return bytes(pyrage.passphrase.decrypt(encrypted, passphrase.decode()))
-    return None
 
 
 def _header(file_key: bytes, passphrase: bytes, salt: bytes) -> bytes:

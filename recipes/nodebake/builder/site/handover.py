@@ -7,18 +7,21 @@ that was changed or added afterwards. recipes/docs/how-to/hand-over-media.md has
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from nodebake.builder.credentials import store
+from nodebake.builder.credentials import pki, store
 from nodebake.builder.site import inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.util import atomic
 from nodebake.builder.util.hashing import sha256_of_each
-from nodebake.protocol.manifest import Manifest, ManifestKind, Part, parse
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
 
 _LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
 
@@ -59,7 +62,7 @@ def parts_in(receipts: Iterable[Mapping[str, str]]) -> dict[str, Part]:
 
 
 def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:
-    """Write the list and the public key, unless they are unchanged. Return the list as parts_in() does.
+    """Write the list, a lasting copy and the public key, unless they are unchanged. Return the list as parts_in() does.
 
     A partial build cannot know whether other files are out of date. They stay in the list only while nothing has
     changed for any machine.
@@ -76,14 +79,27 @@ def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:
         for part in parse(last).parts:
             if part.name not in current and (build.paths.folder / part.name).exists():
                 listed[part.name] = part
-    manifest = Manifest(ManifestKind.HANDOVER, build.secrets.cluster_id, {}, sorted(listed.values()))
+    fields = {"generation": build.ownership.history().newest.argument}
+    manifest = Manifest(ManifestKind.HANDOVER, build.secrets.cluster_id, fields, sorted(listed.values()))
     text = store.sign_manifest(build.secrets, manifest)
-    contents = (text, build.secrets.signing.public_pem)
-    for path, content in zip(build.paths.checksums, contents, strict=True):
+    # The last list may be from Nodebake 0.2.0, which kept no copies.
+    files = {build.paths.kept_checksums / hashlib.sha256(data).hexdigest(): data for data in (last, text) if data}
+    files |= zip(build.paths.checksums, (text, build.secrets.signing.public_pem), strict=True)
+    for path, content in files.items():
         if _content(path) != content:
             atomic.write(path, content)
     build.record_digests.remember(*_LAST_LIST, _identity(build, text))
     return listed
+
+
+def read(build: Build, path: Path) -> Manifest | None:
+    """Return an untrusted list, or None if it is missing, damaged or from another cluster."""
+    with suppress(OSError, InstallError):
+        if path.is_file():
+            with path.open("rb") as file:
+                key = build.secrets.signing.public_pem
+                return verify(file.read(MAX_BYTES), ManifestKind.HANDOVER, key, pki.is_valid_signature)
+    return None
 
 
 def _identity(build: Build, text: bytes) -> str:

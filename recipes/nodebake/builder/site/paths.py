@@ -97,6 +97,11 @@ class Paths:
         return self.folder / "SHA256SUMS", self.folder / "signing.pub"
 
     @property
+    def kept_checksums(self) -> Path:
+        """A folder with every SHA256SUMS so far, for `doit verify`. `doit clean` keeps it."""
+        return self.folder / "checksums"
+
+    @property
     def report(self) -> Path:
         return self.folder / "report.html"
 
@@ -117,7 +122,6 @@ class Paths:
             self.trust,
             *self.updates,
             *self.checksums,
-            *self.folder.glob(".verify-*"),
         )
         in_folders = [path for folder in folders if folder.is_dir() for path in sorted(folder.iterdir())]
         return [*in_folders, *(path for path in others if path.exists())]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
 
 from nodebake.builder.checks import advisories
@@ -42,8 +41,6 @@ def _remove_temporary_files(build: Build) -> None:
     others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
     for path in {*in_folders, *others, *build.paths.folder.glob(".update-*")}:
         path.unlink()
-    for folder in build.paths.folder.glob(".verify-*"):
-        shutil.rmtree(folder)
 
 
 def _warnings(build: Build) -> list[BakeWarning]:

@@ -10,7 +10,6 @@ import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO
 
 from nodebake.builder.util.filecopy import CHUNK
 
@@ -21,16 +20,6 @@ def hash_file(path: Path, algorithm: str = "sha256") -> str:
     """Return the file's digest in lower-case hex."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, algorithm).hexdigest()
-
-
-def hash_range(file: IO[bytes], start: int, length: int) -> str:
-    """Return the SHA-256 (hex) of `length` bytes from the offset `start`, or of fewer if the file ends before."""
-    digest = hashlib.sha256()
-    file.seek(start)
-    while length and (chunk := file.read(min(CHUNK, length))):
-        digest.update(chunk)
-        length -= len(chunk)
-    return digest.hexdigest()
 
 
 def sha256_of(path: Path) -> str:

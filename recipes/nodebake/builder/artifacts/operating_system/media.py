@@ -10,11 +10,9 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.operating_system import image, installer
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.formats.archive import Blob
-from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.protocol import os_image
 from nodebake.protocol.installer_settings import ARCHIVE
 from nodebake.protocol.manifest import Part
-from nodebake.protocol.media import check_file
 
 LABEL = "nodebake-boot"
 GRUB_CONFIG = "EFI/debian/grub.cfg"
@@ -46,16 +44,6 @@ class BootFiles:
             contents[name] = data
             parts.append(Blob.of(name, data).part)
         return cls(contents, sorted(parts))
-
-    @classmethod
-    def from_folder(cls, folder: Path, parts: Sequence[Part]) -> BootFiles:
-        """Return the boot files among the files of an untrusted ISO, or raise BadPartError."""
-        for part in parts:
-            check_file(folder, part)
-        files = {part.name: folder / part.name for part in parts}
-        # As in from_image(), because copied files have another place in an ISO.
-        copied = (*os_image.SLOT_FILES, EFI_IMAGE)
-        return cls({name: file if name in copied else file.read_bytes() for name, file in files.items()}, parts)
 
     def write_iso(self, target: Path) -> None:
         """Write boot.iso. Every user may read it, so that a web server can."""

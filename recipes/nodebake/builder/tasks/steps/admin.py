@@ -56,11 +56,7 @@ class Schema(ClusterStep):
         return [self.build.paths.schema]
 
     def run(self, key: None) -> None:
-        atomic.write(self.build.paths.schema, schema_document())
-
-
-def schema_document() -> bytes:
-    return json.dumps(schema.json_schema(), indent=1).encode() + b"\n"
+        atomic.write(self.build.paths.schema, json.dumps(schema.json_schema(), indent=1).encode() + b"\n")
 
 
 def admin_files(build: Build) -> list[Path]:

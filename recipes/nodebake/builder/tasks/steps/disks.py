@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -88,4 +87,3 @@ class Disks(MachineStep):
             atomic_write(build.paths.disk(key)) as out,
         ):
             disk.write(installation, out, Tools(tools, build.mtime), advance)
-            disk.append_manifest(out, {"machine": json.dumps(packed.about())}, build.secrets)
