@@ -24,14 +24,14 @@ import yaml
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab import cgroups, host
-from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine, wait
+from nodebake.builder.lab.host import LabError, wait
 from nodebake.builder.util.errors import BakeError
 from tests.bench import kubeadm, measure, table, watcher
 from tests.bench.measure import Goal, Times
 from tests.conftest import ROOT, Project, copy_project
 from tests.lab import checks, workload
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.scenario import MESSAGES
 from tests.support.cluster_files import merged
 

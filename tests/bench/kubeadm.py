@@ -17,8 +17,6 @@ import yaml
 from nodebake.agent.kube import client_certificates
 from nodebake.builder.artifacts import seed
 from nodebake.builder.lab import host
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.sources import binaries, golang
 from nodebake.builder.sources.build_host import BuildHost
@@ -27,6 +25,8 @@ from nodebake.builder.sources.oci.archive import Member, build_image
 from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 
 _PACKAGE = "k8s.io/kubernetes/cmd/kubeadm"
 _STATIC_PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")

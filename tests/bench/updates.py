@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.lab import Lab
 from tests.bench import table
 from tests.bench.measure import Goal, sync_pending
 from tests.conftest import ROOT, Project
 from tests.lab import checks, previous_release
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry, invocations, restarted_since
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.sources.golang import native_arch

@@ -6,9 +6,9 @@ import shutil
 from datetime import date, timedelta
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.protocol import paths
 from tests.lab import checks
+from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT
 from tests.support.cluster_files import merged

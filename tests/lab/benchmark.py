@@ -11,11 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.container import Container
 from nodebake.builder.lab.host import LAB, LabError
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.sources.golang import COMPILER_FLAGS, find_go
 from nodebake.builder.util.locks import locked
+from tests.lab.container import Container
+from tests.lab.lab import Lab
 from tests.lab.scenario import report
 from tests.support.runbook import REFERENCE
 

@@ -7,10 +7,10 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from nodebake.builder.lab.background import ready_nodes
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
+from nodebake.builder.lab.background import readiness
 from tests.lab import workload
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 
 measurements: list[str] = []  # measurements of this run, for the end of pytest's report
 
@@ -53,6 +53,12 @@ def condition(resource: dict[str, Any], kind: str) -> bool:
 
 def api_ready(lab: Lab) -> bool:
     return lab.kubectl("get", "--raw", "/readyz").stdout == "ok"
+
+
+def ready_nodes(lab: Lab) -> set[str]:
+    """Return the names of the nodes that the API server reports as Ready."""
+    nodes = readiness(lab.kubectl("get", "--raw", "/api/v1/nodes").stdout)
+    return {name for name, is_ready in nodes.items() if is_ready}
 
 
 def wait_ready(lab: Lab, seconds: float, names: set[str] | None = None, clock: Clock | None = None) -> Clock:

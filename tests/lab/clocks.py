@@ -6,9 +6,9 @@ import json
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from tests.lab.checks import Clock
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.scenario import report_times
 from tests.lab.virtual import VirtualMachine
 

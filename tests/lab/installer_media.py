@@ -13,9 +13,9 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.operating_system.media import BootFiles
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources import records
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker, temporary_baker
 from tests.lab.server import FAILURES, Server, server
 from tests.support import artifacts

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from nodebake.builder.lab.lab import Lab
+from tests.lab.lab import Lab
 
 _WRITER = Path(__file__).with_name("writer.py")
 _TIMEOUT_S = 120

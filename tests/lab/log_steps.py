@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from nodebake.builder.lab.lab import Lab
+from tests.lab.lab import Lab
 from tests.lab.operators import Procedure
 from tests.lab.scenario import BOOT, wait_healthy
 from tests.support import cluster_files, log_collector

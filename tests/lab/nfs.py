@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from nodebake.builder.lab.host import Argument
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import Argument, wait
 from tests.lab import rootfs
+from tests.lab.lab import Lab
 
 _CONFIGURATION = """
 NFS_CORE_PARAM {

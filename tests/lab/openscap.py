@@ -9,8 +9,8 @@ from fnmatch import filter as matching
 from pathlib import Path
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.machine import Machine
 from tests.lab import rootfs
+from tests.lab.machine import Machine
 from tests.support.runbook import REFERENCE
 
 _FOLDER = "/run/openscap"  # on the machine

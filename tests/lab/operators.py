@@ -8,8 +8,8 @@ import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from nodebake.builder.lab.lab import Lab
 from tests.conftest import Project
+from tests.lab.lab import Lab
 from tests.lab.updates import BUNDLE, WHOLE, carry
 from tests.support import runbook
 from tests.support.doit_runs import last_bundle

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 
 GATEWAY = """
 set -e

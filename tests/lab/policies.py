@@ -6,10 +6,10 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.builder.model.resources import resource
 from tests.lab import checks, workload
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 
 PORTS = (80, 81)
 _SERVE = "busybox httpd -p 80 && exec busybox httpd -f -p 81"

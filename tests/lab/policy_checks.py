@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from tests.lab import checks
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.policies import Pods, policy, start_pods
 from tests.lab.scenario import report, run_steps
 

@@ -22,13 +22,13 @@ import yaml
 
 from nodebake.agent.status.first_boot import STEPS
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.container import Container
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
 from tests.conftest import Project, copy_project
 from tests.lab import checks, rootfs, workload
 from tests.lab.checks import Clock, check_cluster, items, wait_installed, wait_ready
+from tests.lab.container import Container
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.virtual import access
 from tests.support.cluster_files import merged
 

@@ -15,14 +15,13 @@ from typing import Literal
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab import host
-from nodebake.builder.lab.host import Argument, LabError
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import Argument, LabError, wait
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Arch, Node
 from tests.conftest import Project
 from tests.lab import rootfs
+from tests.lab.lab import Lab
+from tests.lab.network import Switch
 from tests.lab.virtual import EmulatedMachine
 
 Bus = Literal["virtio", "sata", "nvme"]

@@ -6,12 +6,13 @@ import json
 import time
 
 from nodebake.builder.lab import media
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine, wait
+from nodebake.builder.lab.host import wait
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.rollout import Phase, Rollout, RolloutState
 from tests.conftest import Project
 from tests.lab import checks, nfs, updates, workload
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.scenario import BOOT, power_on, report_times
 from tests.lab.server import FAILURES, Server
 

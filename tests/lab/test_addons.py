@@ -12,10 +12,10 @@ from pathlib import Path
 
 from nodebake.builder import addons
 from nodebake.builder.lab import host
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from tests.lab import checks, workload
 from tests.lab.checks import apply, get, items
+from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, report, run_steps, status, switched_on
 from tests.lab.updates import WHOLE, carry

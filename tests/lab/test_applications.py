@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from tests.lab import applications, checks
 from tests.lab.checks import get
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on
 from tests.lab.updates import copy_tarball
 

@@ -15,14 +15,14 @@ from typing import Any
 
 from nodebake.agent.status.first_boot import STEPS
 from nodebake.builder.lab import host
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import manifest, paths
 from nodebake.protocol.archive import Archive, read_manifest
 from nodebake.protocol.payload import Payload, mount_point
 from tests.conftest import Project
 from tests.lab import checks
 from tests.lab.checks import get
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.operators import Operator
 from tests.lab.scenario import (
     BOOT,

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 import pytest
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.container import Container
-from nodebake.builder.lab.lab import Lab
 from tests.lab import checks
 from tests.lab.checks import Clock, get, items, wait_machine_installed, wait_ready
+from tests.lab.container import Container
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, report_times
 from tests.lab.server import Server, server
 

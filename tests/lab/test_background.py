@@ -19,8 +19,7 @@ import pytest
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab import background, host
-from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import LabError, wait
 from tests.conftest import Project, copy_project
 from tests.lab import workload
 from tests.lab.outside import Host

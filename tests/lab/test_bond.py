@@ -9,9 +9,9 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from nodebake.builder.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab import checks, workload
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, run_steps, wait_healthy
 from tests.lab.trunks import OnTrunks, pod_answers, untagged_lab
 from tests.lab.updates import WHOLE, build, carry

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from nodebake.agent.status.first_boot import STEPS
-from nodebake.builder.lab.container import Container
 from tests.lab.clocks import check_shifted_clock
+from tests.lab.container import Container
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on
 from tests.lab.virtual import VirtualMachine
 

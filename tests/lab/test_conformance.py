@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import yaml
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.sources.records import read_fetched
 from tests.lab import conformance_images
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker, install, report, switched_on
 from tests.lab.updates import carry
 from tests.support import upstream

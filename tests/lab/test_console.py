@@ -17,7 +17,7 @@ import pytest
 
 from nodebake.builder.artifacts import seed
 from nodebake.builder.lab import host
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from tests.lab import rootfs
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, START, Server, alone

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import checks, timeserver, updates, workload
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker, run_steps, wait_healthy
 from tests.lab.server import FAILURES, Server, server
 from tests.lab.trunks import OnTrunks, pod_answers, untagged_lab

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.lab.container import Container
 from nodebake.protocol.disk_layout import ESP_SIZE, ROOT_NAME, TARBALL
 from tests.lab.checks import wait_machine_installed, wait_ready
+from tests.lab.container import Container
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, power_on, switched_on
 from tests.lab.server import Server, server

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nodebake.builder.lab.container import Container
 from tests.lab import server_steps as steps
+from tests.lab.container import Container
 from tests.lab.scenario import Baker, run_steps, switched_on
 from tests.lab.server import Server
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nodebake.builder.lab.lab import Lab
 from tests.lab import server_steps as steps
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker, run_steps, switched_on
 from tests.lab.server import Server
 from tests.lab.virtual import SlowClock

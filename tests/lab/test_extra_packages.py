@@ -13,12 +13,12 @@ import pytest
 
 from nodebake.builder.artifacts.operating_system.tree import Definition
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.util.progress import Lines
 from tests.conftest import Project
 from tests.lab.etcd_machine import REFUSALS
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker
 from tests.lab.server import Server, server
 from tests.support import debs, samples

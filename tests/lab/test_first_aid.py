@@ -6,8 +6,8 @@ import re
 import shutil
 from functools import partial
 
-from nodebake.builder.lab.lab import Lab
 from tests.lab import checks, workload
+from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import Baker, check_status_fits, install, power_on, run_steps, switched_on
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import date, timedelta
 from functools import partial
 
-from nodebake.builder.lab.machine import Machine
 from tests.lab import benchmark, checks, workload
+from tests.lab.machine import Machine
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, install, power_on, run_steps, switched_on
 from tests.support.cluster_files import edit

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from tests.lab import applications, checks
 from tests.lab.checks import get, items
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, status, switched_on
 from tests.lab.updates import WHOLE, build, carry
 from tests.support import upstream

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from tests.conftest import ROOT
 from tests.lab.outside import CONNECT, Host
 
@@ -22,12 +22,12 @@ LAB = """
 import sys
 from pathlib import Path
 from nodebake.builder.lab import host_routes
-from nodebake.builder.lab.lab import Lab
+from tests.lab.lab import Lab
 from tests.support.samples import two_machines
 
 host_routes.check(two_machines())
 with Lab(Path(sys.argv[1]), two_machines()) as lab:
-    host_routes.connect(lab)
+    host_routes.connect(lab.cluster, lab.namespaces)
     machine = lab.switch.create_cards(lab.cluster.nodes[0])
     lab_address = next(iter(lab.switch.addresses.values()))
     commands = f"address add 192.168.10.11/24 dev nic0\\nlink set nic0 up\\nroute add 169.254.78.1 via {lab_address}\\n"

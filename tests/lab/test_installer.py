@@ -13,11 +13,11 @@ import pytest
 
 from nodebake.builder.formats.iso import EFI_IMAGE
 from nodebake.builder.lab import host
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from nodebake.protocol.installer_settings import DiskRule
 from tests.lab import installer_media
 from tests.lab.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker
 from tests.lab.server import FAILURES, Disk, Server, server
 from tests.support import runbook

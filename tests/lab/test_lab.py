@@ -15,14 +15,14 @@ import pytest
 
 from nodebake.builder.artifacts import seed
 from nodebake.builder.lab import cgroups, host, runs
-from nodebake.builder.lab import lab as labs
-from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine, WentOff, wait
-from nodebake.builder.lab.packet_filter import Stray
+from nodebake.builder.lab.host import LabError, wait
 from nodebake.builder.model.cluster import Cluster, Node
 from tests.conftest import copy_project
+from tests.lab import lab as labs
 from tests.lab import rootfs
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine, WentOff
+from tests.lab.packet_filter import Stray
 from tests.support import manifests
 from tests.support.samples import two_machines
 
@@ -322,7 +322,7 @@ def test_a_failed_program_is_reported_with_its_output(lab: Lab) -> None:
 _OTHER = """
 import sys, time
 from pathlib import Path
-from nodebake.builder.lab.lab import Lab
+from tests.lab.lab import Lab
 from tests.support.samples import two_machines
 
 with Lab(Path(sys.argv[1]), two_machines()) as lab:

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.conftest import Project
 from tests.lab import checks, previous_release, workload
+from tests.lab.lab import Lab
 from tests.lab.ledger import Ledger
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_on, wait_settled

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.artifacts import seed
-from nodebake.builder.lab.container import Container
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.builder.model.resources import resource
 from tests.lab import checks, rootfs, workload
 from tests.lab.checks import get, wait_ready
+from tests.lab.container import Container
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.policy_checks import check_policies
 from tests.lab.scenario import BOOT, power_on, report_times, switched_on, temporary_baker, wait_settled
 from tests.lab.virtual import VirtualMachine, virtual

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.status.first_boot import STEPS
-from nodebake.builder.lab.container import Container
+from tests.lab.container import Container
 from tests.lab.scenario import BOOT, Baker, cut_power_at, install, power_on, switched_on, wait_settled
 from tests.lab.virtual import VirtualMachine, virtual
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.protocol.disk_layout import ARRAY
 from nodebake.protocol.installer_settings import DiskRule
 from tests.lab.installer_media import NAME, REFUSALS, STARTED, Media, power_cycle
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, Server, server
 

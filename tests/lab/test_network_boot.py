@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.lab import Lab, running
 from tests.lab import rootfs
+from tests.lab.lab import Lab, running
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, alone
 

@@ -7,10 +7,10 @@ import re
 from contextlib import closing
 from dataclasses import dataclass
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
 from tests.lab import checks, log_steps
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.operators import Operator, Procedure
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on, wait_healthy
 from tests.support import cluster_files, s3

@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 
 from nodebake.agent.status.first_boot import STEPS
-from nodebake.builder.lab.container import Container
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import updates
 from tests.lab.checks import get
+from tests.lab.container import Container
+from tests.lab.lab import Lab
 from tests.lab.scenario import switched_on, temporary_baker, wait_healthy
 from tests.lab.server import Server, server
 from tests.lab.server_steps import CLUSTER, CONTROL_PLANE, WORKER, check_the_servers

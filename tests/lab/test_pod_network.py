@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from nodebake.builder.sources.records import read_fetched
 from tests.lab import applications, checks, workload
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import pytest
 
 from nodebake.agent.status.first_boot import STEPS
-from nodebake.builder.lab.machine import Machine
+from tests.lab.machine import Machine
 from tests.lab.scenario import BOOT, Baker, switched_on
 from tests.lab.virtual import VirtualMachine, virtual
 

@@ -15,12 +15,12 @@ from pathlib import Path
 from urllib.parse import quote
 
 from nodebake.agent.etcd.retention import Backup
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import wait
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
 from tests.lab import workload
 from tests.lab.checks import apply, fetch_from_machine, get
+from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import Baker, install, report, run_steps, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry, invocations, restarted_since

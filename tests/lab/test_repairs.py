@@ -6,10 +6,10 @@ import re
 import shutil
 import time
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
 from tests.lab import admission, checks
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_console, wait_healthy
 from tests.lab.updates import WHOLE, build, built_releases, carry, change_payloads, releases

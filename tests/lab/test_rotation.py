@@ -9,12 +9,12 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
 from tests.conftest import Project
 from tests.lab import checks, updates, workload
 from tests.lab.checks import get
+from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import (
     BOOT,

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from nodebake.agent.etcd import backups
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.protocol import paths
 from tests.lab import admission, checks, updates
 from tests.lab.checks import get, items
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.operators import Operator, Procedure
 from tests.lab.scenario import BOOT, Baker, install, members, power_on, run_steps
 from tests.support.cluster_files import merged

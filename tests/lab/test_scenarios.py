@@ -7,10 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodebake.builder.lab.background import ready_nodes
-from nodebake.builder.lab.lab import Lab
 from tests.lab import benchmark, checks, rootfs
-from tests.lab.checks import items
+from tests.lab.checks import items, ready_nodes
+from tests.lab.lab import Lab
 from tests.lab.scenario import (
     BOOT,
     Baker,

@@ -6,10 +6,10 @@ import json
 import shutil
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from nodebake.builder.sources.records import read_fetched
 from tests.lab import applications, checks, workload
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry
 

@@ -17,12 +17,11 @@ import yaml
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab import host, media
-from nodebake.builder.lab.background import ready_nodes
 from nodebake.builder.lab.host import Argument
-from nodebake.builder.lab.lab import Lab
 from nodebake.protocol.payload import NODE_FILES
 from tests.lab import checks
-from tests.lab.checks import get, items, wait_ready
+from tests.lab.checks import get, items, ready_nodes, wait_ready
+from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, power_on, report
 from tests.lab.updates import copy_tarball
 from tests.support.cluster_files import edit

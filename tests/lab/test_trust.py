@@ -10,15 +10,15 @@ import pytest
 
 from nodebake.builder.artifacts import seed
 from nodebake.builder.lab import media
-from nodebake.builder.lab.container import Container
 from nodebake.builder.lab.host import Argument
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Node
 from tests.conftest import Project
 from tests.lab.checks import wait_machine_installed
+from tests.lab.container import Container
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
+from tests.lab.network import Switch
 from tests.lab.scenario import BOOT, Baker, Debian13, shorten_wait_for_network, switched_on
 
 NAME = "trust"

@@ -7,11 +7,11 @@ import shutil
 import time
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
 from tests.lab import checks, workload
 from tests.lab.checks import get, items
+from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import (
     BOOT,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 
-from nodebake.builder.lab.lab import Lab
 from nodebake.builder.model.resources import resource
 from nodebake.builder.sources.components import load_components
 from tests.lab import checks, updates, workload
 from tests.lab.checks import items
+from tests.lab.lab import Lab
 from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
 from tests.lab.scenario import BOOT, Baker, install, switched_on
 

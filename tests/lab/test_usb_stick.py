@@ -8,7 +8,7 @@ import pytest
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats.iso import BLOCK
-from nodebake.builder.lab.lab import Lab
+from tests.lab.lab import Lab
 from tests.lab.scenario import Baker, wait_console
 from tests.lab.server import FAILURES, alone
 from tests.lab.virtual import VirtualMachine, virtual

@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.lab import Lab
 from tests.conftest import Project
 from tests.lab import checks, trunk_port
+from tests.lab.lab import Lab
 from tests.lab.virtual import EmulatedMachine
 
 

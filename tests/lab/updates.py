@@ -8,12 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine, wait
+from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import enabled_units
 from nodebake.protocol.restarts import HOST_UNITS
 from tests.conftest import Project
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
 from tests.lab.scenario import BOOT
 from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle

@@ -22,13 +22,13 @@ from typing import Any, ClassVar
 
 from nodebake.builder.lab import host, media, namespaces
 from nodebake.builder.lab.host import LAB, PATH, Argument, LabError
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import Machine
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Arch, Node
 from nodebake.builder.util.locks import locked
 from tests.lab import disks, rootfs
+from tests.lab.lab import Lab
+from tests.lab.machine import Machine
+from tests.lab.network import Switch
 from tests.lab.rootfs import Root
 
 USER = "admin"

@@ -9,8 +9,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodebake.builder.lab.host import Argument
-from nodebake.builder.lab.machine import wait
+from nodebake.builder.lab.host import Argument, wait
 from tests.conftest import ROOT
 from tests.support.certificates import private_ca
 from tests.support.needs import unavailable

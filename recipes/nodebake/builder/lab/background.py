@@ -11,18 +11,19 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import yaml
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab import host, host_routes, progress, relay
-from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import WentOff, wait
+from nodebake.builder.lab import host, host_routes, progress, relay, runs
+from nodebake.builder.lab.container import Container, mount_image
+from nodebake.builder.lab.host import LabError, wait
+from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.atomic import write
@@ -206,38 +207,67 @@ def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
     write(folder / "pid", f"{os.getpid()}\n".encode())
     try:
         cluster = validation.load(cluster_file, now=datetime.now(UTC))
-        with Lab(build, cluster, image=system) as lab:
-            host_routes.connect(lab)
-            boot(lab)
-            write(folder / "kubeconfig", kubeconfig(lab.admin_conf, relay.start(lab)), mode=0o600)
-            kubectl = next(file for file in read_fetched(build / "binaries" / "amd64.json") if file.name == "kubectl")
-            write(folder / "kubectl", kubectl.path.read_bytes(), mode=0o755)
-            for command in COMMANDS.iterdir():
-                write(folder / command.name, command.read_bytes(), mode=0o755)
-            write(folder / "processes", processes(lab))
+        with runs.isolated() as (disks, namespaces):
+            mount_image(namespaces, system)
+            switch = Switch(cluster, namespaces)
+            host_routes.connect(cluster, namespaces)
+            _write_commands(build, cluster, relay.start(cluster, namespaces))
+            machines = [Container(node, disks / node.name, namespaces, switch) for node in cluster.nodes]
+            for machine in machines:
+                _insert_media(build, cluster, machine)
+                machine.power_on()
+                log(f"{machine.name}: {progress.BOOTING}")
+            supervise = partial(supervise_machines, machines, namespaces.pid, folder / "processes")
+            _wait_until_ready(folder, cluster, machines, supervise)
             write(folder / "ready", b"")
-            while lab.namespaces.is_running:
+            while namespaces.is_running:
                 time.sleep(1)
-                if restart_rebooted(lab):
-                    write(folder / "processes", processes(lab))
+                supervise()
     finally:
         _remove_state_files(folder)
 
 
-def restart_rebooted(lab: Lab) -> bool:
-    """Switch on each machine that went off for a reboot. Return whether a machine was switched on.
+def _write_commands(build: Path, cluster: Cluster, port: int) -> None:
+    folder = build / "lab"
+    write(folder / "kubeconfig", kubeconfig(build / f"{cluster.admins[0]}.conf", port), mode=0o600)
+    kubectl = next(file for file in read_fetched(build / "binaries" / "amd64.json") if file.name == "kubectl")
+    write(folder / "kubectl", kubectl.path.read_bytes(), mode=0o755)
+    for command in COMMANDS.iterdir():
+        write(folder / command.name, command.read_bytes(), mode=0o755)
 
-    An error is only logged, and the next call tries again. Ending the lab would delete the disks of all machines.
+
+def _insert_media(build: Path, cluster: Cluster, machine: Container) -> None:
+    machine.drives.insert(build / "seeds" / f"{machine.name}.iso")
+    if cluster.needs_passphrase(machine.node):
+        machine.drives.add_tarball(build / "nodes" / f"{machine.name}.tar")
+    if machine.node.media == "thin":
+        machine.drives.insert(build / "payloads" / "payloads.iso")
+
+
+def supervise_machines(machines: Sequence[Container], lab_pid: int, listing: Path) -> None:
+    """Power on each machine that went off for a reboot, and update the file in which the lab's commands find machines.
+
+    Each line of the file has a name, a PID and a network namespace. The first line, named "-", is the lab itself.
+    After an error, the next call tries again. Ending the lab would delete the disks of all machines.
     """
-    restarted = False
-    for machine in lab.machines.values():
+    lines = _process_line("-", lab_pid)
+    for machine in machines:
         if machine.wants_reboot:
             try:
                 machine.power_on()
-                restarted = True
             except (BakeError, OSError) as error:
                 log(f"cannot power on {machine.name} again: {error}")
-    return restarted
+        if pid := machine.find_init():
+            lines += _process_line(machine.name, pid)
+    with suppress(BakeError):  # the disk is full
+        if not listing.exists() or listing.read_text() != lines:
+            write(listing, lines.encode())
+
+
+def _process_line(name: str, pid: int) -> str:
+    with suppress(OSError):  # a machine can go off at any moment
+        return f"{name} {pid} {Path(f'/proc/{pid}/ns/net').readlink()}\n"
+    return ""
 
 
 def _end(*_: object) -> None:
@@ -249,71 +279,55 @@ def log(text: str) -> None:
     print(text, flush=True)
 
 
-def boot(lab: Lab) -> None:
-    """Switch all machines on and wait until all nodes are Ready. Log each step of each machine.
+def _wait_until_ready(
+    folder: Path, cluster: Cluster, machines: Sequence[Container], supervise: Callable[[], None]
+) -> None:
+    """Wait until all nodes are Ready, and log each step of each machine. After a failure, keep the machines' logs.
 
     Raises:
-        WentOff: A machine goes off.
-        LabError: The nodes are not Ready within MINUTES.
+        BakeError: A machine goes off, or the nodes are not Ready within MINUTES.
     """
-    for node in lab.cluster.nodes:
-        machine = lab.machine(node.name)
-        if node.media == "thin":
-            machine.insert(lab.payload_volume)
-        machine.power_on()
-        log(f"{node.name}: {progress.BOOTING}")
-    steps = dict.fromkeys(lab.machines, progress.BOOTING)
+    steps = dict.fromkeys(machines, progress.BOOTING)
 
     def all_ready() -> bool:
-        restart_rebooted(lab)
+        supervise()
         nodes: dict[str, bool] = {}
         with suppress(LabError):  # no API server answers yet
-            nodes = _nodes(lab, "--request-timeout=3s")  # a starting API server would block much longer
-        for name, machine in lab.machines.items():
+            nodes = _nodes(folder)
+        for machine in machines:
             if not machine.is_on and not machine.wants_reboot:
-                raise WentOff(f"the machine powered off\n{machine.console[-2000:]}", where=name)
-            step = progress.step(machine.console, nodes.get(name))
-            if step != steps[name]:
-                steps[name] = step
-                log(f"{name}: {step}")
-        return all(nodes.get(node.name) for node in lab.cluster.kubelets)
+                # wait() would retry after a LabError.
+                raise BakeError(f"the machine powered off\n{machine.console[-2000:]}", where=machine.name)
+            step = progress.step(machine.console, nodes.get(machine.name))
+            if step != steps[machine]:
+                steps[machine] = step
+                log(f"{machine.name}: {step}")
+        return all(nodes.get(node.name) for node in cluster.kubelets)
 
-    wait(all_ready, MINUTES * 60, "all nodes are Ready", interval=0.5)
+    try:
+        wait(all_ready, MINUTES * 60, "all nodes are Ready", interval=1)
+    except BakeError:
+        for machine in machines:
+            write(folder / "failed" / f"{machine.name}.log", (machine.console + machine.journal).encode(), mode=0o600)
+        log(f"The machines' consoles and journals are in {folder / 'failed'}")
+        raise
 
 
-def _nodes(lab: Lab, *options: str) -> dict[str, bool]:
+def _nodes(folder: Path) -> dict[str, bool]:
     """Return the cluster's Nodes, and whether each is Ready. Raise LabError while no API server answers."""
-    nodes = json.loads(lab.kubectl("get", "--raw", "/api/v1/nodes", *options).stdout)["items"]
+    kubectl = [f"{folder}/kubectl", f"--kubeconfig={folder}/kubeconfig", "get", "--raw", "/api/v1/nodes"]
+    return readiness(host.run([*kubectl, "--request-timeout=3s"]).stdout)  # a starting API server would block for long
+
+
+def readiness(node_list: str) -> dict[str, bool]:
+    """Return whether each Node of a NodeList in JSON is Ready, by name."""
     return {
         node["metadata"]["name"]: any(
             condition["type"] == "Ready" and condition["status"] == "True"
             for condition in node["status"].get("conditions", [])
         )
-        for node in nodes
+        for node in json.loads(node_list)["items"]
     }
-
-
-def ready_nodes(lab: Lab) -> set[str]:
-    """Return the names of the nodes that the API server reports as Ready."""
-    return {name for name, is_ready in _nodes(lab).items() if is_ready}
-
-
-def processes(lab: Lab) -> bytes:
-    """Return the file in which the lab's commands look up machines.
-
-    Each line has a name, a PID and a network namespace. The first line, with the name "-", is the lab itself.
-    Machines that are off, or are going off, have no line.
-    """
-    lines = [_process_line("-", lab.namespaces.pid)]
-    for name, machine in lab.machines.items():
-        # A machine can go off at any moment, so asking first whether it is on would not prevent these errors.
-        with suppress(BakeError, OSError):
-            lines.append(_process_line(name, machine.pid))
-    return "".join(lines).encode()
-
-
-def _process_line(name: str, pid: int) -> str:
-    return f"{name} {pid} {Path(f'/proc/{pid}/ns/net').readlink()}\n"
 
 
 def kubeconfig(admin_conf: Path, port: int) -> bytes:

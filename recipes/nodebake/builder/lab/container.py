@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-import signal
+import subprocess
 from pathlib import Path
 
 from nodebake.builder.lab import cgroups
-from nodebake.builder.lab.host import PATH, Argument, LabError
-from nodebake.builder.lab.machine import Machine
+from nodebake.builder.lab.host import Argument
 from nodebake.builder.lab.media import Drives
 from nodebake.builder.lab.namespaces import Namespaces, children
 from nodebake.builder.lab.network import Switch, card_name
@@ -24,20 +22,33 @@ _WITHOUT_OVERLAY = ("containerd", "kubelet", "etcd")
 _LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for number in range(512))
 
 
-class Container(Machine):
-    """A container as a machine.
+def mount_image(namespaces: Namespaces, image: Path) -> None:
+    """Mount the operating system image that all containers of a lab share."""
+    namespaces.run(["mount", "-t", "squashfs", "-o", "loop,ro,X-mount.mkdir", image, OS_ROOT])
 
-    Its disk is an overlay on the operating system image, so no installer runs. read(), write() and journal also work
-    while the machine is off.
+
+class Container:
+    """A container as a machine. Its disk is an overlay on the operating system image, so no installer runs.
+
+    Args:
+        node: The cluster's node that runs on this machine.
+        folder: A new folder for the machine's disk and drives.
+        namespaces: The lab's namespaces.
+        switch: The lab's network switch.
     """
 
     def __init__(self, node: Node, folder: Path, namespaces: Namespaces, switch: Switch) -> None:
-        super().__init__(node, folder, namespaces, switch)
+        self.node = node
+        self.name = node.name
+        self._folder = folder
+        self._namespaces = namespaces
+        self._switch = switch
+        self._console = folder / "console.log"
         self._disk = folder / "disk"
-        self._pid: int | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         for name in ("upper", "work", "disk", *_WITHOUT_OVERLAY):
             (folder / name).mkdir(parents=True)
-        self._drives = Drives(folder / "drives")
+        self.drives = Drives(folder / "drives")
         for link in node.network.links:
             # cloud-init passes `link-local: []` on to netplan, but not to systemd-networkd.
             drop_ins = folder / "upper/etc/systemd/network" / f"10-cloud-init-{card_name(link)}.network.d"
@@ -67,47 +78,51 @@ class Container(Machine):
         layers = f"lowerdir={system},upperdir={self._folder / 'upper'},workdir={self._folder / 'work'}"
         self._namespaces.run(["mount", "-t", "overlay", "-o", layers, "lab", self._disk])
 
-    # -- power --------------------------------------------------------------------------------------------------------
+    def power_on(self) -> None:
+        """Power the machine on, and return at once."""
+        with self._console.open("ab") as console:
+            self._process = self._namespaces.start(self._boot(), stdout=console)
 
     def _boot(self) -> list[Argument]:
         network_namespace = self._switch.create_cards(self.node)
         groups = cgroups.create(self._folder.parent.name, self.name)
         enter_groups = "".join(f"echo 0 >{group}/cgroup.procs; " for group in groups)
-        self._pid = None
         return ["sh", "-ec", f'{enter_groups}exec "$@"', "power", *self._nspawn(network_namespace)]
 
-    def crash(self) -> None:
-        os.kill(self.pid, signal.SIGKILL)
-        self._wait_until_off(20)
-
-    def shutdown(self, seconds: float = 120) -> None:
-        os.kill(self.pid, signal.SIGRTMIN + 4)  # systemd's signal for poweroff, see systemd(1)
-        self._wait_until_off(seconds)
+    @property
+    def is_on(self) -> bool:
+        return self._process is not None and self._process.poll() is None
 
     @property
-    def pid(self) -> int:
-        """The PID, on the host, of the container's init process.
+    def wants_reboot(self) -> bool:
+        """Return whether the machine went off for a reboot. systemd-nspawn then ends with exit code 133."""
+        return self._process is not None and self._process.poll() == 133
 
-        Raises:
-            LabError: The machine is off.
-        """
-        if not self.is_on:
-            raise LabError("the machine is off", where=self.name, remedy="call power_on() first")
-        if self._pid is None:
-            self._pid = self.wait(self._find_init, 20, "systemd starts")
-        return self._pid
+    @property
+    def console(self) -> str:
+        return self._console.read_text(errors="replace") if self._console.exists() else ""
 
-    def _find_init(self) -> int:
-        assert self._process is not None
+    @property
+    def journal(self) -> str:
+        """The system journal of all boots, which can also be read while the machine is off."""
+        command: list[Argument] = ["chroot", self._disk, "journalctl", "--output=short-precise", "--merge"]
+        return self._namespaces.run(command, check=False, timeout=120).stdout
+
+    def find_init(self) -> int | None:
+        """Return the host's PID of the container's init process; None if the machine is off or about to start."""
+        if self._process is None or not self.is_on:
+            return None
         pids = [self._process.pid]
         for pid in pids:
+            if _is_init(pid):
+                return pid
             pids += children(pid)
-        return next((pid for pid in pids[1:] if _is_init(pid)), 0)
+        return None
 
     def _nspawn(self, namespace: str) -> list[Argument]:
         binds = [f"--bind={self._folder / name}:/var/lib/{name}" for name in _WITHOUT_OVERLAY]
-        binds += [f"--bind-ro={self._drives.volumes}:/dev/disk/by-label", "--bind=/dev/kmsg"]
-        binds += [f"--bind-ro={self._drives.seed}:/var/lib/cloud/seed/nocloud", "--bind=/dev/loop-control"]
+        binds += [f"--bind-ro={self.drives.volumes}:/dev/disk/by-label", "--bind=/dev/kmsg"]
+        binds += [f"--bind-ro={self.drives.seed}:/var/lib/cloud/seed/nocloud", "--bind=/dev/loop-control"]
         if self.node.serial is not None:
             binds.append(f"--bind-ro={self._folder / 'serial'}:/run/lab/serial")
         return [
@@ -132,49 +147,6 @@ class Container(Machine):
             f"--network-namespace-path=/run/netns/{namespace}",
             *binds,
         ]
-
-    def delete_disk(self) -> None:
-        if not self.is_on:
-            self._namespaces.run(["umount", "--recursive", self._disk])
-        super().delete_disk()
-
-    # -- drives --------------------------------------------------------------------------------------------------------
-
-    def insert(self, iso: Path) -> None:
-        self._drives.insert(iso)
-
-    def add_tarball(self, tarball: Path) -> None:
-        self._drives.add_tarball(tarball)
-
-    def eject(self, label: str) -> None:
-        self._drives.eject(label)
-
-    # -- programs and files --------------------------------------------------------------------------------------------
-
-    def _command(self, command: tuple[Argument, ...]) -> list[Argument]:
-        words = ("sh", "-c", *command) if len(command) == 1 else command
-        namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd")
-        environment = ("env", "-i", f"PATH={PATH}", "HOME=/root", "TERM=dumb", "LANG=C.UTF-8")
-        return ["nsenter", f"--target={self.pid}", *namespaces, "--", *environment, *words]
-
-    def write(self, path: str, text: str) -> None:
-        command: list[Argument] = ["chroot", self._disk, "sh", "-c", 'mkdir -p "${1%/*}" && cat >"$1"', "write", path]
-        self._namespaces.run(command, stdin=text)
-
-    def read(self, path: str) -> str:
-        return self._run_in_chroot("cat", path)
-
-    @property
-    def journal(self) -> str:
-        return self._run_in_chroot("journalctl", "--no-pager", "--output=short-precise", "--merge")
-
-    def _run_in_chroot(self, *command: str) -> str:
-        return self._namespaces.run(["chroot", self._disk, *command], timeout=120).stdout
-
-    def keep_logs(self, target: Path) -> None:
-        super().keep_logs(target)
-        for folder in ("cloud-init.log", "cloud-init-output.log", "pods", "kubernetes"):
-            self._namespaces.run(["cp", "-rT", self._disk / "var/log" / folder, target / folder], check=False)
 
 
 def _is_init(pid: int) -> bool:

@@ -1,13 +1,15 @@
-"""The lab's requirements on the host (root, programs, kernel modules), and a function that runs programs."""
+"""The lab's requirements on the host (root, programs, kernel modules), and functions that run programs and wait."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 from nodebake.builder.util.errors import BakeError
 
@@ -41,6 +43,7 @@ _MIN_INOTIFY_INSTANCES = 8192
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 Argument = str | os.PathLike[str]
+_Value = TypeVar("_Value")
 
 
 class LabError(BakeError):
@@ -120,6 +123,31 @@ def run(
         output = (result.stdout + result.stderr).rstrip()
         raise LabError(f"{_as_text(command)}: exit code {result.returncode}\n{output}")
     return result
+
+
+def wait(condition: Callable[[], _Value], seconds: float, expected: str, interval: float = 0.2) -> _Value:
+    """Call the condition until its result is true, and return that result. A LabError counts as false.
+
+    Args:
+        condition: The function to call.
+        seconds: The timeout.
+        expected: The expected state, for the error message.
+        interval: Seconds between two calls.
+
+    Raises:
+        LabError: The timeout has passed. The message includes the condition's last LabError.
+    """
+    deadline = time.monotonic() + seconds
+    while True:
+        last_error = ""
+        try:
+            if result := condition():
+                return result
+        except LabError as error:
+            last_error = f". Last error: {error}"
+        if time.monotonic() > deadline:
+            raise LabError(f"timeout after {seconds:g} s while waiting for: {expected}{last_error}")
+        time.sleep(interval)
 
 
 def _as_text(command: Sequence[Argument]) -> str:

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from nodebake.builder.lab import host
 from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.model.cluster import Cluster
 
-_DEVICE = "nb-lab-"  # the name of the lab's folder follows; both have 15 characters, the kernel's limit
+_DEVICE = "nb-lab-"  # a PID follows; the kernel allows 15 characters
 # Link-local addresses of the two ends.
 _HOST = "169.254.78.1"
 _LAB = "169.254.78.2"
@@ -75,15 +75,15 @@ def _used_by_host() -> list[tuple[IPv4Network, str]]:
     return used + [(IPv4Network(IPv4Address(server)), f"nameserver {server}") for server in servers]
 
 
-def connect(lab: Lab) -> None:
+def connect(cluster: Cluster, namespaces: Namespaces) -> None:
     """Route the cluster's networks into the lab, where addresses of pods and Services are unreachable."""
-    device = f"{_DEVICE}{lab.folder.name}"
-    host.run(["ip", "link", "add", device, "type", "veth", "peer", "name", "uplink", "netns", str(lab.namespaces.pid)])
-    lab.namespaces.run(["nft", "-f", "-"], stdin=_RULES)
+    device = f"{_DEVICE}{namespaces.pid}"
+    host.run(["ip", "link", "add", device, "type", "veth", "peer", "name", "uplink", "netns", str(namespaces.pid)])
+    namespaces.run(["nft", "-f", "-"], stdin=_RULES)
     in_lab = f"address add {_LAB}/32 dev uplink\nlink set uplink up\nroute add {_HOST} dev uplink\n"
-    lab.namespaces.run(["ip", "-batch", "-"], stdin=in_lab)
-    lab.namespaces.run(["sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"])
+    namespaces.run(["ip", "-batch", "-"], stdin=in_lab)
+    namespaces.run(["sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"])
     routes = "".join(
-        f"route add {network} via {_LAB} dev {device} onlink src {_HOST}\n" for network in networks(lab.cluster)
+        f"route add {network} via {_LAB} dev {device} onlink src {_HOST}\n" for network in networks(cluster)
     )
     host.run(["ip", "-batch", "-"], stdin=f"address add {_HOST}/32 dev {device}\nlink set {device} up\n{routes}")

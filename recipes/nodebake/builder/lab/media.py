@@ -47,17 +47,15 @@ class Drives:
     def __init__(self, folder: Path) -> None:
         self.volumes = folder / "by-label"
         self.seed = folder / "seed"
-        self._contents = self.volumes / ".contents"
-        self._contents.mkdir(mode=0o700, parents=True)  # a seed contains secrets
+        self.contents = self.volumes / ".contents"
+        self.contents.mkdir(mode=0o700, parents=True)  # a seed contains secrets
         self.seed.mkdir()
 
     def insert(self, iso: Path) -> None:
-        """Insert an ISO file, instead of any volume with the same label. A damaged volume cannot be mounted."""
+        """Insert an ISO file. A damaged volume cannot be mounted."""
         name = label(iso)
-        if (self.volumes / name).exists():
-            self.eject(name)
         # Unpack the volume now, because mounting a real one takes no time.
-        contents = self._contents / name
+        contents = self.contents / name
         result = unpack(iso, contents, check=False)
         if name == "cidata":
             host.run(["bsdtar", "--extract", f"--file={iso}", f"--directory={self.seed}", *CLOUD_INIT_DOCUMENTS])
@@ -70,11 +68,4 @@ class Drives:
 
     def add_tarball(self, tarball: Path) -> None:
         """Add a plain node tarball to a seed with a passphrase. A container has no installer that could ask."""
-        shutil.copyfile(tarball, self._contents / "cidata" / TARBALL)
-
-    def eject(self, name: str) -> None:
-        (self.volumes / name).unlink()
-        shutil.rmtree(self._contents / name, ignore_errors=True)  # a damaged volume has no contents
-        if name == "cidata":
-            for document in self.seed.iterdir():
-                document.unlink()
+        shutil.copyfile(tarball, self.contents / "cidata" / TARBALL)

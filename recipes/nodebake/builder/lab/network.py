@@ -6,15 +6,13 @@ networks, the lab also routes between them and owns their gateways' addresses.
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network, summarize_address_range
+from ipaddress import IPv4Address, IPv4Network
 
-from nodebake.builder.lab import packet_filter
 from nodebake.builder.lab.host import LabError
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.packet_filter import Stray
 from nodebake.builder.model.cluster import Cluster, Link, Node
 
-_BRIDGE = "lab"
+BRIDGE = "lab"
 
 
 class Switch:
@@ -27,14 +25,10 @@ class Switch:
         is_router = len({node.network.addresses[0].network for node in cluster.nodes}) > 1
         self.addresses = {network: self._address_in(network, is_router) for network in self._networks}
         self._batch(
-            f"link add {_BRIDGE} type bridge mcast_snooping 0",
-            *(
-                f"address add {address}/{network.prefixlen} dev {_BRIDGE}"
-                for network, address in self.addresses.items()
-            ),
-            f"link set {_BRIDGE} mtu {self._mtu} up",
+            f"link add {BRIDGE} type bridge mcast_snooping 0",
+            *(f"address add {address}/{network.prefixlen} dev {BRIDGE}" for network, address in self.addresses.items()),
+            f"link set {BRIDGE} mtu {self._mtu} up",
         )
-        namespaces.run(["nft", "-f", "-"], stdin=self._rules())
         if is_router:
             namespaces.run(["sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"])
 
@@ -45,17 +39,9 @@ class Switch:
         lines = [f"netns add {namespace}"]
         for link, port, mac in self._cards(node):
             peer = f"peer name {card_name(link)} address {mac} mtu {self._mtu} netns {namespace}"
-            lines += [f"link add {port} mtu {self._mtu} type veth {peer}", f"link set {port} master {_BRIDGE} up"]
+            lines += [f"link add {port} mtu {self._mtu} type veth {peer}", f"link set {port} master {BRIDGE} up"]
         self._batch(*lines)
         return namespace
-
-    def create_taps(self, node: Node) -> list[tuple[str, str]]:
-        """Create the tap devices for a virtual machine's cards. Return the device's name and MAC address for each."""
-        self.remove_cards(node)
-        cards = [(port, mac) for _, port, mac in self._cards(node)]
-        for port, _ in cards:
-            self._batch(f"tuntap add {port} mode tap", f"link set {port} mtu {self._mtu} master {_BRIDGE} up")
-        return cards
 
     def remove_cards(self, node: Node) -> None:
         """Remove a machine's cards and network namespace, with all addresses, routes and firewall rules in it."""
@@ -65,11 +51,6 @@ class Switch:
         namespace = f"m{self._numbers[node.name]}"
         if self._namespaces.path(f"/run/netns/{namespace}").exists():
             self._batch(f"netns del {namespace}")
-
-    def strays(self) -> list[Stray]:
-        """Return the packets that the machines have sent to addresses outside of the cluster."""
-        names = {port: node.name for node in self._cluster.nodes for port in self._ports(node)}
-        return packet_filter.strays(self._namespaces.run(packet_filter.LISTING).stdout, names, self._gateways())
 
     def _ports(self, node: Node) -> list[str]:
         return [f"p{self._numbers[node.name]}n{number}" for number in range(len(node.network.links))]
@@ -88,14 +69,6 @@ class Switch:
             generated_mac = (b"\2\0" + (256 * self._numbers[node.name] + number).to_bytes(4, "big")).hex(":")
             cards.append((link, port, link.mac or generated_mac))
         return cards
-
-    def _rules(self) -> str:
-        addresses = [address for node in self._cluster.nodes for address in node.addresses]
-        addresses += [*self.addresses.values(), *([self._cluster.vip] if self._cluster.vip else [])]
-        addresses += [IPv4Address(server) for server in self._cluster.ntp if server.replace(".", "").isdecimal()]
-        subnets = [self._cluster.pod_subnet, self._cluster.service_subnet]
-        ranges = [part for pair in self._cluster.service_addresses for part in summarize_address_range(*pair)]
-        return packet_filter.rules([*self._networks, *subnets], addresses, [*subnets, *ranges])
 
     def _gateways(self) -> set[IPv4Address]:
         return {node.network.gateway for node in self._cluster.nodes if node.network.gateway is not None}

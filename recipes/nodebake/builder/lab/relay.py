@@ -15,16 +15,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from nodebake.builder.lab.lab import Lab
+from nodebake.builder.lab.namespaces import Namespaces
+from nodebake.builder.model.cluster import Cluster
 
 _ROOT = Path(__file__).parents[3]
 
 
-def start(lab: Lab) -> int:
+def start(cluster: Cluster, namespaces: Namespaces) -> int:
     """Start the relay, which ends with the lab. Return its port."""
-    addresses = [str(node.address) for node in lab.cluster.control_planes]
-    with listen(lab.cluster.name) as server:
-        command = lab.namespaces.command([sys.executable, "-m", __name__, str(server.fileno()), *addresses])
+    addresses = [str(node.address) for node in cluster.control_planes]
+    with listen(cluster.name) as server:
+        command = namespaces.command([sys.executable, "-m", __name__, str(server.fileno()), *addresses])
         subprocess.Popen(
             [os.fspath(word) for word in command], stdin=subprocess.DEVNULL, pass_fds=[server.fileno()], cwd=_ROOT
         )

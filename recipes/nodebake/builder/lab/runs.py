@@ -11,38 +11,41 @@ import secrets
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
-from nodebake.builder.lab import cgroups
+from nodebake.builder.lab import cgroups, host
 from nodebake.builder.lab.host import LAB
+from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.util.locks import locked
 
 RUNS = LAB / "runs"
 
 
 @contextmanager
-def new_run(runs: Path = RUNS) -> Iterator[Path]:
-    """Create a folder with a random name and lock it.
+def isolated() -> Iterator[tuple[Path, Namespaces]]:
+    """Prepare the host, and yield a new lab's locked folder and namespaces.
 
-    At the end, end all processes in the run's control groups and remove the folder.
+    At the end, end all processes of the lab and remove the folder.
     """
-    runs.mkdir(parents=True, exist_ok=True)
-    with locked(runs / "lock"):
-        _remove_killed_runs(runs)
-        folder = runs / secrets.token_hex(4)
+    host.prepare()
+    RUNS.mkdir(parents=True, exist_ok=True)
+    with locked(RUNS / "lock"):
+        _remove_killed_runs()
+        folder = RUNS / secrets.token_hex(4)
         folder.mkdir(mode=0o700)
         lock = _lock(folder)
     assert lock is not None, "the folder is new, so no other process can have locked it"
     try:
-        yield folder
+        with closing(Namespaces()) as namespaces:
+            yield folder, namespaces
     finally:
         _remove(folder)
         os.close(lock)
 
 
-def _remove_killed_runs(runs: Path) -> None:
-    for folder in runs.iterdir():
+def _remove_killed_runs() -> None:
+    for folder in RUNS.iterdir():
         if folder.is_dir() and (lock := _lock(folder)) is not None:
             _remove(folder)
             os.close(lock)

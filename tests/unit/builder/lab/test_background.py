@@ -13,16 +13,14 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import cast
 
 import pytest
 import yaml
 
 from nodebake.builder.lab import background, progress, relay
+from nodebake.builder.lab.container import Container
 from nodebake.builder.lab.host import LabError
-from nodebake.builder.lab.lab import Lab
-from nodebake.builder.lab.machine import WentOff
 from tests.conftest import ROOT
 
 ADMIN = {
@@ -148,44 +146,40 @@ def test_the_relay_keeps_idle_connections_open(relayed: socket.socket) -> None:
 
 @dataclass
 class RebootingMachine:
-    """A machine in one of the states that a reboot passes through. `init` is a PID, or the error of looking for it."""
+    """A machine in one of the states that a reboot passes through."""
 
     name: str
-    init: int | Exception
+    init: int | None
     wants_reboot: bool = False
-    is_on: bool = True
 
-    @property
-    def pid(self) -> int:
-        if isinstance(self.init, Exception):
-            raise self.init
+    def find_init(self) -> int | None:
         return self.init
 
     def power_on(self) -> None:
-        if isinstance(self.init, Exception):
-            raise self.init
+        if self.init is None:
+            raise LabError("no network interface")
         self.wants_reboot = False
 
 
-def lab_of(*machines: RebootingMachine) -> Lab:
-    namespaces = SimpleNamespace(pid=os.getpid())
-    return cast(Lab, SimpleNamespace(namespaces=namespaces, machines={machine.name: machine for machine in machines}))
+def supervise(folder: Path, *machines: RebootingMachine) -> list[str]:
+    """Supervise the machines once, and return the names that the lab's commands find."""
+    background.supervise_machines(cast(list[Container], machines), os.getpid(), folder / "processes")
+    return [line.split()[0] for line in (folder / "processes").read_text().splitlines()]
 
 
-def test_machines_that_are_going_off_are_not_listed() -> None:
+def test_machines_are_listed_while_their_init_runs(tmp_path: Path) -> None:
     with subprocess.Popen(["true"]) as ended:
         ended.wait()
-    lab = lab_of(
-        RebootingMachine("init-has-ended", ended.pid),
-        RebootingMachine("ended-while-starting", WentOff("the machine powered off")),
-        RebootingMachine("running", os.getpid()),
-    )
-    assert [line.split()[0] for line in background.processes(lab).decode().splitlines()] == ["-", "running"]
+    slow = RebootingMachine("slow", None)
+    machines = (RebootingMachine("init-has-ended", ended.pid), slow, RebootingMachine("running", os.getpid()))
+    assert supervise(tmp_path, *machines) == ["-", "running"]
+    slow.init = os.getpid()
+    assert supervise(tmp_path, *machines) == ["-", "slow", "running"]
 
 
-def test_a_machine_that_cannot_restart_does_not_end_the_lab(capsys: pytest.CaptureFixture[str]) -> None:
-    failing = RebootingMachine("failing", LabError("no network interface"), wants_reboot=True)
+def test_a_machine_that_cannot_restart_does_not_end_the_lab(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    failing = RebootingMachine("failing", None, wants_reboot=True)
     other = RebootingMachine("other", os.getpid(), wants_reboot=True)
-    assert background.restart_rebooted(lab_of(failing, other))
+    assert supervise(tmp_path, failing, other) == ["-", "other"]
     assert failing.wants_reboot and not other.wants_reboot
     assert "cannot power on failing again: no network interface" in capsys.readouterr().out

@@ -58,7 +58,7 @@ def test_a_value_without_json_is_rejected() -> None:
         ("agent/install/fetch.py", True),
         ("agent/update/follower.py", False),
         ("dodo.py", False),
-        ("builder/lab/machine.py", False),
+        ("builder/lab/container.py", False),
     ],
 )
 def test_the_digest_of_the_source_code_covers_what_the_build_uses(

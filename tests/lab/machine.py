@@ -7,18 +7,17 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
 from nodebake.builder.lab import host
-from nodebake.builder.lab.host import Argument, LabError
+from nodebake.builder.lab.host import Argument, LabError, wait
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.util.errors import BakeError
+from tests.lab.network import Switch
 
 _Value = TypeVar("_Value")
 
@@ -28,31 +27,6 @@ class WentOff(BakeError):
 
     This is not a LabError, because wait() retries after a LabError and this machine will not come back.
     """
-
-
-def wait(condition: Callable[[], _Value], seconds: float, expected: str, interval: float = 0.2) -> _Value:
-    """Call the condition until its result is true, and return that result. A LabError counts as false.
-
-    Args:
-        condition: The function to call.
-        seconds: The timeout.
-        expected: The expected state, for the error message.
-        interval: Seconds between two calls.
-
-    Raises:
-        LabError: The timeout has passed. The message includes the condition's last LabError.
-    """
-    deadline = time.monotonic() + seconds
-    while True:
-        last_error = ""
-        try:
-            if result := condition():
-                return result
-        except LabError as error:
-            last_error = f". Last error: {error}"
-        if time.monotonic() > deadline:
-            raise LabError(f"timeout after {seconds:g} s while waiting for: {expected}{last_error}")
-        time.sleep(interval)
 
 
 class Machine(ABC):
@@ -117,8 +91,8 @@ class Machine(ABC):
 
     @property
     def wants_reboot(self) -> bool:
-        """Return whether the machine went off for a reboot. systemd-nspawn then ends with exit code 133."""
-        return self._process is not None and self._process.poll() == 133
+        """Return whether the machine went off for a reboot. Only containers do so."""
+        return False
 
     @property
     @abstractmethod
@@ -188,7 +162,7 @@ class Machine(ABC):
         """Return the command line that the host runs to run this command on the machine."""
 
     def wait(self, condition: Callable[[], _Value], seconds: float, expected: str) -> _Value:
-        """Call wait() of this module with this machine's timeouts.
+        """Call wait() of host.py with this machine's timeouts.
 
         Raises:
             WentOff: The machine is off. This ends the wait at once.

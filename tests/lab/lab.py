@@ -1,4 +1,4 @@
-"""A lab: the machines of one built cluster, connected to a virtual switch."""
+"""A test's lab: containers or virtual machines of one built cluster, which the test powers on and off."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from nodebake.builder.lab import host, runs
-from nodebake.builder.lab.container import OS_ROOT, Container
-from nodebake.builder.lab.host import LAB, Argument
-from nodebake.builder.lab.machine import Machine, wait
-from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.network import Switch
-from nodebake.builder.lab.packet_filter import Stray
+from nodebake.builder.lab.container import mount_image
+from nodebake.builder.lab.host import LAB, Argument, wait
+from nodebake.builder.lab.runs import isolated
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.records import read_fetched
 from nodebake.protocol import os_image
+from tests.lab.container import Container
+from tests.lab.machine import Machine
+from tests.lab.network import Switch
+from tests.lab.packet_filter import Stray
 
 FAILED = LAB / "failed"
 _Value = TypeVar("_Value")
@@ -39,26 +39,19 @@ class Lab:
         build: The folder of the built cluster, build/<cluster>.
         cluster: The cluster that was built there.
         kind: The class of the machines, for containers or virtual machines.
-        image: The operating system image of containers. The default is the one that was built for the cluster.
     """
 
-    def __init__(
-        self, build: Path, cluster: Cluster, kind: type[Machine] = Container, image: Path | None = None
-    ) -> None:
+    def __init__(self, build: Path, cluster: Cluster, kind: type[Machine] = Container) -> None:
         self.build = build.resolve()
         self.cluster = cluster
         self._kind = kind
-        self._image = image or _built_image(self.build)
         self.machines: dict[str, Machine] = {}  # by name; only those that machine() has created
 
     def __enter__(self) -> Lab:
-        host.prepare()
         with ExitStack() as stack:
-            self.folder = stack.enter_context(runs.new_run())
-            self.namespaces = Namespaces()
-            stack.callback(self.namespaces.close)
-            if self._image is not None:
-                self.namespaces.run(["mount", "-t", "squashfs", "-o", "loop,ro,X-mount.mkdir", self._image, OS_ROOT])
+            self.folder, self.namespaces = stack.enter_context(isolated())
+            if image := _built_image(self.build):
+                mount_image(self.namespaces, image)
             self.switch = Switch(self.cluster, self.namespaces)
             running.append(self)
             stack.callback(running.remove, self)
@@ -85,7 +78,7 @@ class Lab:
             machine = (kind or self._kind)(node, self.folder / name, self.namespaces, self.switch)
             machine.insert(self.build / "seeds" / f"{name}.iso")
             if isinstance(machine, Container) and self.cluster.needs_passphrase(node):
-                machine.add_tarball(self.build / "nodes" / f"{name}.tar")
+                machine.drives.add_tarball(self.build / "nodes" / f"{name}.tar")
             self.machines[name] = machine
         return self.machines[name]
 
@@ -100,7 +93,7 @@ class Lab:
         return self.machine(name)
 
     def wait(self, condition: Callable[[], _Value], seconds: float, expected: str) -> _Value:
-        """Call wait() of machine.py with the timeouts of this lab's machines."""
+        """Call wait() of host.py with the timeouts of this lab's machines."""
         return wait(condition, seconds * self._kind.timeout_factor, expected, self._kind.poll_interval)
 
     @property
