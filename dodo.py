@@ -2,19 +2,16 @@
 
 `doit` builds the whole cluster, `doit node:NAME` one machine. `doit list` lists the tasks, and `doit help` the commands
 and arguments. In this folder, the default is the sample cluster. An operator's site loads this same file, with its own
-cluster file as the default.
+cluster file as the default. The docstring of a task is its help.
 """
 
 from functools import partial
 
+from nodebake.builder.commands.arguments import argument, is_update, read_build, requested_machines
 from nodebake.builder.commands.lab import LabCommands
-from nodebake.builder.commands.main import finish
 from nodebake.builder.sources import host_requirements
-from nodebake.builder.tasks.arguments import is_update, read_build, requested_machines
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
-from nodebake.builder.tasks.doit_plugin import runner
-from nodebake.builder.tasks.doit_plugin.loader import argument
-from nodebake.builder.tasks.doit_plugin.main import ensure_main
+from nodebake.builder.tasks.doit_plugin.site import ensure_main
 from nodebake.builder.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.admin import AdminFiles, Schema
@@ -45,8 +42,6 @@ disks = Disks(build)
 lab = LabCommands(build, argument("images"))
 
 DOIT_CONFIG = {
-    **runner.CONFIG,
-    "dep_file": str(build.paths.folder / ".state.db"),
     "default_tasks": [
         "binaries",
         "packages",
@@ -61,7 +56,6 @@ DOIT_CONFIG = {
         "schema",
     ],
 }
-runner.Reporter.at_end = partial(finish, build)
 
 
 def task__store() -> Task:
@@ -133,19 +127,29 @@ def task_payload() -> Tasks:
 
 
 def task_node() -> Tasks:
-    """build one machine's tarball and seed ISO"""
+    """build one machine's tarball and seed ISO
+
+    `node:NAME` builds the named machine, and `node` all machines.
+    """
     keys = machines("node", "disk", needed_by=["lab", "report", "update"])
     return tasks(seeds, needs=[payloads, systems], after=["_system"], keys=keys)
 
 
 def task_update() -> Task:
-    """write the update bundle for a running cluster: update-N.iso and .tar"""
-    step = UpdateBundle(build, is_complete=argument("include", one_of=["all"]) is not None)
+    """write the update bundle for a running cluster: update-N.iso and .tar
+
+    Preview the changes with `doit diff`. Carry the bundle to any one control plane, and run
+    `sudo nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
+    """
+    step = UpdateBundle(build, is_complete=argument("include") is not None)
     return task(step, after=["node", "volume", "boot", "admin", "report"])
 
 
 def task_disk() -> Tasks:
-    """build one machine's disk image: what its ISO would install"""
+    """build one machine's disk image: what its ISO would install
+
+    `disk:NAME` builds the image of the named machine, and `disk` the images of all machines.
+    """
     return tasks(disks, needs=[systems, seeds], after=["_check:disk"], keys=machines("disk"))
 
 

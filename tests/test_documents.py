@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.commands import table
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.tasks.arguments import ARGUMENTS
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.lab import previous_release
@@ -144,8 +144,7 @@ def test_the_code_names_documents_that_exist() -> None:
 
 def test_documents_name_commands_that_exist() -> None:
     text = "\n".join(path.read_text() for path in documents() if path != CHANGELOG)
-    argument_names = [form.partition("=")[0] for form in ARGUMENTS]
-    doit_words = {*command_reference.doit_tasks(), *command_reference.doit_commands(), *argument_names}
+    doit_words = {*table.tasks(), *table.COMMANDS, *(option.name for option in table.ARGUMENTS)}
     assert set(re.findall(r"[`/]doit ([a-z]+)", text)) <= doit_words
     commands = command_reference.nodebake_commands()
     for command, arguments in re.findall(r"(?<![\w/-])nodebake ([a-z][a-z-]*)([^`\n]*)", text):

@@ -24,6 +24,9 @@ CANDIDATES = {
     "doit rekey service": ["service-account"],
     "doit diff --e": ["--exit-code"],
     "doit update os=": ["os=current", "os=locked"],
+    "doit update --si": ["--since"],
+    "doit update --os ": ["current", "locked"],
+    "doit --cluster other.yaml info ma": ["main-1"],
     "doit new fra2 sub": ["subnet="],
     "doit completion ": ["bash", "zsh"],
     "doit cluster=other.yaml info ma": ["main-1"],
@@ -35,14 +38,8 @@ CANDIDATES = {
 # One process saves the time for the imports.
 PROGRAM = """\
 import json, sys
-from nodebake.builder.tasks.doit_plugin.completion import complete
-from nodebake.builder.tasks.doit_plugin.main import Main
-Main.has_started = True
-answers = {}
-for line in sys.argv[1:]:
-    sys.modules.pop("dodo", None)
-    answers[line] = complete(line, Main().get_cmds().to_dict())
-print(json.dumps(answers))
+from nodebake.builder.commands.completion import complete
+print(json.dumps({line: complete(line) for line in sys.argv[1:]}))
 """
 
 

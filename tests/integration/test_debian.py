@@ -583,7 +583,7 @@ def test_all_requests_share_one_set_of_versions(world: World) -> None:
 @needs_apt
 def test_outdated_lists_pending_updates(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def run() -> Result:
-        return outdated.outdated(Build(world.cluster(), world.build_host(), world.tmp / "secrets", NOW), [])
+        return outdated.outdated(Build(world.cluster(), world.build_host(), world.tmp / "secrets", NOW))
 
     monkeypatch.setattr(outdated, "used_components", lambda _: {})
     world.choose("haproxy")

@@ -141,7 +141,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
     ("words", "parts"),
     [
         (("node:worker-9",), ["no node worker-9", "worker-1 to worker-2", "control-1"]),
-        (("nodes",), ["unknown task nodes", "Did you mean node", "payload", "info"]),
+        (("nodes",), ["unknown task nodes", "Did you mean node", "payload", "doit help"]),
         (("payload:wroker-amd64",), ["unknown task payload:wroker-amd64", "Did you mean payload:worker-amd64"]),
         (("clean", "nodes"), ["unknown task nodes", "Did you mean node"]),
         (
@@ -245,10 +245,7 @@ def test_rekeying_a_control_plane_and_an_administrator_renews_their_files(small:
 
 
 def test_wrong_names_for_rekey_are_reported(small: BuildHost) -> None:
-    assert (
-        "ERROR: cannot rekey: no machine, administrator or key was specified\n  -> run doit rekey NODE"
-        in small.doit("rekey", fails=True)
-    )
+    assert "required: NODE" in small.doit("rekey", fails=True)
     assert "no node worker-9" in small.doit("rekey", "worker-1", "worker-9", fails=True)
 
 

@@ -1,4 +1,7 @@
-"""doit's help, version and usage errors speak of Nodebake, in a site whose own cluster file is invalid."""
+"""doit's help, version and usage errors speak of Nodebake, in a site whose own cluster file is invalid.
+
+The site has the dodo.py and the doit.cfg that Nodebake 0.2.0 wrote, which must keep working.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +25,23 @@ for line in sys.argv[1:]:
     except SystemExit as end:
         print(f"exit code {end.code}", end="\\0", flush=True)
 """
-HELP = ("help", "-h", "--help", "node:worker-3 -h")
+DODO = """\
+from nodebake.builder.tasks.doit_plugin.site import load_graph
+globals().update(load_graph(cluster="fra1.yaml"))
+"""
+CONFIGURATION = """\
+[GLOBAL]
+loader = nodebake
+[LOADER]
+nodebake = nodebake.builder.tasks.doit_plugin.site:main
+"""
+HELP = ("help", "-h", "--help")
+TASK_HELP = ("help update", "update --help", "--since 5 update -h")
 COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
 WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "list --status", "run -v")
 EMPTY_ARGUMENT = "diff --exit-code ''"
 WRONG_PATHS = ("validate cluster=.", "validate cluster=/")
-WRONG_TEMPLATES = ("list --template={x}", "list --template={", "list --template={name.x}")
+BUILDS = ("schema --cluster valid.yaml", "clean cluster=valid.yaml schema")
 OTHERS = ("--version", "new -h", "list", "list cluster=valid.yaml", "-f missing/dodo.py", EMPTY_ARGUMENT)
 
 
@@ -38,7 +52,9 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     create_site(site, {"name": "fra1", "subnet": "192.168.10.0/24", "interface": "eno1"})
     (site / "fra1.yaml").rename(site / "valid.yaml")
     (site / "fra1.yaml").write_text("")
-    lines = [*HELP, *COMMAND_HELP, *WRONG_OPTIONS, *WRONG_PATHS, *WRONG_TEMPLATES, *OTHERS]
+    (site / "dodo.py").write_text(DODO)
+    (site / "doit.cfg").write_text(CONFIGURATION)
+    lines = [*BUILDS, *HELP, *TASK_HELP, *COMMAND_HELP, *WRONG_OPTIONS, *WRONG_PATHS, *OTHERS]
     done = subprocess.run(
         [sys.executable, "-u", "-c", PROGRAM, *lines],
         cwd=site,
@@ -64,13 +80,13 @@ def test_the_help_names_commands_arguments_and_documents(outputs: dict[str, str]
 
 @pytest.mark.parametrize("line", COMMAND_HELP)
 def test_the_help_of_a_command_has_only_its_own_options(outputs: dict[str, str], line: str) -> None:
-    assert outputs[line].startswith("Usage: doit clean [TASK ...]\n\nNodebake: remove what was built")
+    assert outputs[line].startswith("usage: doit clean [TASK ...] [OPTION ...]\n\nRemove what was built")
     assert "--dry-run" in outputs[line]
-    assert "--db-file" not in outputs[line]
+    assert "--since" not in outputs[line]
 
 
 def test_the_help_of_new_has_its_arguments(outputs: dict[str, str]) -> None:
-    assert "subnet=CIDR" in outputs["new -h"]
+    assert "--subnet CIDR" in outputs["new -h"]
 
 
 def test_the_version_is_nodebakes(outputs: dict[str, str]) -> None:
@@ -78,15 +94,22 @@ def test_the_version_is_nodebakes(outputs: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("line", WRONG_OPTIONS)
-def test_a_wrong_option_is_named_without_python_objects(outputs: dict[str, str], line: str) -> None:
-    assert outputs[line].startswith(f"ERROR: cannot read the command line: option {line.split()[-1]} ")
-    assert "CmdOption" not in outputs[line]
-    assert outputs[line].endswith("See doit help\nexit code 3")
+def test_a_wrong_option_is_named(outputs: dict[str, str], line: str) -> None:
+    assert outputs[line].startswith(f"ERROR: cannot read the command line: unrecognized arguments: {line.split()[-1]}")
+    assert outputs[line].endswith("--help\nexit code 3")
 
 
-@pytest.mark.parametrize("line", WRONG_TEMPLATES)
-def test_a_wrong_template_gives_no_traceback(outputs: dict[str, str], line: str) -> None:
-    assert outputs[line].endswith("use only the fields {name} and {doc}\nexit code 3")
+@pytest.mark.parametrize("line", TASK_HELP)
+def test_the_help_of_a_task_has_its_purpose_and_its_options(outputs: dict[str, str], line: str) -> None:
+    for part in ("usage: doit update", "doit diff", "--since N", "--include all", "exit code 0"):
+        assert part in outputs[line]
+    assert "--images" not in outputs[line]
+
+
+def test_the_files_of_the_first_release_run_and_clean_a_task(outputs: dict[str, str]) -> None:
+    built, cleaned = (outputs[line] for line in BUILDS)
+    assert built == "schema\nexit code 0"
+    assert cleaned.startswith("schema - removing file")
 
 
 def test_other_commands_read_the_sites_cluster_file(outputs: dict[str, str]) -> None:

@@ -94,14 +94,14 @@ def test_rekey_replaces_the_passphrase_and_keeps_recovery_keys_readable(
     assert after.iso_passphrases["control-1"] != before.iso_passphrases["control-1"]
 
     capsys.readouterr()
-    main.reveal(build, [str(log)])
-    main.reveal(build, ["control-1"])
+    main.reveal(build, str(log))
+    main.reveal(build, "control-1")
     assert capsys.readouterr().out.encode().split() == [key, after.iso_passphrases["control-1"]]
 
     log.write_bytes(encryption.new_recovery_key(recovery.recipient(before.backup_key))[1])
     for name, message in {str(log): "another cluster", "worker-1": "no ISO of worker-1", "x": "cannot read"}.items():
         with pytest.raises(BakeError, match=message):
-            main.reveal(build, [name])
+            main.reveal(build, name)
 
 
 def scan(build: Build, image: Path) -> None:

@@ -6,50 +6,21 @@ The pages do not use argparse's own help, whose text depends on the version of P
 from __future__ import annotations
 
 import argparse
-import ast
-import json
 import re
-import subprocess
-import sys
 from collections.abc import Iterable, Iterator
-from functools import cache
 from pathlib import Path
 
 from nodebake.agent.cli import parser as agent_parser
-from nodebake.builder.commands.new import SETTINGS
-from nodebake.builder.tasks.arguments import ARGUMENTS
+from nodebake.builder.commands.parser import Option
+from nodebake.builder.commands.table import ARGUMENTS, COMMANDS, tasks
 
 ROOT = Path(__file__).parents[2]
 FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"
 NOTICE = "<!-- Generated from the code. To write this page again: pytest --update-golden tests/test_documents.py -->"
 
 
-def doit_tasks() -> dict[str, str]:
-    """Return the descriptions of the public tasks in dodo.py, by name."""
-    tasks = {}
-    for function in ast.parse((ROOT / "dodo.py").read_text()).body:
-        if isinstance(function, ast.FunctionDef) and re.match(r"task_[a-z]", function.name):
-            basename = re.search(r"'basename': '(.+?)'", ast.unparse(function))
-            name = basename[1] if basename else function.name.removeprefix("task_")
-            tasks[name] = ast.get_docstring(function) or ""
-    return tasks
-
-
-@cache
-def doit_commands() -> dict[str, tuple[str, str]]:
-    """Return the usage and the description of each command, by name."""
-    # In another process, because the import changes doit and the garbage collector.
-    program = (
-        "import json; from nodebake.builder.tasks.doit_plugin.main import Main; "
-        "print(json.dumps([(cls.get_name(), cls.doc_usage, cls.doc_purpose) for cls in Main.DOIT_CMDS]))"
-    )
-    output = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, check=True).stdout
-    return {name: (usage, purpose) for name, usage, purpose in sorted(json.loads(output))}
-
-
 def doit_page() -> str:
     """Return recipes/docs/reference/doit.md."""
-    commands = doit_commands().items()
     paragraphs = [
         NOTICE,
         "# `doit`",
@@ -61,16 +32,22 @@ def doit_page() -> str:
         "## Tasks",
         "Without a task, `doit` builds all machines, the administrators' files and the report. A task runs what it\n"
         "needs. `node:NAME` and `disk:NAME` build one machine.",
-        _table("task", ((f"doit {name}", text) for name, text in doit_tasks().items())),
-        "## Commands",
-        _table("command", ((f"doit {name} {usage}".strip(), text) for name, (usage, text) in commands)),
+        _table("task", ((f"doit {name}", task.summary) for name, task in tasks().items())),
         "## Arguments",
-        _table("argument", ARGUMENTS.items()),
-        "## `doit new` arguments",
-        "`subnet=` is required. If it is missing, the command asks for all missing values.",
-        _table("argument", (setting.help for setting in SETTINGS)),
+        "All tasks and commands except `doit new` accept these arguments, as `NAME=VALUE` or `--NAME VALUE`.",
+        _table("argument", map(_describe_option, ARGUMENTS)),
+        "## Commands",
     ]
+    for name, command in COMMANDS.items():
+        paragraphs += [f"### `doit {name}`", f"```text\n{command.usage}\n```", command.parser().description or ""]
+        if options := [option for option in command.options if option not in ARGUMENTS]:
+            paragraphs.append(_table("argument", map(_describe_option, options)))
     return "\n\n".join(paragraphs) + "\n"
+
+
+def _describe_option(option: Option) -> tuple[str, str]:
+    form = f"{option.name}={option.value}" if option.value else f"--{option.name}"
+    return ", ".join([*option.aliases, form]), option.help
 
 
 def nodebake_commands() -> dict[str, argparse.ArgumentParser]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import UTC
 from pathlib import Path
 
@@ -34,13 +34,9 @@ _CHECKERS = ("kubernetes", "etcd")  # the build host runs these components to ch
 _ACCEPT_OLDER = "olderExport"  # for `doit accept=`
 
 
-def write_export(build: Build, words: Sequence[str]) -> None:
+def write_export(build: Build) -> None:
     """Download what builds of the cluster file need, and write it into one file. Print the file's SHA-256."""
     host = build.host
-    if words:
-        raise BakeError(
-            f"cannot export {words[0]}: this command takes no positional arguments", remedy="run doit export"
-        )
     if host.imported:
         remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
         raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
@@ -96,14 +92,14 @@ def _downloads(build: Build) -> Iterator[Path]:
     yield from (file.path for file in files)
 
 
-def import_export(build: Build, words: Sequence[str]) -> None:
+def import_export(build: Build, name: str, sha256: str) -> None:
     """Verify an export, and fill the cache from it. The lock file changes last, so a failure changes no build."""
     host = build.host
-    if len(words) != 2 or not re.fullmatch("[0-9a-fA-F]{64}", words[1]):
+    if not re.fullmatch("[0-9a-fA-F]{64}", sha256):
         remedy = "run doit import FILE SHA256, with the 64 digits that doit export printed"
-        raise BakeError("cannot import: specify one file and its SHA-256", remedy=remedy)
-    path = Path(words[0])
-    digest = words[1].lower()
+        raise BakeError("cannot import: the SHA-256 is malformed", remedy=remedy)
+    path = Path(name)
+    digest = sha256.lower()
     try:
         with path.open("rb") as file:
             manifest = export_file.verify(file, digest, host)

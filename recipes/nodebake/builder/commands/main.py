@@ -32,12 +32,10 @@ def info(build: Build, names: Sequence[str]) -> Result:
     return Result(text, report.document(build, nodes or build.cluster.nodes))
 
 
-def diff(build: Build, files: Sequence[str]) -> Result:
+def diff(build: Build, file: str | None) -> Result:
     """Describe what would change on the machines, since the last build or since another cluster file."""
-    if len(files) > 1:
-        raise BakeError("cannot compare with several files", remedy="run doit diff OLD-FILE cluster=NEW-FILE")
     build = replace(build, generates=False)
-    old_cluster = validation.load(Path(files[0]), now=build.now) if files else None
+    old_cluster = validation.load(Path(file), now=build.now) if file else None
     result = describe(build, old_cluster)
     try:
         if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render
@@ -48,23 +46,13 @@ def diff(build: Build, files: Sequence[str]) -> Result:
     return result
 
 
-def validate(build: Build, words: Sequence[str]) -> Result:
+def validate(build: Build) -> Result:
     """Check the cluster file and the files that it names, without secrets and without the network."""
-    if words:
-        raise BakeError(
-            f"cannot validate {words[0]}: this command takes no positional arguments",
-            remedy="run doit validate cluster=FILE",
-        )
     return run_checks(replace(build, generates=False))
 
 
 def rekey(build: Build, names: Sequence[str]) -> None:
     """Generate new keys, tokens and dates for machines or administrators, or new keys for the whole cluster."""
-    if not names:
-        raise BakeError(
-            "cannot rekey: no machine, administrator or key was specified",
-            remedy=f"run doit rekey NODE ..., doit rekey admin.conf, or doit rekey {' '.join(KINDS)}",
-        )
     kinds = [kind for kind in KINDS if kind in names]
     owners = dict.fromkeys(_owner(build.cluster, name.removeprefix("node:")) for name in names if name not in kinds)
     build = replace(build, generates=False)
@@ -88,8 +76,6 @@ def verify(build: Build, names: Sequence[str]) -> None:
     Raises:
         BakeErrors: With an error for each file that is not an intact artifact.
     """
-    if not names:
-        raise BakeError("cannot verify: no file was specified", remedy="run doit verify FILE ...")
     verifier = Verifier(replace(build, generates=False))
     errors = list[BakeError]()
     for name in names:
@@ -116,12 +102,8 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
         build.host.progress.warn(warning)
 
 
-def decrypt(build: Build, words: Sequence[str]) -> None:
+def decrypt(build: Build) -> None:
     """Write the plain files of the secret store again."""
-    if words:
-        raise BakeError(
-            f"cannot decrypt {words[0]}: this command takes no positional arguments", remedy="run doit decrypt"
-        )
     _renew_store(build)
     encryption.decrypt(build.store_dir, build.key)
     print(f"Decrypted the secret store in {build.store_dir}.")
@@ -137,14 +119,8 @@ def _renew_store(build: Build) -> None:
         build.ownership.check_new()
 
 
-def reveal(build: Build, words: Sequence[str]) -> None:
+def reveal(build: Build, name: str) -> None:
     """Print the passphrase of a machine's ISO, or the recovery key in a file."""
-    if len(words) != 1:
-        raise BakeError(
-            "cannot reveal a secret: specify one machine or one file",
-            remedy="run doit reveal NODE for the passphrase of an ISO, or doit reveal FILE for a recovery key",
-        )
-    [name] = words
     secrets = replace(build, generates=False).secrets
     if name in secrets.iso_passphrases:
         print(secrets.iso_passphrases[name].decode())

@@ -85,10 +85,8 @@ class Setting:
     default: str | None = ""
 
     @property
-    def help(self) -> tuple[str, str]:
-        """The argument as it is typed, and its description with the default."""
-        default = f". Default: {self.default}" if self.default else ""
-        return f"{self.name}={self.placeholder}", f"{self.description}{default}"
+    def help(self) -> str:
+        return f"{self.description}. Default: {self.default}" if self.default else self.description
 
 
 SETTINGS = (

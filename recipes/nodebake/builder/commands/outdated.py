@@ -29,12 +29,8 @@ class _Status(NamedTuple):
     advisories: dict[str, str]  # ID -> the release with the fix
 
 
-def outdated(build: Build, words: Sequence[str]) -> Result:
+def outdated(build: Build) -> Result:
     """Ask all sources, also after one has failed. Neither the lock file nor the secret store is changed."""
-    if words:
-        raise BakeError(
-            f"cannot look for {words[0]}: this command takes no positional arguments", remedy="run doit outdated"
-        )
     if build.host.imported:
         problem = "cannot look for newer versions: this site builds from an import, and contacts no server"
         raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")

@@ -4,8 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printable
+
+
+class ExitCode(IntEnum):
+    """The exit codes of `doit`. Its engine also returns 1 for a failed task."""
+
+    SUCCESS = 0
+    DIFFERENCES = 1
+    BUILD_ERROR = 2
+    ERROR = 3
+    INTERRUPTED = 130
 
 
 @dataclass(frozen=True)

@@ -1,1 +1,1 @@
-"""The doit front end: the steps of a build, and when each one runs again."""
+"""The build graph: the steps of a build, and when each one runs again."""

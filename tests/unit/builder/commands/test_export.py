@@ -48,20 +48,20 @@ def inside(tmp_path: Path) -> Build:
 
 
 def exported(build: Build) -> tuple[str, str]:
-    export.write_export(build, [])
+    export.write_export(build)
     path = build.host.build / "ha-export.tar"
     return str(path), hash_file(path)
 
 
 def assert_refused(build: Build, words: tuple[str, ...], message: str) -> None:
     with pytest.raises(BakeError, match=message):
-        export.import_export(build, words)
+        export.import_export(build, *words)
     assert [path.name for path in build.cluster.file.parent.rglob("*") if path.is_file()] == ["ha.yaml"]
 
 
 def test_an_import_trusts_only_what_the_exporting_host_has_verified(outside: Build, inside: Build) -> None:
     outside.host.choices.remember("charts", "forged", plant(outside.host))
-    export.import_export(inside, exported(outside))
+    export.import_export(inside, *exported(outside))
     assert inside.host.cache.find(LockEntry(inside.host, "charts", "app").verified())
     assert LockEntry(inside.host, "charts", "forged").verified() is None
     assert not outside.store_dir.exists() and not inside.store_dir.exists()
@@ -79,9 +79,9 @@ def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) 
 
 
 def test_after_an_import_outdated_asks_no_server(outside: Build, inside: Build) -> None:
-    export.import_export(inside, exported(outside))
+    export.import_export(inside, *exported(outside))
     with pytest.raises(BakeError, match="run doit outdated on the connected host"):
-        outdated.outdated(inside, [])
+        outdated.outdated(inside)
 
 
 def test_tar_reads_an_export(outside: Build) -> None:
@@ -116,7 +116,7 @@ def test_a_manifest_cannot_name_a_path(outside: Build, inside: Build, tmp_path: 
 
 def test_wrong_arguments_are_refused(inside: Build) -> None:
     file = inside.cluster.file
-    assert_refused(inside, (str(file),), "specify one file and its SHA-256")
+    assert_refused(inside, (str(file), "0"), "the SHA-256 is malformed")
     assert_refused(inside, (str(file.parent), "0" * 64), "Is a directory")
     assert_refused(inside, (str(file), hash_file(file)), "not an export")
 
@@ -129,12 +129,12 @@ def test_an_export_needs_its_own_nodebake(outside: Build, inside: Build, monkeyp
 
 def test_an_older_export_needs_permission(outside: Build, inside: Build) -> None:
     newer = exported(replace(outside, now=NOW + timedelta(days=1)))
-    export.import_export(inside, newer)
-    export.import_export(inside, newer)
+    export.import_export(inside, *newer)
+    export.import_export(inside, *newer)
     with pytest.raises(BakeError, match="accept=olderExport"):
-        export.import_export(inside, exported(outside))
+        export.import_export(inside, *exported(outside))
     inside.host.accepted = frozenset({"olderExport"})
-    export.import_export(inside, exported(outside))
+    export.import_export(inside, *exported(outside))
     assert inside.host.imported == "2026-12-01 00:00:00 UTC"
     with pytest.raises(BakeError, match="builds from an import"):  # it would give old packages a new date
         exported(inside)
@@ -154,7 +154,7 @@ def test_after_an_import_nothing_is_downloaded_or_compiled(
 ) -> None:
     inside.cluster = replace(inside.cluster, packages="current")
     assert inside.updates_debian
-    export.import_export(inside, exported(outside))
+    export.import_export(inside, *exported(outside))
     with pytest.raises(BakeError, match=r"(?s)this site downloads nothing.*doit export"):
         obtain(inside)
     assert not inside.updates_debian

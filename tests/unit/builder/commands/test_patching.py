@@ -94,7 +94,7 @@ def test_outdated_lists_the_newest_patch_releases(hosts: ReleaseHosts, tmp_path:
     for name, version in (*versions_of(build.cluster).items(), *newer):
         publish(hosts, name, version)
     hosts.blocked = {"dl.k8s.io"}
-    result = outdated(build, [])
+    result = outdated(build)
     entries = {entry["name"]: entry for entry in json.loads(json.dumps(result.document))["components"]}
     different = {name: entry["newest"] for name, entry in entries.items() if entry["newest"] != entry["version"]}
     assert different == {"kubernetes": None, "runc": "v1.5.4", "pause": "3.10.1"}

@@ -122,8 +122,8 @@ def assert_store_is_refused(host: Host, site: Site, reason: str) -> None:
         prepare_build,
         lambda build: main.rekey(build, ["control-1"]),
         lambda build: main.encrypt(build, []),
-        lambda build: main.decrypt(build, []),
-        lambda build: main.diff(build, []),
+        main.decrypt,
+        lambda build: main.diff(build, None),
     ]
     for command in commands:
         with pytest.raises(BakeError, match=reason):
@@ -180,7 +180,7 @@ def test_a_forged_archive_writes_no_file_outside_the_store(host: Host, site: Sit
     recipients = site.key.recipients()[0].encode()
     encryption.EncryptedFiles(site.archive.parent, site.key, {"age-recipients": recipients, "../dodo.py": b""}).commit()
     with pytest.raises(BakeError, match="its keys are missing"):
-        main.decrypt(host.create_build(site.file, key=site.key), [])
+        main.decrypt(host.create_build(site.file, key=site.key))
     site.archive.unlink()
     files = encryption.PlainFiles(site.archive.parent)
     files.write("cluster.json", b"")

@@ -53,7 +53,7 @@ def test_encrypt_and_decrypt_say_what_must_not_be_committed(host: Host, capsys: 
     build = replace(host.create_build(host.file("ha.yaml")), key=Key(key))
     main.encrypt(build, [])
     assert f"git does not ignore {key}, which contains the key" in capsys.readouterr().err
-    main.decrypt(build, [])
+    main.decrypt(build)
     assert "Do not commit until you have run doit encrypt" in capsys.readouterr().out
 
 

@@ -19,7 +19,6 @@ from nodebake.builder.util import atomic
 @pytest.fixture
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> State:
     monkeypatch.setattr("nodebake.builder.tasks.doit_plugin.state.COMMIT_INTERVAL", -1)
-    monkeypatch.setattr(State, "opened", None)
     atomic.pending_syncs()  # those of other tests
     return State(str(tmp_path / "state.db"), JSONCodec())
 

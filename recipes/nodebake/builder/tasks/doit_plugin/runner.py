@@ -2,61 +2,69 @@
 
 from __future__ import annotations
 
-import atexit
-import gc
 import sqlite3
 import sys
-from collections.abc import Callable
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from doit import cmd_run
-from doit.cmd_run import Run as DoitRun
+from doit.control import TaskControl
+from doit.dependency import Dependency
 from doit.exceptions import InvalidTask
-from doit.reporter import ConsoleReporter
+from doit.loader import load_tasks
+from doit.reporter import ZeroReporter
 from doit.runner import Runner as DoitRunner
+from doit.task import Stream
 
-from nodebake.builder.site.paths import BUILD
-from nodebake.builder.tasks.doit_plugin.commands import build_lock
-from nodebake.builder.tasks.doit_plugin.errors import error_message, without_traceback
 from nodebake.builder.tasks.doit_plugin.state import Checker, State
-from nodebake.builder.tasks.doit_plugin.tasks import PARALLEL
+from nodebake.builder.tasks.doit_plugin.tasks import PARALLEL, error_message
 from nodebake.builder.util.atomic import defer_syncs, pending_syncs
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.interrupts import safe_interrupts
 from nodebake.builder.util.workers import CORES, WorkerPool
 
 MIN_PARALLEL_TASKS = 20  # fewer are finished before a pool of processes has started
 
-# Machines and tasks live until the process ends, so garbage collection would scan thousands of them and free nothing.
-# gc.freeze() also keeps them out of the last collection, which Python runs at exit.
-gc.set_threshold(100_000)
-atexit.register(gc.freeze)
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a build.
+
+    Attributes:
+        exit_code: 0 for success, 1 if a task has failed, 2 for an unexpected error.
+        selected: The names of the requested tasks, with patterns and targets resolved.
+        receipts: The values of all tasks that ran or were up to date.
+    """
+
+    exit_code: int
+    selected: Sequence[str]
+    receipts: Sequence[Mapping[str, str]]
 
 
-class Run(DoitRun):  # type: ignore[misc]
-    """`doit` and `doit TASK`. Allow one build at a time in a folder, and handle SIGTERM like Ctrl-C."""
+def create_tasks(dodo: Mapping[str, Any]) -> list[Any]:
+    """Return doit's tasks for the global names of a dodo.py."""
+    return list(load_tasks(dodo))
 
-    doc_purpose = "run tasks. The word `run` can be omitted"
-    doc_usage = "[TASK ...]"
 
-    def execute(self, params: Any, args: list[str]) -> int:
-        with without_traceback():
-            self.loader.enter_folder(params)
-        try:
-            with safe_interrupts(), build_lock():
-                return int(super().execute(params, args))
-        except BakeError as error:
-            print(f"ERROR: {error_message(error)}", file=sys.stderr)
-            return 2
-        except sqlite3.OperationalError as error:  # from State
-            remedy = "free some disk space, or repair the file system, then run doit again"
-            state_error = BakeError(f"cannot write the build state: {error}", where=BUILD, remedy=remedy)
-            print(f"ERROR: {state_error}", file=sys.stderr)
-            return 2
-        except KeyboardInterrupt:
-            print("Interrupted. Run doit again to continue: it rebuilds unfinished files.", file=sys.stderr)
-            return 130
+def run(tasks: Sequence[Any], names: Sequence[str], folder: Path, *, always: bool, keep_going: bool) -> Outcome:
+    """Run the named tasks and their dependencies.
+
+    Args:
+        folder: The cluster's build folder, which has the state database.
+        always: Also run the tasks that are up to date.
+        keep_going: Do not stop at the first failure.
+    """
+    control = TaskControl(tasks)
+    control.process(list(names))
+    selected = list(control.selected_tasks)
+    try:
+        state = Dependency(State, str(folder / ".state.db"), checker_cls=Checker)
+        runner = Runner(state, Reporter(state.backend), keep_going, always, Stream(verbosity=2))
+        exit_code = runner.run_all(control.task_dispatcher())
+    except sqlite3.OperationalError as error:
+        remedy = "free some disk space, or repair the file system, then run doit again"
+        raise BakeError(f"cannot write the build state: {error}", where=folder, remedy=remedy) from error
+    return Outcome(exit_code, selected, [task.values for task in tasks if task.values])
 
 
 class Runner(DoitRunner):  # type: ignore[misc]
@@ -114,49 +122,23 @@ class Runner(DoitRunner):  # type: ignore[misc]
         return node
 
 
-cmd_run.Runner = Runner  # doit has no option for this
+class Reporter(ZeroReporter):  # type: ignore[misc]
+    """Print a line for each task that runs, and errors in Nodebake's format."""
 
-
-class Reporter(ConsoleReporter):  # type: ignore[misc]
-    """Print a line for each task that runs, and errors in Nodebake's format.
-
-    Attributes:
-        at_end: Called after a build without failures, with the names of the selected tasks, and the values of all
-            tasks that ran or were up to date.
-    """
-
-    desc = "one line for each task that runs"
-    at_end: Callable[[list[str], list[dict[str, str]]], None] | None = None
-
-    def initialize(self, tasks: Any, selected_tasks: list[str]) -> None:
-        self._tasks = tasks
-        self._selected = list(selected_tasks)
-        self._failed = False
+    def __init__(self, state: State) -> None:
+        super().__init__(sys.stdout, {})
+        self._state = state
 
     def execute_task(self, task: Any) -> None:
-        if State.opened is not None:
-            State.opened.remove(task.name)
+        self._state.remove(task.name)
         if task.actions and not task.name.startswith("_"):
-            self.write(f"{task.title()}\n")
-            self.outstream.flush()
-
-    def skip_uptodate(self, task: Any) -> None:
-        pass
+            print(task.title(), flush=True)
 
     def add_failure(self, task: Any, fail: Any) -> None:
-        self._failed = True
         sys.stdout.flush()
         print(f"ERROR: {fail.message}", file=sys.stderr)
         if fail.traceback:
             print("".join(fail.traceback), file=sys.stderr)
 
     def runtime_error(self, msg: str) -> None:
-        self._failed = True
         print(f"ERROR: {msg}", file=sys.stderr)
-
-    def complete_run(self) -> None:
-        if not self._failed and sys.exc_info()[0] is None and Reporter.at_end is not None:
-            Reporter.at_end(self._selected, [task.values for task in self._tasks.values() if task.values])
-
-
-CONFIG = {"backend": "state", "check_file_uptodate": Checker, "reporter": Reporter, "verbosity": 2}

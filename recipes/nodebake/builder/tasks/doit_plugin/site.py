@@ -1,16 +1,19 @@
-"""The two functions that a site's files call. Operators have these names in their repositories: never rename them."""
+"""The two functions that a site's files call. Operators have these names in their repositories: never rename them.
+
+Both are entry points of the main program, which they load by name. Every doit project in the same environment imports
+this module through new.py, so importing it must not import the rest of Nodebake.
+"""
 
 from __future__ import annotations
 
-import importlib.util
+import os
 import sys
+from importlib import import_module
 from typing import Any, NoReturn
 
-from doit import doit_cmd
+from doit import loader
 
-from nodebake.builder.site.shared_cache import link_shared_cache
-from nodebake.builder.tasks.doit_plugin.main import Main, ensure_main
-from nodebake.builder.util.installation import PROJECT
+_PROGRAM = "nodebake.builder.commands.cli"
 
 
 def main() -> NoReturn:
@@ -19,24 +22,25 @@ def main() -> NoReturn:
     A folder's configuration names this function as doit's task loader. doit has no plugin for its main program, and
     the loader is the only plugin that doit calls before it answers --help and --version.
     """
-    sys.exit(Main().run(sys.argv[1:]))
+    sys.exit(import_module(_PROGRAM).main(sys.argv[1:]))
 
 
 def load_graph(**defaults: str) -> dict[str, Any]:
-    """Load Nodebake's own dodo.py for the site in the working directory. Return the names that doit looks for.
+    """Return the tasks for the site in the working directory.
 
     Args:
         defaults: Values of NAME=VALUE arguments that the command line does not have, such as cluster="fra1.yaml".
-
-    Raises:
-        BakeError: If an argument or the cluster file is invalid, or if the download cache cannot be created.
     """
     ensure_main()
-    for name, value in defaults.items():
-        doit_cmd.set_var(name, doit_cmd.get_var(name, str(value)))
-    link_shared_cache()
-    spec = importlib.util.spec_from_file_location("nodebake_dodo", PROJECT / "dodo.py")
-    assert spec and spec.loader  # noqa: S101 - a file that ends in .py always has both
-    graph = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(graph)
-    return {name: value for name, value in vars(graph).items() if name.startswith(("task_", "DOIT_CONFIG", "build"))}
+    return dict(import_module(_PROGRAM).load_site(defaults))
+
+
+def ensure_main() -> None:
+    """Start again with Nodebake's main program, if doit's own is loading dodo.py.
+
+    That happens with `doit -f FOLDER/dodo.py`, because doit reads its configuration only in the working directory.
+    """
+    if loader.initial_workdir is not None:
+        os.chdir(loader.initial_workdir)
+        loader.initial_workdir = None
+        main()

@@ -28,8 +28,6 @@ class State(SqliteDB):  # type: ignore[misc]
     can therefore lose state, which costs a rebuild, but it never leaves state that is wrong.
     """
 
-    opened: State | None = None
-
     def __init__(self, name: str, codec: Any, *, module_name: str | None = None) -> None:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         super().__init__(name, codec, module_name=module_name)
@@ -37,7 +35,6 @@ class State(SqliteDB):  # type: ignore[misc]
         self._committed = time.monotonic()
         self._committer = ThreadPoolExecutor(1)  # the build continues while the disk writes
         self._last_commit: Future[None] | None = None
-        State.opened = self
 
     def _sqlite3(self, name: str) -> sqlite3.Connection:
         connection: sqlite3.Connection = super()._sqlite3(name)

@@ -12,9 +12,8 @@ from doit.exceptions import TaskFailed
 
 from nodebake.builder.site import handover
 from nodebake.builder.site.fingerprint import digest
-from nodebake.builder.tasks.doit_plugin.errors import error_message
 from nodebake.builder.tasks.steps.step import Step
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.warnings import BakeWarning
 
@@ -113,3 +112,8 @@ def action(run: Callable[..., dict[str, str] | None], *arguments: object) -> Cal
             return TaskFailed(error_message(error))
 
     return act
+
+
+def error_message(error: BakeError) -> str:
+    """Return the text to print after "ERROR: ". Each further error of a BakeErrors gets an "ERROR: " of its own."""
+    return "\nERROR: ".join(map(str, error.errors)) if isinstance(error, BakeErrors) else str(error)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import atexit
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import cast, get_args
+from typing import Any, cast
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.credentials import store
@@ -20,27 +21,31 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.site.shared_cache import DOWNLOADS
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.tasks.doit_plugin.loader import Loader, argument, check_argument_names, requested_names
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import for_this_terminal
 from nodebake.protocol.generation import Generation
 
-# NAME=VALUE -> description, for `doit help` and the reference
-ARGUMENTS = {
-    "cluster=FILE": "the cluster file. Default: the site's, or the sample in Nodebake's checkout",
-    "secrets=DIR": "the secret store, if it is not next to the cluster file",
-    "key=FILE": "the passphrase or the key of an encrypted secret store",
-    "source=release|modules": "download the components, or build them from Go modules",
-    "mirror=URL-or-DIR": "one file tree in place of all hosts: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`",
-    "images=DIR": "for `doit lab`: a directory with image archives to load on all nodes",
-    "include=all": "for `doit update`: also include the software and key rotations that machines should have",
-    "os=current|locked": "with or without Debian's updates. "
-    "Default: `downloads.debianVersions` for `doit update` and `doit export` on a connected host, otherwise `locked`",
-    "accept=KEY[,KEY]": "override a failed check. The check's error names the key",
-    "round=0|1|2": "build artifacts for a cluster that has not finished replacing its keys",
-    "since=N": "the cluster has finished generation N, so bundles can leave out its software. The history keeps N",
-    "after=N-ID": "continue from this installed generation, whose history is lost",
-}
+
+@dataclass
+class CommandLine:
+    """The parsed command line. dodo.py takes no parameters, so the one instance is global.
+
+    Attributes:
+        options: The values of the options that the command line or the site's dodo.py sets, by name.
+        tasks: The requested tasks; None if any task may be needed. dodo.py creates subtasks for these only: creating
+            those of 5,000 machines takes longer than building one machine.
+    """
+
+    options: dict[str, Any] = field(default_factory=dict)
+    tasks: Sequence[str] | None = None
+
+
+command_line = CommandLine()
+
+
+def argument(name: str) -> str | None:
+    """Return the value of an argument of table.ARGUMENTS, or None."""
+    return command_line.options.get(name)
 
 
 def read_build(*, default: Path) -> Build:
@@ -52,11 +57,10 @@ def read_build(*, default: Path) -> Build:
     Raises:
         BakeErrors: If they are invalid.
     """
-    check_argument_names(*(form.partition("=")[0] for form in ARGUMENTS))
     now = datetime.now(UTC)
     file = Path(argument("cluster") or default)
     key = argument("key")
-    number = argument("round", one_of=["0", "1", "2"])
+    number = argument("round")
     since = argument("since")
     if since and not since.isdecimal():
         raise BakeError(f"cannot use since={since}: it is not a number", remedy="use the number of a generation")
@@ -68,7 +72,7 @@ def read_build(*, default: Path) -> Build:
         build=BUILD.absolute(),
         mirror=argument("mirror"),
         hosts=cluster.download_hosts,
-        source=cast(Source | None, argument("source", one_of=get_args(Source))),
+        source=cast(Source | None, argument("source")),
         progress=for_this_terminal(cluster.acknowledged_warnings),
         choices=lock_file.beside(file),
         accepted=accepted,
@@ -83,7 +87,7 @@ def read_build(*, default: Path) -> Build:
         round=int(number) if number else None,
         after=_second_parent(),
         since=int(since) if since else None,
-        debian=argument("os", one_of=["current", "locked"]),
+        debian=argument("os"),
     )
 
 
@@ -100,7 +104,7 @@ def _second_parent() -> Generation | None:
 
 def is_update() -> bool:
     """Return whether the command line asks for an update bundle."""
-    return "update" in (Loader.requested or ())
+    return "update" in (command_line.tasks or ())
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:
@@ -109,8 +113,11 @@ def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = (
     Args:
         needed_by: Names of tasks that need all machines.
     """
-    names = requested_names(*kinds, needed_by=needed_by)
-    return None if names is None else [build.cluster.node(name) for name in names]
+    if command_line.tasks is None or not {*kinds, *needed_by}.isdisjoint(command_line.tasks):
+        return None
+    parts = (task.partition(":") for task in command_line.tasks)
+    names = dict.fromkeys(name for kind, _, name in parts if kind in kinds)
+    return [build.cluster.node(name) for name in names]
 
 
 def _return_to_user(store_dir: Path, cluster_file: Path) -> None:

@@ -1,0 +1,85 @@
+"""The main program of `doit`, in a site and in Nodebake's checkout."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import signal
+import sys
+import traceback
+from collections.abc import Mapping, Sequence
+from importlib.metadata import version
+from typing import Any
+
+from nodebake.builder.commands import graph, table
+from nodebake.builder.commands.arguments import command_line
+from nodebake.builder.commands.completion import complete
+from nodebake.builder.commands.parser import Parser
+from nodebake.builder.commands.result import ExitCode, Result, error_document, single_errors
+from nodebake.builder.site.shared_cache import link_shared_cache
+from nodebake.builder.sources.components import load_components
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.installation import PROJECT
+from nodebake.protocol.versions import NODEBAKE_VERSION
+
+
+def main(words: Sequence[str]) -> int:
+    """Run a command line, given without the program's name. Return the exit code."""
+    # Machines and tasks live until the process ends, so garbage collection would scan thousands of them and free
+    # nothing. gc.freeze() also keeps them out of the last collection, which Python runs at exit.
+    gc.set_threshold(100_000)
+    atexit.register(gc.freeze)
+    try:
+        result = _execute(words)
+    except BakeError as error:
+        result = Result("", {}, single_errors(error))
+    except KeyboardInterrupt:
+        print("Interrupted. Run the command again to continue.", file=sys.stderr)
+        return ExitCode.INTERRUPTED
+    except Exception:  # Python would exit with 1, which pipelines take for the differences of `doit diff`
+        traceback.print_exc()
+        return ExitCode.ERROR
+    return _report(result, as_json="--json" in words) if isinstance(result, Result) else result or ExitCode.SUCCESS
+
+
+def _execute(words: Sequence[str]) -> Result | int | None:
+    if len(words) == 2 and words[0] == "--complete":
+        return Result("\n".join(complete(words[1])), {})
+    if "--version" in words:
+        kubernetes = load_components()["kubernetes"].version
+        return Result(f"Nodebake {NODEBAKE_VERSION} (Kubernetes {kubernetes}, doit {version('doit')})", {})
+    if "-h" in words or "--help" in words:
+        index = table.find_name(words)
+        words = ["help"] if index is None else ["help", words[index]]
+    command, rest = table.select(words)
+    command_line.options = command.parser().read(rest)
+    if command.name != "run":
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `doit info | head` must not end with a traceback
+    return command.run(*map(command_line.options.pop, command.operands))
+
+
+def _report(result: Result, *, as_json: bool) -> ExitCode:
+    if as_json:
+        print(json.dumps({**result.document, "errors": list(map(error_document, result.errors))}, indent=1))
+    elif result.text:
+        print(result.text, flush=True)
+    for error in result.errors:
+        print(f"ERROR: {error}", file=sys.stderr)
+    if result.errors:
+        return ExitCode.ERROR
+    is_different = "exit_code" in command_line.options and result.document["changed"]
+    return ExitCode.DIFFERENCES if is_different else ExitCode.SUCCESS
+
+
+def load_site(defaults: Mapping[str, str]) -> dict[str, Any]:
+    """Run Nodebake's own dodo.py with a site's default arguments. Return the names that the site's dodo.py needs.
+
+    Raises:
+        BakeError: If an argument or the cluster file is invalid, or if the download cache cannot be created.
+    """
+    words = [f"{name}={value}" for name, value in defaults.items() if name not in command_line.options]
+    command_line.options |= Parser("doit", table.ARGUMENTS).read(words)
+    link_shared_cache()
+    names = graph.load(PROJECT / "dodo.py")
+    return {name: value for name, value in names.items() if name.startswith(("task_", "DOIT_CONFIG", "build"))}
