@@ -254,9 +254,7 @@ def test_wrong_names_for_rekey_are_reported(small: BuildHost) -> None:
 
 def test_info_describes_cluster_and_machines_and_generates_no_keys(tmp_path: Path, small: BuildHost) -> None:
     fresh = copy_project(tmp_path / "fresh")
-    output = fresh.doit("info").stdout
-    for part in ("up to 100 workers", "control-plane needs  2 CPUs", "under 10 ms", "Nothing is built yet. Run doit"):
-        assert part in output
+    assert "Nothing is built yet. Run doit" in fresh.doit("info").stdout
     assert "Not built yet. Run doit node:worker-3" in fresh.doit("info", "worker-3").stdout
     assert not list(fresh.clusters.glob("*.secrets"))
 

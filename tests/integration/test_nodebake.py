@@ -40,12 +40,11 @@ from nodebake.agent.host.identity import identity
 from nodebake.agent.host.log import AGENT_LOGGER
 from nodebake.agent.host.system import System, kill, run
 from nodebake.agent.kube import api_servers
-from nodebake.agent.status import collect, diagnose, endpoints, etcd_disk, health
+from nodebake.agent.status import collect, diagnose, endpoints, health
 from nodebake.agent.status import terminal as report
 from nodebake.agent.status.first_boot import read_progress
 from nodebake.agent.status.redact import REDACTED, Redactor
 from nodebake.builder.credentials import certificates, store
-from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node, Registry
 from nodebake.builder.render import overlays
 from nodebake.protocol import paths
@@ -781,10 +780,6 @@ def test_status_without_a_measurement_of_etcds_disk(text: str | None, plane: Bak
     machine = collect.gather(plane.system)
     assert machine.etcd_disk_latency_ms is None
     assert "etcd's disk" not in "\n".join(report.lines(machine, colour=False))
-
-
-def test_the_limit_for_slow_disks_matches_the_build_host() -> None:
-    assert etcd_disk.MAX_LATENCY_MS == sizing.SYNC_LIMIT
 
 
 # ---- certificates

@@ -8,22 +8,14 @@ from nodebake.builder.checks.secret_placement import ROLES, TABLE, Kind
 from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, Holder
 from nodebake.builder.model.cluster import SCALES
 from nodebake.builder.model.sizing import (
-    MACHINES,
     NODE_OBJECT,
     SIZES,
     dns_memory,
     dns_replicas,
-    duration,
-    fetch_window_s,
-    heartbeats,
     pod_prefix,
-    servers,
-    transfer_s,
     watch_bytes,
     watch_events,
 )
-
-PAYLOAD = 181_000_000  # bytes of a worker's payload, for the tables in the documentation
 
 
 def sizes_table() -> str:
@@ -44,7 +36,7 @@ def sizes_table() -> str:
         ),
         _row(
             "API server: concurrent requests",
-            (f"{size.requests:,}" for size in sizes),
+            (f"{size.max_requests_inflight + size.max_mutating_requests_inflight:,}" for size in sizes),
             "the sum of both limits, which API Priority and Fairness divides (kube-apiserver's help)",
         ),
         _row(
@@ -59,7 +51,7 @@ def sizes_table() -> str:
         ),
         _row(
             "heartbeats of all nodes",
-            (f"{heartbeats(size.workers):,.0f} writes/s" for size in sizes),
+            (f"{size.workers * (4 / size.lease_duration + 1 / size.status_report):,.0f} writes/s" for size in sizes),
             "calculated: each node renews a lease every 10 s, and writes its unchanged Node every 5 min",
         ),
         _row(
@@ -140,35 +132,6 @@ def sizes_table() -> str:
         ),
     ]
     return f"{_markdown(scaled)}\n{_markdown(constant)}"
-
-
-def payload_table() -> str:
-    """Return a table in Markdown: how much one server sends to machines with thin media, and how long that takes."""
-    head = (
-        "machines",
-        "bytes",
-        "at 1 Gbit/s",
-        "at 10 Gbit/s",
-        "servers with 1 Gbit/s, to finish in an hour",
-        "all workers begin within",
-    )
-    rows: list[tuple[str, ...]] = [head]
-    for machines in (50, *SCALES):
-        count = machines * PAYLOAD
-        spread_over = fetch_window_s(machines, PAYLOAD)
-        begin = duration(spread_over) if spread_over else "at once"
-        times = (duration(transfer_s(count, gigabits)) for gigabits in (1, 10))
-        rows.append((f"{machines:,}", f"{count / 1e9:,.0f} GB", *times, str(servers(count)), begin))
-    return _markdown(rows)
-
-
-def machine_table() -> str:
-    """Return a table of the recommended machines in Markdown."""
-    rows: list[tuple[str, ...]] = [
-        ("nodes", "each control plane (disk only with stacked etcd)", "each etcd machine", "each load balancer")
-    ]
-    rows += [(f"up to {nodes:,}", *map(str, row)) for nodes, row in MACHINES.items()]
-    return _markdown(rows)
 
 
 def _row(name: str, values: Iterable[str], source: str) -> tuple[str, ...]:

@@ -14,8 +14,7 @@ from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
-from nodebake.builder.model import sizing
-from nodebake.builder.model.cluster import ROLE_LABEL, SCALES, Cluster, Network, Node
+from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import public_chain
 from nodebake.builder.site.context import Build
@@ -200,8 +199,6 @@ def cluster(build: Build) -> str:
         ("secret store", _short(build.store_dir)),
         ("history", _short(build.ownership.history_path)),
         ("lock file", _short(build.host.choices.path)),
-        *_size_of(cluster),
-        *_distribution(build),
     ]
     if not store.has_secrets(build.store_dir):
         return "\n".join([table(pairs), "", "Nothing is built yet. Run doit"])
@@ -253,46 +250,6 @@ def _addons(cluster: Cluster) -> str:
     kept = installed(cluster, operator_objects.load(cluster.extra_objects, cluster.kubernetes))
     providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
     return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
-
-
-def _size_of(cluster: Cluster) -> list[tuple[str, str]]:
-    """Describe the limits and loads that follow from the number of nodes, and the recommended machines.
-
-    recipes/docs/reference/sizes.md explains the values.
-    """
-    size = sizing.for_cluster(cluster)
-    nodes = len(cluster.kubelets)
-    lines = [
-        ("sized for", f"up to {size.workers:,} workers; each API server handles {size.requests:,} requests at a time"),
-        ("heartbeats", f"{sizing.heartbeats(nodes):,.1f} writes/s from {nodes:,} nodes"),
-    ]
-    if cluster.pod_network == "flannel" and size.workers > SCALES[0]:
-        traffic = f"{sizing.watch_bytes(nodes) / 1e6:,.0f} MB/s at {sizing.NODE_OBJECT // 1000} kB for each Node"
-        lines.append(("flannel", f"{sizing.watch_events(nodes):,.0f} events/s from all API servers, {traffic}"))
-    lines += [(f"{role} needs", str(machine)) for role, machine in sizing.machines(cluster).items()]
-    cpus, memory = sizing.WORKER_OVERHEAD
-    lines.append(("worker needs", f"{cpus} CPUs and {memory} MiB more than its pods"))
-    disk = f"one synchronous write in under {sizing.SYNC_LIMIT} ms (99th percentile); first boot measures the average"
-    return [*lines, ("etcd's disk", disk)]
-
-
-def _distribution(build: Build) -> list[tuple[str, str]]:
-    """Describe how much the payload server has to send, and how long that takes. Only built payloads are counted."""
-    paths = {(role, arch): build.paths.payload_record(role, arch) for role, arch in build.cluster.payloads}
-    built = {kind: payload.read(path, build.host.cache).size for kind, path in paths.items() if path.exists()}
-    downloads = [built.get((node.role, node.arch), 0) for node in build.cluster.fetching]
-    total = sum(downloads)
-    if not total:
-        return []
-    window = sizing.fetch_window_s(len(downloads), built.get(("worker", build.cluster.fetching[-1].arch), 0))
-    start = f"workers start within {sizing.duration(window)}" if window else "all machines start at once"
-    servers = f"{sizing.servers(total)} server{'s' if sizing.servers(total) > 1 else ''}"
-    source = build.cluster.payload_server or "the control planes"
-    slow, fast = (sizing.duration(sizing.transfer_s(total, gigabits)) for gigabits in (1, 10))
-    return [
-        ("payloads from", f"{source}: {amount(total, 'bytes')} to {len(downloads):,} machines"),
-        ("", f"{slow} at 1 Gbit/s, {fast} at 10 Gbit/s; to finish within an hour: {servers} with 1 Gbit/s; {start}"),
-    ]
 
 
 def machine(build: Build, node: Node) -> str:

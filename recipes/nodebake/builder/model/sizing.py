@@ -1,28 +1,25 @@
-"""Calculate settings, loads and recommended machines from the number of nodes.
+"""Calculate settings and loads from the number of nodes.
 
 The templates in overlays/ take their values from this module.
 
 Settings of daemons change only at the steps of cluster.SCALES, so that adding one worker restarts no daemon. Other
-values, such as loads and recommended machines, follow the exact number of nodes.
+values, such as loads, follow the exact number of nodes.
 
 Sources are cited by these short names:
 
 - kube-up: kubernetes/kubernetes, cluster/gce (config-common.sh and gci/configure-kubeapiserver.sh). Kubernetes' own
   scalability tests created their clusters with it.
-- etcd.io, hardware; etcd.io, FAQ: documentation of etcd v3.6
 - KEP-589: Kubernetes' "Efficient Node Heartbeats"
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import ceil
 
-from nodebake.builder.model.cluster import SCALES, Cluster, Role
+from nodebake.builder.model.cluster import SCALES, Cluster
 
 NODE_OBJECT = 15_000  # bytes of a Node object with many images and volumes (KEP-589); most are smaller
-SYNC_LIMIT = 10  # ms; recommended 99th percentile for one synchronous write by etcd (etcd.io, FAQ)
-WORKER_OVERHEAD = (0.2, 712)  # CPUs and MiB that pods cannot use: the kubelet's reservations and eviction threshold
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +43,6 @@ class Sizing:
     conntrack_per_core: int = 32_768
     conntrack_min: int = 131_072
 
-    @property
-    def requests(self) -> int:
-        """Requests that an API server handles at a time. API Priority and Fairness uses the sum of both limits."""
-        return self.max_requests_inflight + self.max_mutating_requests_inflight
-
 
 SIZES = {
     size.workers: size
@@ -68,11 +60,6 @@ def for_cluster(cluster: Cluster) -> Sizing:
 
 
 # ---- loads, calculated
-
-
-def heartbeats(nodes: int) -> float:
-    """Return the writes per second that idle kubelets cause: renewed leases and unchanged Node statuses."""
-    return nodes * 4 / _LARGEST.lease_duration + nodes / _LARGEST.status_report
 
 
 def watch_events(nodes: int) -> float:
@@ -149,60 +136,4 @@ def fetch_window_s(machines: int, size: int) -> int:
         machines: Number of machines that download the payload.
         size: Bytes of the payload.
     """
-    return min(round(transfer_s(spread_count(machines) * size)), _LONGEST_SPREAD)
-
-
-def transfer_s(count: int, gigabits: int = 1) -> float:
-    """Return the seconds that a server needs to send `count` bytes, at `gigabits` Gbit/s."""
-    return count / BANDWIDTH / gigabits
-
-
-def servers(count: int) -> int:
-    """Return the number of servers with 1 Gbit/s that can send `count` bytes within an hour."""
-    return ceil(transfer_s(count) / 3600)
-
-
-# ---- machines
-
-
-@dataclass(frozen=True, slots=True)
-class Hardware:
-    cpus: int
-    memory: int  # GiB
-    disk: int | None = None  # GB of SSD; None: the space for the artifact is enough
-
-    def __str__(self) -> str:
-        disk = f", {self.disk} GB of SSD" if self.disk else ""
-        return f"{self.cpus} CPUs, {self.memory} GiB{disk}"
-
-
-# Maximum number of nodes -> control plane (its disk is for etcd), separate etcd machine, load balancer.
-# - Control planes: kube-up, get-master-size, for one machine that also runs etcd, with 4 GiB per CPU.
-# - etcd: the examples for 50, 250, 1,000 and 3,000 nodes in etcd.io, hardware.
-# - Disks: kube-up, get-master-disk-size, but at least 80 GB (etcd.io, FAQ).
-# - Load balancers: five connections per node, each with two buffers of 16 kB (HAProxy, tune.bufsize).
-MACHINES = {
-    10: (Hardware(2, 8, 80), Hardware(2, 8, 80), Hardware(2, 1)),
-    50: (Hardware(4, 16, 80), Hardware(2, 8, 80), Hardware(2, 1)),
-    100: (Hardware(8, 32, 80), Hardware(4, 16, 80), Hardware(2, 1)),
-    500: (Hardware(16, 64, 80), Hardware(8, 32, 80), Hardware(2, 1)),
-    1_000: (Hardware(32, 128, 100), Hardware(8, 32, 100), Hardware(2, 1)),
-    5_000: (Hardware(32, 128, 200), Hardware(16, 64, 200), Hardware(4, 2)),
-}
-
-
-def machines(cluster: Cluster) -> dict[Role, Hardware]:
-    """Return the recommended machine for each role of this cluster except workers, whose size depends on their pods."""
-    nodes = len(cluster.kubelets)
-    plane, etcd, balancer = next((row for step, row in MACHINES.items() if nodes <= step), MACHINES[SCALES[-1]])
-    if cluster.etcd == "external":
-        plane = replace(plane, disk=None)
-    recommended: dict[Role, Hardware] = {"control-plane": plane, "etcd": etcd, "load-balancer": balancer}
-    return {role: machine for role, machine in recommended.items() if cluster.with_role(role)}
-
-
-def duration(seconds: float) -> str:
-    """Return a rounded duration: "8 s", "13 min" or "2.1 h"."""
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:.1f} h"
+    return min(round(spread_count(machines) * size / BANDWIDTH), _LONGEST_SPREAD)

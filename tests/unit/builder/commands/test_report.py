@@ -5,16 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from nodebake.builder.artifacts import payload
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import report
-from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol.manifest import Part
-from tests.support import artifacts, samples
+from tests.support import artifacts
 
 LONG_NAME = "w" * 63
 CLUSTER = f"""
@@ -65,22 +62,3 @@ def test_a_machine_is_shown_with_its_settings_in_80_columns(tmp_path: Path) -> N
         "data disks /dev/vdb: ext4 at /srv/data",
     ):
         assert part in " ".join(output.split())
-
-
-def test_the_report_estimates_the_load_of_the_server(tmp_path: Path) -> None:
-    """The estimate needs the size of the payloads. Only machines with thin media download them."""
-    workers = [samples.node(f"worker-{i}", "worker", 1)._replace(media="thin") for i in range(500)]
-    cluster = samples.ha(nodes=(*samples.ha().control_planes, *workers), payload_server="https://files.test/a")
-    build_host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
-    build = Build(
-        replace(cluster, file=tmp_path / "site.yaml"), build_host, tmp_path / "secrets", artifacts.NOW, generates=False
-    )
-    assert "payloads from" not in report.cluster(build)
-    built = payload.BuiltPayload.of([Blob(Part("large", "0" * 64, 181_000_000), Path("large"))], "")
-    payload.write_record(build.paths.payload_record("worker", "amd64"), built, build_host.cache)
-    output = " ".join(report.cluster(build).split())
-    assert "payloads from https://files.test/a: 90 GB to 500 machines" in output
-    assert (
-        "13 min at 1 Gbit/s, 77 s at 10 Gbit/s; to finish within an hour: 1 server with 1 Gbit/s; "
-        "workers start within 15 min" in output
-    )

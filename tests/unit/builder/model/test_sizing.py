@@ -46,7 +46,6 @@ def config(cluster: Cluster, name: str) -> Any:
 def test_limits_of_an_api_server_grow_in_steps(workers: int, reading: int, writing: int) -> None:
     limits = flags(of_size(workers), "kube-apiserver")
     assert (limits["max-requests-inflight"], limits["max-mutating-requests-inflight"]) == (str(reading), str(writing))
-    assert sizing.for_cluster(of_size(workers)).requests == reading + writing
 
 
 @pytest.mark.parametrize(
@@ -78,13 +77,12 @@ def test_the_documentation_has_what_the_kubelet_reserves() -> None:
     reserved = (kubelet["kubeReserved"], kubelet["systemReserved"])
     cpus = sum(int(entry["cpu"].removesuffix("m")) for entry in reserved) / 1000
     amounts = [*(entry["memory"] for entry in reserved), kubelet["evictionHard"]["memory.available"]]
-    assert (cpus, sum(int(amount.removesuffix("Mi")) for amount in amounts)) == sizing.WORKER_OVERHEAD
-    assert f"{cpus} CPUs and {sizing.WORKER_OVERHEAD[1]} MiB" in SIZES
+    memory = sum(int(amount.removesuffix("Mi")) for amount in amounts)
+    assert f"{cpus} CPUs and {memory} MiB" in SIZES
 
 
 def test_loads() -> None:
-    """5,000 leases every 10 s, and 5,000 Nodes of 15 kB every 5 min, each sent to 5,000 watchers."""
-    assert sizing.heartbeats(5000) == pytest.approx(500 + 5000 / 300)
+    """5,000 Nodes of 15 kB every 5 min, each sent to 5,000 watchers."""
     assert sizing.watch_events(5000) == pytest.approx(5000 / 300 * 5000)
     assert sizing.watch_bytes(5000) == pytest.approx(1.25e9)
 
@@ -107,13 +105,6 @@ def test_downloads_of_many_machines_are_spread() -> None:
     assert len({sizing.spread_count(machines) for machines in range(101, 5006)}) == 6
 
 
-def test_transfer_times_and_number_of_servers() -> None:
-    total = 5000 * 181_000_000
-    assert [round(sizing.transfer_s(total, gigabits)) for gigabits in (1, 10)] == [7702, 770]
-    assert (sizing.servers(total), sizing.servers(1)) == (3, 1)
-    assert [sizing.duration(seconds) for seconds in (7702, 770, 15)] == ["2.1 h", "13 min", "15 s"]
-
-
 def test_workers_start_their_downloads_evenly_spread() -> None:
     nodes = [samples.node(f"worker-{i}", "worker", 1)._replace(media="thin") for i in range(5000)]
     planes = [node._replace(media="thin") for node in samples.ha().control_planes]
@@ -132,23 +123,5 @@ def test_workers_start_their_downloads_evenly_spread() -> None:
     assert after(nodes[17]) == times[17] == after(nodes[17]._replace(serial="X"))
 
 
-def test_machines_are_recommended_for_existing_roles() -> None:
-    assert sizing.machines(samples.ha()) == {"control-plane": sizing.Hardware(2, 8, 80)}
-    separate = {"control-plane": sizing.Hardware(2, 8), "etcd": sizing.Hardware(2, 8, 80)}
-    assert sizing.machines(samples.external_etcd()) == separate, "only etcd needs a disk of its own"
-    assert list(sizing.machines(samples.balanced())) == ["control-plane", "load-balancer"]
-
-
-def test_recommended_machines_grow_with_the_nodes() -> None:
-    def control_plane(workers: int) -> sizing.Hardware:
-        nodes = [samples.node(f"worker-{i}", "worker", 1) for i in range(workers)]
-        return sizing.machines(samples.ha(nodes=(*samples.ha().control_planes, *nodes)))["control-plane"]
-
-    assert [control_plane(workers).cpus for workers in (7, 8, 497, 498, 5005)] == [2, 4, 16, 32, 32]
-
-
 def test_the_documentation_has_the_tables() -> None:
     assert tables.sizes_table() in SIZES
-    assert tables.machine_table() in SIZES
-    assert tables.payload_table() in (REFERENCE / "thin-media.md").read_text()
-    assert f"less than {sizing.SYNC_LIMIT} ms" in SIZES
