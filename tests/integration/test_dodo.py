@@ -114,6 +114,13 @@ def test_a_second_run_builds_nothing(small: BuildHost) -> None:
     output = small.doit()
     assert tasks_in(output) == set()
     assert small.times() == before
+    assert output.startswith("Nothing to build.") and len(output.splitlines()) <= 5, output
+    assert output.count("[one-etcd-member]") == 1
+
+
+def test_a_build_prints_each_warning_once(first: FirstBuild) -> None:
+    [line] = [line for line in first.output.splitlines() if "[one-etcd-member]" in line]
+    assert line.startswith("warning: ")
 
 
 def test_a_log_has_plain_lines(first: FirstBuild) -> None:

@@ -11,10 +11,12 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
+from nodebake.builder.commands import report
 from nodebake.builder.commands.arguments import argument, command_line
 from nodebake.builder.commands.main import finish
 from nodebake.builder.commands.parser import suggest
 from nodebake.builder.commands.result import ExitCode, Result
+from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.tasks.doit_plugin.tasks import error_message
@@ -55,7 +57,6 @@ def with_lock(implementation: Implementation) -> Implementation:
     def command(*operands: object) -> Result | None:
         build = load(enter_site())["build"]
         with _build_lock():
-            build.paths.folder.mkdir(exist_ok=True)
             return implementation(build, *operands)
 
     return command
@@ -81,18 +82,31 @@ def run(names: Sequence[str], commands: Collection[str]) -> int:
             command_line.tasks = names
         tasks = runner.create_tasks(dodo)
         _check_names(tasks, names, commands)
-        build = dodo["build"]
-        flags = command_line.options
-        try:
-            outcome = runner.run(
-                tasks, names, build.paths.folder, always="always_execute" in flags, keep_going="continue" in flags
-            )
-            if outcome.exit_code == ExitCode.SUCCESS:
-                finish(build, outcome.selected, outcome.receipts)
-        except BakeError as error:
-            print(f"ERROR: {error_message(error)}", file=sys.stderr)
-            return ExitCode.BUILD_ERROR
-        return outcome.exit_code
+        return _build(dodo["build"], tasks, names)
+
+
+def _build(build: Build, tasks: Sequence[Any], names: Sequence[str]) -> int:
+    """Run the tasks. Print warnings and errors last, where they do not scroll away."""
+    flags = command_line.options
+    build.host.progress.warning_log.is_deferred = True
+    is_idle = False
+    try:
+        outcome = runner.run(
+            tasks, names, build.paths.folder, always="always_execute" in flags, keep_going="continue" in flags
+        )
+        if outcome.exit_code == ExitCode.SUCCESS:
+            # The report depends on all machines and on the warnings, so no warning is new if the report is up to date.
+            is_idle = "report" in outcome.selected and not outcome.has_worked
+            finish(build, outcome.selected, outcome.receipts, is_idle=is_idle)
+    except BakeError as error:
+        outcome = runner.Outcome(ExitCode.BUILD_ERROR, errors=[error_message(error)])
+    finally:
+        sys.stdout.flush()
+        for line in report.warnings(build, names_only=is_idle):
+            print(line, file=sys.stderr)
+    for message in outcome.errors:
+        print(f"ERROR: {message}", file=sys.stderr)
+    return outcome.exit_code
 
 
 def list_tasks(names: Sequence[str]) -> None:

@@ -19,7 +19,6 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors
-from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.rotation import KINDS
 
 
@@ -134,18 +133,24 @@ def reveal(build: Build, name: str) -> None:
         print(recovery.read_key(Path(name), secrets.recovery_identity))
 
 
-def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str, str]]) -> None:
-    """Write SHA256SUMS. Print what was built, what to do next, and the open warnings.
+def finish(
+    build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str, str]], *, is_idle: bool = False
+) -> None:
+    """Write SHA256SUMS. Print what was built, and what to do next.
 
     Args:
         selected: Names of doit tasks, such as node, node:worker-3 or disk.
         receipts: The values of the tasks that ran or were up to date, see handover.receipt().
+        is_idle: All machines and the report were up to date.
     """
     kinds = {task.partition(":")[0] for task in selected}
     if "lab" in selected or kinds & {"node", "disk", "report", "update"}:
         last_build.remember(build, _built_machines(build.cluster, selected))
     current = handover.parts_in(receipts)
     listed = handover.write(build, current) if current else {}
+    if is_idle:
+        print(report.up_to_date(build))
+        return
     for kind, summarize in (("node", report.summary), ("disk", report.disks)):
         if kind in kinds:
             nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
@@ -156,10 +161,6 @@ def finish(build: Build, selected: Sequence[str], receipts: Sequence[Mapping[str
         print(report.generation(build))
     if listed and "lab" not in selected:
         print(report.checksums(build, listed))
-    if warnings := build.host.progress.warning_log.select(acknowledged=False):
-        print("\nWarnings of this build. To accept one, add its [name] to acknowledgedWarnings in the cluster file.")
-        for warning in warnings:
-            print(warning_line(warning, prefix="-"))
 
 
 def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:

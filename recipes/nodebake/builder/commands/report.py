@@ -22,7 +22,9 @@ from nodebake.builder.site.history import bundle_scope
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.records import read_fetched, read_images
 from nodebake.builder.tasks.steps.boot_media import BootMedia
-from nodebake.builder.util.progress import abbreviate, amount
+from nodebake.builder.util.errors import printable
+from nodebake.builder.util.installation import with_installed_paths
+from nodebake.builder.util.progress import abbreviate, amount, warning_line
 from nodebake.protocol.rotation import CA
 from nodebake.protocol.tables import table
 
@@ -46,9 +48,27 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         _install_by(build, nodes),
         _signing_key(build),
         "",
-        *_next_steps(build),
+        *(_first_steps(build) if build.ownership.history().newest.number == 1 else _next_steps(build)),
+        f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
     ]
     return "\n".join(lines)
+
+
+def up_to_date(build: Build) -> str:
+    """Describe a build that had nothing to do."""
+    return "\n".join([f"Nothing to build. {generation(build)}", *_next_steps(build)])
+
+
+def warnings(build: Build, *, names_only: bool) -> list[str]:
+    """Return lines with the warnings that the operator has not acknowledged."""
+    entries = build.host.progress.warning_log.select(acknowledged=False)
+    if not entries:
+        return []
+    if names_only:
+        names = abbreviate([f"[{name}]" for name in dict.fromkeys(entry.name for entry in entries)])
+        return [printable(f"Warnings, explained in {_short(build.paths.report)}: {names}")]
+    hint = "To accept a warning, add its [name] to acknowledgedWarnings in the cluster file."
+    return ["", *map(warning_line, entries), hint]
 
 
 def disks(build: Build, nodes: Sequence[Node]) -> str:
@@ -373,6 +393,20 @@ def _signing_key(build: Build) -> str:
 
 
 def _next_steps(build: Build) -> list[str]:
+    """Say briefly what to do with this generation. The build host cannot know whether the cluster is installed."""
+    number = build.ownership.history().newest.number
+    guide = with_installed_paths("recipes/docs/runbook/install-the-machines.md")
+    install = f"give each machine its ISO from {_short(build.paths.seeds)} ({guide})."
+    if number == 1:
+        return [f"Next: {install}"]
+    bundles = (build.paths.update(number, is_complete=is_complete)[0] for is_complete in (False, True))
+    bundle = next(filter(Path.exists, bundles), None)
+    step = f"carry {_short(bundle)} there, and run sudo nodebake update BUNDLE" if bundle else "doit update"
+    return [f"Next, for a running cluster: {step}", f"For an installation, {install}"]
+
+
+def _first_steps(build: Build) -> list[str]:
+    """List the steps that install a new cluster."""
     steps = [f"Give each machine its own ISO from {_short(build.paths.seeds)} (virtual media, USB stick or CD)."]
     if architectures := BootMedia(build).keys():
         isos = " or ".join(_short(build.paths.boot_iso(arch)) for arch in architectures)
@@ -403,7 +437,6 @@ def _next_steps(build: Build) -> list[str]:
     return [
         "Next:",
         *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),
-        f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
         _media_to_keep(build),
         f"Keep {_short(build.host.choices.path)} with the cluster file: it pins the versions, and has no secrets.",
     ]

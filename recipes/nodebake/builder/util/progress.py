@@ -28,7 +28,7 @@ class Progress(Protocol):
     """The interface through which a build reports its progress.
 
     step() yields a function that takes the total amount done so far, not the increase.
-    warn() records each warning in warning_log, and prints it unless it is repeated or acknowledged.
+    warn() records each warning in warning_log, and prints it unless it is deferred, repeated or acknowledged.
     """
 
     warning_log: WarningLog
@@ -41,8 +41,8 @@ class Progress(Protocol):
     def step(self, title: str, total: int | None, unit: Unit) -> Iterator[Advance]: ...
 
 
-def warning_line(warning: BakeWarning, prefix: str = "warning:") -> str:
-    return printable(f"{prefix} {with_installed_paths(str(warning))}")
+def warning_line(warning: BakeWarning) -> str:
+    return printable(f"warning: {with_installed_paths(str(warning))}")
 
 
 def counter(advance: Advance, first: int = 0, last: int | None = None) -> Callable[[], None]:

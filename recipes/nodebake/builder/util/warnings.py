@@ -33,16 +33,18 @@ class WarningLog:
     Attributes:
         acknowledged_names: The value of acknowledgedWarnings.
         entries: All warnings so far, in order and with repetitions.
+        is_deferred: Whether the caller prints the warnings later, as a build does at its end.
     """
 
     acknowledged_names: Collection[str] = ()
     entries: list[BakeWarning] = field(default_factory=list)
+    is_deferred: bool = False
 
     def add(self, warning: BakeWarning) -> bool:
-        """Record a warning. Return whether to print it, because it is neither repeated nor acknowledged."""
+        """Record a warning. Return whether to print it, because it is not deferred, repeated or acknowledged."""
         is_new = warning not in self.entries
         self.entries.append(warning)
-        return is_new and not warning.matches(self.acknowledged_names)
+        return is_new and not self.is_deferred and not warning.matches(self.acknowledged_names)
 
     def select(self, *, acknowledged: bool) -> list[BakeWarning]:
         """Return the acknowledged warnings or the others, each once, sorted by name."""

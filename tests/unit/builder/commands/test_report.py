@@ -1,4 +1,4 @@
-"""The output of `doit info` for a cluster that is not built completely."""
+"""The output of `doit info` and the summary of a build, for a cluster that is not built completely."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from tests.support import artifacts
+from tests.support.build_host import FILE, Host
 
 LONG_NAME = "w" * 63
 CLUSTER = f"""
@@ -62,3 +63,16 @@ def test_a_machine_is_shown_with_its_settings_in_80_columns(tmp_path: Path) -> N
         "data disks /dev/vdb: ext4 at /srv/data",
     ):
         assert part in " ".join(output.split())
+
+
+def test_the_next_step_fits_the_generation(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    first = host.record(host.file("ha.yaml"))
+    assert "Power on" in report.summary(first, first.cluster.nodes)
+    assert "doit update" not in report.up_to_date(first)
+
+    second = host.record(host.file("ha.yaml", f"{FILE}kubelet: {{maxPods: 90}}\n"))
+    for output in (report.summary(second, second.cluster.nodes), report.up_to_date(second)):
+        assert "running cluster: doit update" in output and "Power on" not in output
+    (second.paths.folder / "update-2.iso").touch()
+    assert "update-2.iso there" in report.up_to_date(second)

@@ -1,4 +1,4 @@
-"""Warnings are printed once, repeated in the summary, and acknowledged by name."""
+"""Warnings are printed once, kept for steps that are up to date, and acknowledged by name."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from doit.task import Stream, dict_to_task
 
-from nodebake.builder.commands.main import finish
+from nodebake.builder.commands import report
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.tasks.doit_plugin.tasks import task
 from nodebake.builder.tasks.steps.step import ClusterStep
@@ -42,8 +42,8 @@ def test_the_summary_has_the_open_warnings_of_a_step_that_is_up_to_date(
 
     later = host.create_build(file)
     assert task(Noisy(later))["uptodate"][0](first, first.values)
-    finish(later, [], [])
-    assert re.findall(r"- loud \[noise:(.)]", capsys.readouterr().out) == expected
+    summary = "\n".join(report.warnings(later, names_only=False))
+    assert re.findall(r"warning: loud \[noise:(.)]", summary) == expected
 
 
 def test_an_acknowledgement_silences_validate_and_creates_no_generation(tmp_path: Path) -> None:

@@ -34,11 +34,15 @@ class Outcome:
         exit_code: 0 for success, 1 if a task has failed, 2 for an unexpected error.
         selected: The names of the requested tasks, with patterns and targets resolved.
         receipts: The values of all tasks that ran or were up to date.
+        has_worked: Whether any public task had to run.
+        errors: The message of each failure.
     """
 
     exit_code: int
-    selected: Sequence[str]
-    receipts: Sequence[Mapping[str, str]]
+    selected: Sequence[str] = ()
+    receipts: Sequence[Mapping[str, str]] = ()
+    has_worked: bool = False
+    errors: Sequence[str] = ()
 
 
 def create_tasks(dodo: Mapping[str, Any]) -> list[Any]:
@@ -59,12 +63,14 @@ def run(tasks: Sequence[Any], names: Sequence[str], folder: Path, *, always: boo
     selected = list(control.selected_tasks)
     try:
         state = Dependency(State, str(folder / ".state.db"), checker_cls=Checker)
-        runner = Runner(state, Reporter(state.backend), keep_going, always, Stream(verbosity=2))
+        reporter = Reporter(state.backend)
+        runner = Runner(state, reporter, keep_going, always, Stream(verbosity=2))
         exit_code = runner.run_all(control.task_dispatcher())
     except sqlite3.OperationalError as error:
         remedy = "free some disk space, or repair the file system, then run doit again"
         raise BakeError(f"cannot write the build state: {error}", where=folder, remedy=remedy) from error
-    return Outcome(exit_code, selected, [task.values for task in tasks if task.values])
+    receipts = [task.values for task in tasks if task.values]
+    return Outcome(exit_code, selected, receipts, reporter.has_worked, reporter.errors)
 
 
 class Runner(DoitRunner):  # type: ignore[misc]
@@ -123,22 +129,22 @@ class Runner(DoitRunner):  # type: ignore[misc]
 
 
 class Reporter(ZeroReporter):  # type: ignore[misc]
-    """Print a line for each task that runs, and errors in Nodebake's format."""
+    """Print a line for each task that runs, and collect the errors."""
 
     def __init__(self, state: State) -> None:
         super().__init__(sys.stdout, {})
         self._state = state
+        self.has_worked = False
+        self.errors: list[str] = []
 
     def execute_task(self, task: Any) -> None:
         self._state.remove(task.name)
         if task.actions and not task.name.startswith("_"):
+            self.has_worked = True
             print(task.title(), flush=True)
 
     def add_failure(self, task: Any, fail: Any) -> None:
-        sys.stdout.flush()
-        print(f"ERROR: {fail.message}", file=sys.stderr)
-        if fail.traceback:
-            print("".join(fail.traceback), file=sys.stderr)
+        self.errors.append(f"{fail.message}\n{''.join(fail.traceback)}".rstrip())
 
     def runtime_error(self, msg: str) -> None:
-        print(f"ERROR: {msg}", file=sys.stderr)
+        self.errors.append(msg)
