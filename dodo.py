@@ -25,7 +25,7 @@ from nodebake.builder.tasks.steps.payloads import Payloads, Volume
 from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.tasks.steps.settings import NetplanCheck, SettingsCheck
 from nodebake.builder.tasks.steps.sources import Binaries, Images, Packages
-from nodebake.builder.tasks.steps.update import UpdateBundle
+from nodebake.builder.tasks.steps.update import UpdateBundle, iso_tasks
 from nodebake.builder.util.installation import RECIPES
 
 ensure_main()
@@ -96,6 +96,11 @@ def task__system() -> Tasks:
     return tasks(SystemCheck(build), needs=[binaries, systems])
 
 
+def task__isos() -> Task:
+    """choose the machines that need a new ISO with an update"""
+    return {"actions": [action(iso_tasks, build)], "task_dep": ["payload", "os", "_system"], "uptodate": [False]}
+
+
 def task_binaries() -> Tasks:
     """download or build the components"""
     return tasks(binaries, after=["_store"])
@@ -131,7 +136,7 @@ def task_node() -> Tasks:
 
     `node:NAME` builds the named machine, and `node` all machines.
     """
-    keys = machines("node", "disk", needed_by=["lab", "report", "update"])
+    keys = machines("node", "disk", needed_by=["lab", "update"])
     return tasks(seeds, needs=[payloads, systems], after=["_system"], keys=keys)
 
 
@@ -142,7 +147,7 @@ def task_update() -> Task:
     `sudo nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
     """
     step = UpdateBundle(build, is_complete=argument("include") is not None)
-    return task(step, after=["node", "volume", "boot", "admin", "report"])
+    return {**task(step, after=["volume", "boot", "admin", "report"]), "calc_dep": ["_isos"]}
 
 
 def task_disk() -> Tasks:
@@ -170,7 +175,7 @@ def task_admin() -> Task:
 
 def task_report() -> Task:
     """write report.html, which describes the cluster for reviewers"""
-    return task(Report(build), after=["node"])
+    return task(Report(build), after=["payload", "os", "_system"])
 
 
 def task_schema() -> Task:

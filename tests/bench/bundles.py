@@ -59,7 +59,9 @@ def table(host: BuildHost, unsquashfs: Sequence[str]) -> Iterator[str]:
     def update() -> Update:
         before = {name: installed_files(host, name, unsquashfs) for name in MACHINES}
         installed = host.json("info")[1]["generation"]["number"]
-        host.doit("update", f"since={installed}", "os=locked", f"mirror={mirror}")
+        host.doit(
+            "update", *(f"node:{name}" for name in MACHINES), f"since={installed}", "os=locked", f"mirror={mirror}"
+        )
         impacts = [restarts.impact(before[name], installed_files(host, name, unsquashfs)) for name in MACHINES]
         units = {unit.removesuffix(".service") for impact in impacts for unit in impact.restarted}
         return Update(last_bundle(host.build).stat().st_size, units)

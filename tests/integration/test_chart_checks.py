@@ -255,7 +255,7 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     values.write_text("ui: {message: second-secret}")
     output = project.doit(cluster, "diff").stdout
     assert "Helm release default/web" in output and "payload: unknown" in output and "-secret" not in output
-    project.doit(cluster, "update")
+    project.doit(cluster, "node", "update")
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
     file.write_text(file.read_text().replace(entry, ""))
     assert "uninstalls the removed Helm releases, and keeps" in project.doit(cluster, "diff").stdout

@@ -272,7 +272,13 @@ def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost)
     assert "Not listed until you run doit: control-1." in editing.doit("node:worker-1")
     assert artifacts_of("worker-1") < listed(editing.build) < before - artifacts_of("control-1")
     assert "update-2.iso" in editing.doit("update")
-    outdated = {*artifacts_of("worker-2"), "disks/worker-1.raw.gz", "update-1.iso", "update-1.tar"}
+    outdated = {
+        *artifacts_of("control-1"),
+        *artifacts_of("worker-2"),
+        "disks/worker-1.raw.gz",
+        "update-1.iso",
+        "update-1.tar",
+    }
     assert listed(editing.build) == before - outdated | {"update-2.iso", "update-2.tar"}
     assert "update-2-full.iso" in editing.doit("update", "include=all")
     assert "intact; generation 2" in editing.doit("verify", str(editing.build / "update-2-full.tar"))

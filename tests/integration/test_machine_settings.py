@@ -50,7 +50,7 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
     output = project.doit(f"cluster={file}", "diff").stdout
     assert "~ /etc/containerd/conf.d/gpu.toml" in output and "restarts containerd\n" in output, output
     project.doit(f"cluster={file}", "update")
-    assert tarball.stat().st_mtime_ns != built
+    assert tarball.stat().st_mtime_ns == built
     assert last_bundle(project.root / "build/c").stat().st_size < 2e6
     file.write_text(TEXT.replace("mtu:", "mut:"))
     for command in ("validate", "node"):

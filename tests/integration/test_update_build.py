@@ -15,10 +15,11 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.update.bundle import Bundle
 from nodebake.protocol import paths
+from nodebake.protocol.archive import read_manifest
 from nodebake.protocol.update_round import UpdateRound
 from tests.conftest import Project, copy_project
 from tests.support.cluster_files import edit
-from tests.support.doit_runs import last_bundle
+from tests.support.doit_runs import BuildHost, artifacts_of, changed, last_bundle
 
 pytestmark = [pytest.mark.built, pytest.mark.gate]
 
@@ -76,6 +77,24 @@ def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
         assert bundled_blobs(rebaking) == []
         assert last_bundle(rebaking.root / "build/ha").stat().st_size < 2e6
     assert [image.stat().st_mtime_ns for image in images] == built, "no payload was packed again"
+
+
+def test_an_update_writes_only_the_isos_of_new_machines_and_lists_no_stale_file(rebaking: Project) -> None:
+    host = BuildHost(rebaking, "ha")
+    before = host.times()
+    worker = '  - {name: worker-4, role: worker, address: 192.168.10.24, mac: "52:54:00:00:10:18"}\n'
+    host.file.write_text(host.file.read_text().replace("nodes:\n", f"kubelet: {{maxPods: 90}}\nnodes:\n{worker}"))
+    assert "New ISOs since generation 1: worker-4." in host.doit("update")
+    assert changed(before, host.times()) == artifacts_of("worker-4")
+    assert set(re.findall("(?:seeds|nodes)/.*", (host.build / "SHA256SUMS").read_text())) == artifacts_of("worker-4")
+    assert [machine["name"] for machine in host.json("info")[1]["machines"] if machine["seed"]] == ["worker-4"]
+    assert "from an earlier build" in host.doit("info", "worker-1")
+    assert "generation 1, but" in host.doit("verify", "build/ha/seeds/worker-1.iso")
+    assert host.doit("diff") == "No machine changes.\n"
+    host.doit("node:worker-1")
+    with last_bundle(host.build).open("rb") as iso, (host.build / "nodes/worker-1.tar").open("rb") as tarball:
+        target = Bundle(machine_of(rebaking), iso).manifest.machines["worker-1"]
+        assert target.node_files.encode() in read_manifest(tarball), "a later ISO has the files of the bundle"
 
 
 def test_an_update_has_only_the_blobs_that_the_machines_lack(rebaking: Project) -> None:

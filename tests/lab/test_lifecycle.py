@@ -1,6 +1,7 @@
 """One cluster's whole life, under a write load.
 
-The previous release builds and installs the cluster. All later builds come from the working tree.
+The previous release builds and installs the cluster. All later builds come from the working tree. Each update comes
+with all ISOs and tarballs, because its base is from another release.
 """
 
 from __future__ import annotations

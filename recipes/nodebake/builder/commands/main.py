@@ -144,7 +144,7 @@ def finish(
         is_idle: All machines and the report were up to date.
     """
     kinds = {task.partition(":")[0] for task in selected}
-    if "lab" in selected or kinds & {"node", "disk", "report", "update"}:
+    if "lab" in selected or kinds & {"node", "disk"}:
         last_build.remember(build, _built_machines(build.cluster, selected))
     current = handover.parts_in(receipts)
     listed = handover.write(build, current) if current else {}
@@ -160,12 +160,12 @@ def finish(
     if kinds & {"node", "disk", "update"}:
         print(report.generation(build))
     if listed and "lab" not in selected:
-        print(report.checksums(build, listed))
+        print(report.checksums(build, listed, is_update="update" in selected))
 
 
 def _built_machines(cluster: Cluster, selected: Sequence[str]) -> Sequence[Node]:
     """Return the machines whose tarballs are up to date after these tasks."""
     tasks = set(selected)
-    if tasks & {"node", "disk", "lab", "report", "update"}:
+    if tasks & {"node", "disk", "lab"}:
         return cluster.nodes
     return [node for node in cluster.nodes if {f"node:{node.name}", f"disk:{node.name}"} & tasks]

@@ -14,9 +14,10 @@ from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
-from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node
+from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import public_chain
+from nodebake.builder.site import handover, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.history import bundle_scope
 from nodebake.builder.sources.debian.versions import security_status
@@ -91,15 +92,24 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
 
 def update(build: Build, iso: Path, tar: Path) -> str:
     """Describe the update bundle, and how to use it."""
-    boot = "\nWith thin media, use them together with this build's boot.iso." if BootMedia(build).keys() else ""
     return (
         f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
         "Its secrets are encrypted.\n"
         f"{security_status(build.host.choices)}\n"
         "Next, on any one control plane: sudo nodebake update BUNDLE\n"
-        f"The ISOs in {_short(build.paths.seeds)} are new too. Use them for machines that you install after the update."
-        f"{boot}\n{_media_to_keep(build, iso)}"
+        f"{_new_isos(build)}\n{_media_to_keep(build, iso)}"
     )
+
+
+def _new_isos(build: Build) -> str:
+    history = build.ownership.history()
+    nodes = iso_renewal.machines(build.cluster, history)
+    since = f"since generation {history.base.newest.number}"
+    if not nodes:
+        return f"No machine needs a new ISO {since}: machines from older ISOs catch up."
+    shared = ", with this build's shared ISOs" if any(node.media == "thin" for node in nodes) else ""
+    names = join_ranges([node.name for node in nodes])
+    return f"New ISOs {since}: {names}. Carry them from {_short(build.paths.seeds)} too{shared}."
 
 
 def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
@@ -130,12 +140,13 @@ def generation(build: Build) -> str:
     return "\n".join(lines)
 
 
-def checksums(build: Build, listed: Collection[str]) -> str:
+def checksums(build: Build, listed: Collection[str], *, is_update: bool) -> str:
     """Describe SHA256SUMS, which lists these paths, and name the machines whose ISOs it lacks."""
     lines = [f"Files to hand over: {len(listed):,}, listed and signed in {_short(build.paths.checksums[0])}."]
     if build.paths.report.name in listed:
         lines.append(f"Open {_short(build.paths.report)} for an overview. It has no secrets.")
-    if missing := [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]:
+    missing = [node.name for node in build.cluster.nodes if f"seeds/{node.name}.iso" not in listed]
+    if missing and not is_update:
         lines.append(f"Not listed until you run doit: {abbreviate(missing)}.")
     return "\n".join(lines)
 
@@ -189,7 +200,9 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         changes.append("ConfigMap nodebake-inventory: gets the next generation")
         steps[-1] += ". It changes these objects:" + "".join(f"\n       {change}" for change in changes)
     if kinds:
-        steps.append("Only after the update has finished: replace all ISOs, and the administrators' kubeconfigs")
+        steps.append(
+            "Only after the update has finished: use the new ISOs, and replace the administrators' kubeconfigs"
+        )
     elif machines:
         steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
     lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
@@ -262,7 +275,7 @@ def _machine_document(build: Build, node: Node, *, has_secrets: bool) -> dict[st
         "addresses": [str(address) for address in node.addresses],
         "install_by": _day(build.secrets.life(node.name).install_by) if has_secrets else None,
         "certificates": dict(_expiries(build, node)) if has_secrets else None,
-        **{kind: _short(path) if path.exists() else None for kind, path in paths.items()},
+        **{kind: _short(path) if path in handover.current_files(build) else None for kind, path in paths.items()},
     }
 
 
@@ -278,9 +291,9 @@ def machine(build: Build, node: Node) -> str:
         ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
         *_listed("networks", [_network(network) for network in (node.network, *node.extra_networks)]),
         *_node_settings(node),
-        ("tarball", _file(build.paths.tarball(node))),
-        ("seed", _file(build.paths.seed(node))),
-        ("disk image", _file(build.paths.disk(node))),
+        ("tarball", _file(build, build.paths.tarball(node))),
+        ("seed", _file(build, build.paths.seed(node))),
+        ("disk image", _file(build, build.paths.disk(node))),
         ("starts from", _boot_source(build, node)),
     ]
     lines = [table(pairs)]
@@ -498,8 +511,9 @@ def _day(time: datetime) -> str:
     return time.strftime("%Y-%m-%d")
 
 
-def _file(path: Path) -> str:
-    return f"{_short(path)} ({_size(path)})" if path.exists() else "not built"
+def _file(build: Build, path: Path) -> str:
+    age = "" if path in handover.current_files(build) else ", from an earlier build"
+    return f"{_short(path)} ({_size(path)}{age})" if path.exists() else "not built"
 
 
 def _short(path: Path) -> str:

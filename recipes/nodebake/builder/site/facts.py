@@ -20,7 +20,7 @@ from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Net
 from nodebake.builder.model.history import blob_id
 from nodebake.builder.report import components
 from nodebake.builder.report.machines import grouped
-from nodebake.builder.site import inputs
+from nodebake.builder.site import inputs, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
@@ -68,6 +68,7 @@ def built(build: Build) -> Facts:
         SOFTWARE: inputs.software(build),
         BLOBS: _holders(build),
         _SHARED_FILES: _shared_files(build),
+        iso_renewal.TOPIC: iso_renewal.digests(build),
         Topic.PACKAGES: debian_versions(build.host.choices),
         Topic.PROGRAMS: dict(nodebake),
         NODEBAKE: nodebake,

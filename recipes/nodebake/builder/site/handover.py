@@ -12,6 +12,7 @@ import hmac
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from nodebake.builder.credentials import pki, store
@@ -100,6 +101,18 @@ def read(build: Build, path: Path) -> Manifest | None:
                 key = build.secrets.signing.public_pem
                 return verify(file.read(MAX_BYTES), ManifestKind.HANDOVER, key, pki.is_valid_signature)
     return None
+
+
+@cache
+def current_files(build: Build) -> set[Path]:
+    """Return the listed files of the newest generation. The build folder may also have files of earlier ones."""
+    manifest = read(build, build.paths.checksums[0]) if store.has_secrets(build.store_dir) else None
+    if manifest is None or manifest.fields.get("generation") != build.ownership.history().newest.argument:
+        return set()
+    files = {build.paths.folder / part.name for part in manifest.parts}
+    # The tarball of an ISO with a passphrase is never listed.
+    files |= {build.paths.tarball(node) for node in build.cluster.nodes if build.paths.seed(node) in files}
+    return set(filter(Path.exists, files))
 
 
 def _identity(build: Build, text: bytes) -> str:

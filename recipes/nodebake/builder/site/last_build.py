@@ -13,7 +13,7 @@ import io
 import json
 import tarfile
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,7 @@ from nodebake.protocol.payload import Payload
 
 _NOTES = "last build"  # a section of Build.record_digests
 _GZIP = 16 + zlib.MAX_WBITS  # makes zlib read one member of a gzip file
+FilesOf = Callable[[Node], node_recipe.Packed]
 
 
 @dataclass
@@ -96,9 +97,16 @@ def remember(build: Build, nodes: Sequence[Node]) -> None:
     recorded = notes["tarballs"] if notes and notes["store"] == _state(build) else {}
     times = {node.name: build.paths.tarball(node).stat().st_mtime_ns for node in nodes}
     if changed := [node for node in nodes if recorded.get(node.name) != times[node.name]]:
-        generation = build.ownership.history().newest
-        store.change_last_build(build.store_dir, build.key, generation.digest, partial(_with_machines, build, changed))
+        record(build, changed, lambda node: node_recipe.read(build.paths.tarball(node), build.secrets).packed)
         build.record_digests.update({_NOTES: {"store": _state(build), "tarballs": recorded | times}})
+
+
+def record(build: Build, nodes: Sequence[Node], files_of: FilesOf) -> None:
+    """Record the node files that this build has given to machines, in their tarballs or in a bundle."""
+    generation = build.ownership.history().newest
+    store.change_last_build(
+        build.store_dir, build.key, generation.digest, partial(_with_machines, build, nodes, files_of)
+    )
 
 
 def _state(build: Build) -> str:
@@ -117,12 +125,12 @@ def _parse(data: bytes) -> LastBuild:
         return LastBuild()
 
 
-def _with_machines(build: Build, nodes: Sequence[Node], data: bytes) -> bytes:
+def _with_machines(build: Build, nodes: Sequence[Node], files_of: FilesOf, data: bytes) -> bytes:
     """Return the store's file with the present files of these machines. The same build gives the same bytes."""
     last = _parse(data)
     last.left_out |= {arch: last.left_out_modules(build, arch) for arch in sorted({node.arch for node in nodes})}
     for role, arch in sorted({(node.role, node.arch) for node in nodes}):
-        _add_machines(last, build, [node for node in nodes if (node.role, node.arch) == (role, arch)])
+        _add_machines(last, build, [node for node in nodes if (node.role, node.arch) == (role, arch)], files_of)
         last.images |= {image.name: image.reference for image in records.read_images(build.record("images", arch))}
         last.definitions |= definitions.read(records.read_fetched(build.record("binaries", arch)))
     last.machines = {node.name: last.machines[node.name] for node in build.cluster.nodes if node.name in last.machines}
@@ -135,18 +143,18 @@ def _with_machines(build: Build, nodes: Sequence[Node], data: bytes) -> bytes:
     return document.getvalue()
 
 
-def _add_machines(last: LastBuild, build: Build, nodes: Sequence[Node]) -> None:
+def _add_machines(last: LastBuild, build: Build, nodes: Sequence[Node], files_of: FilesOf) -> None:
     """Record machines of one role and architecture. They have the same software and the same settings."""
     first = nodes[0]
-    tarball = node_recipe.read(build.paths.tarball(first), build.secrets)
+    kind = f"{first.role}-{first.arch}"
     software = outline(build, first.role, first.arch, last.left_out[first.arch])
-    settings = _first_member(tarball.packed.data)
+    settings = _first_member(files_of(first).data)
     shared = {"outline": digest(software), "settings": hashlib.sha256(settings).hexdigest()}
-    last.payloads[f"{first.role}-{first.arch}"] = list(Payload.of(tarball.manifest).parts)
+    last.payloads[kind] = list(payload.read(build.record("payloads", kind), build.host.cache).payload.parts)
     last.outlines[shared["outline"]] = software
     last.settings[shared["settings"]] = base64.b64encode(settings).decode()
     for node in nodes:
-        packed = node_recipe.read(build.paths.tarball(node), build.secrets).packed.data
+        packed = files_of(node).data
         last.machines[node.name] = shared | {"own": base64.b64encode(packed.removeprefix(settings)).decode()}
 
 

@@ -99,7 +99,7 @@ class _UpToDate:
         return True
 
 
-def action(run: Callable[..., dict[str, str] | None], *arguments: object) -> Callable[[], object]:
+def action(run: Callable[..., dict[str, Any] | None], *arguments: object) -> Callable[[], object]:
     """Return a doit action. A BakeError fails the task with its message, any other exception with a traceback.
 
     doit stores what `run` returns as the task's values, and restores them in each build that finds the task up to date.

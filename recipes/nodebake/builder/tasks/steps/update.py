@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from nodebake.builder.artifacts import node, update
+from nodebake.builder.artifacts import update
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation
 from nodebake.builder.model.cluster import Arch, Node
-from nodebake.builder.site import history
+from nodebake.builder.site import history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems, built_os
@@ -50,9 +50,9 @@ class UpdateBundle(ClusterStep):
         architectures = OperatingSystems(build).keys()
         systems = {arch: built_os(build, arch) for arch in architectures}
         bundle = update.Update(build.cluster, build.secrets, history.lineage(build), systems, scope.base)
+        packed = {machine.name: files.packed(machine) for machine in build.cluster.nodes}
         for machine in _machines(build):
-            packed = node.read(build.paths.tarball(machine), build.secrets).packed
-            bundle.add(machine, packed, files.payload_of(machine))
+            bundle.add(machine, packed[machine.name], files.payload_of(machine))
         rounds = rotation.rounds(build.secrets)[scope.finished_rounds + 1 : -1]
         earlier = [
             _round(build.with_secrets(secrets), systems, scope.base)
@@ -62,9 +62,15 @@ class UpdateBundle(ClusterStep):
         iso, tar = self.deliverables(key)
         bundle.write(tar, omitted=scope.omitted, earlier=earlier)
         update.write_iso(tar, iso, mtime=build.mtime)
+        last_build.record(build, build.cluster.nodes, lambda machine: packed[machine.name])
         build.host.progress.note(
             f"This bundle works from generation {scope.base} on, even if earlier bundles were skipped."
         )
+
+
+def iso_tasks(build: Build) -> dict[str, list[str]]:
+    """Return the tasks for the ISOs that come with the bundle, for doit's `calc_dep`."""
+    return {"task_dep": [f"node:{node.name}" for node in iso_renewal.machines(build.cluster, history.recorded(build))]}
 
 
 def _round(build: Build, systems: Mapping[Arch, OsImage], base: int) -> Update:

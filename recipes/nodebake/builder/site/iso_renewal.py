@@ -1,0 +1,91 @@
+"""Decide which machines need a new ISO with an update.
+
+A machine from an old ISO catches up with the cluster, or takes a bundle when its site is restored. So the ISO has to be
+right only about what the machine needs until then. The history records a digest of these inputs for each machine.
+recipes/docs/runbook/restore-a-site.md lists them for operators.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+
+from nodebake.builder.credentials.store import Life
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.history import History
+from nodebake.builder.model.machine import MachineSettings
+from nodebake.builder.site import inputs
+from nodebake.builder.site.context import Build
+from nodebake.builder.site.fingerprint import digest
+from nodebake.builder.sources.components import versions_of
+from nodebake.builder.sources.debian.versions import debian_versions
+from nodebake.protocol.facts import Topic
+from nodebake.protocol.versions import NODEBAKE_VERSION, minor
+
+TOPIC = "ISO inputs"  # machine -> keyed digest
+
+
+def machines(cluster: Cluster, history: History) -> list[Node]:
+    """Return the machines that are new, or whose ISO from the history's base may no longer work.
+
+    Like a bundle, the result covers all generations after the base, because their media may never have been carried.
+    """
+    base = history.base.newest.number if history.is_base_known and history.parent.records else 0
+    topics = (TOPIC, Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)
+    return [
+        node
+        for node in cluster.nodes
+        if not node.denied and history.last_change([(topic, node.name) for topic in topics]).generation.number > base
+    ]
+
+
+def digests(build: Build) -> dict[str, str]:
+    """Return the facts of TOPIC. The machines of a pool share one digest, and so one line of the history."""
+    secrets = build.newest_secrets
+    return {node.name: _digest(build, _before_catch_up(node), secrets.life(node.name)) for node in build.cluster.nodes}
+
+
+def _before_catch_up(node: Node) -> Node:
+    """Remove what other topics have, and what matters only after the machine has caught up."""
+    system = replace(node.system or MachineSettings(), files=(), sysctls=(), units=())
+    node = node._replace(name="", network=node.network._replace(addresses=()), system=system)
+    return node._replace(labels=(), taints=(), storage=None, volumes=(), kubelet_config="")
+
+
+@cache
+def _digest(build: Build, node: Node, life: Life) -> str:
+    cluster = build.cluster
+    parts = {"node": node, "life": life, "cluster": _common(build), "passphrase": cluster.needs_passphrase(node)}
+    if node.role != "worker":  # no machine may skip a key rotation. For a worker, new CAs come with a new token
+        parts["keys"] = (build.newest_secrets.keys.number, cluster.validity)
+    if node.has_generation:  # to restore a site, an operator logs in, and these machines find each other
+        parts["users"] = cluster.users
+        parts["etcd"] = (cluster.settings.etcd, {member.name: member.address for member in cluster.etcd_members})
+    if node.media == "thin":
+        parts["shared media"] = _shared_media(build)
+    return inputs.keyed_digest(build, parts)[:12]
+
+
+@cache
+def _common(build: Build) -> str:
+    cluster = inputs.portable_cluster(build)
+    packages = debian_versions(build.host.choices)
+    parts = {
+        "nodebake": NODEBAKE_VERSION,  # only the previous release's ISOs are promised to work
+        # `nodebake apply` skips no minor version, and an older etcd cannot join.
+        "versions": [minor(versions_of(cluster)[name]) for name in ("kubernetes", "etcd")],
+        # A new shim can revoke older boot loaders (SBAT).
+        "shim": sorted({version for name, version in packages.items() if name.endswith("/shim-signed")}),
+        "drivers": (cluster.extra_packages, cluster.local_packages),
+        "system": (cluster.operating_system, cluster.disk_encryption, cluster.swap, cluster.ntp),
+        "network": (cluster.fixed_networking, cluster.kube_proxy),
+        "API": (cluster.load_balancer, cluster.vip, cluster.control_plane_endpoint, cluster.approval),
+        "control planes": {node.name: node.address for node in cluster.control_planes},
+    }
+    return digest(parts)
+
+
+@cache
+def _shared_media(build: Build) -> object:
+    """Identify boot.iso and the payloads, which a thin seed names by their digests."""
+    return inputs.software(build), inputs.installer(build), build.cluster.payload_server

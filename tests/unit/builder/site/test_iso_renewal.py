@@ -1,0 +1,93 @@
+"""An update comes with ISOs only for new machines, and for those whose old ISO may no longer work."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodebake.builder.site import history, iso_renewal
+from nodebake.protocol.generation import Generation
+from tests.support.build_host import FILE, Host
+from tests.support.cluster_files import merged
+
+SITE = FILE + "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
+GROWN = SITE + "  - {name: worker-2, role: worker, address: 192.168.10.22}\n"
+BOTH = "control-1 worker-1"
+USER = "{name: alice, sshAuthorizedKeys: [ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 43 + "]}"
+
+
+def renewed(host: Host, text: str = SITE, **arguments: Any) -> str:
+    build = host.record(host.file("ha.yaml", text), **arguments)
+    return " ".join(node.name for node in iso_renewal.machines(build.cluster, history.recorded(build)))
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    host = Host(tmp_path)
+    assert renewed(host) == BOTH
+    return host
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("kubelet: {maxPods: 90}\noperatingSystem: {sysctls: {vm.swappiness: '1'}}", ""),
+        ("access: {denied: [worker-1], clusterAdmins: [bob]}", ""),
+        (f"access: {{machineUsers: [{USER}]}}", "control-1"),
+        ("media: {isoPassphrase: true}", "control-1"),
+        ("media: {installBy: 2027-06-01}", BOTH),
+        ("machineNetwork: {gateway: 192.168.10.1}", BOTH),
+    ],
+)
+def test_only_settings_that_precede_the_catch_up_count(host: Host, change: str, expected: str) -> None:
+    assert renewed(host, merged(SITE, change)) == expected
+
+
+@pytest.mark.parametrize(
+    ("owners", "kinds", "expected"),
+    [
+        (["worker-1"], [], "worker-1"),
+        (["control-1"], [], "control-1"),
+        ([], ["encryption"], "control-1"),
+        ([], ["ca"], BOTH),
+    ],
+)
+def test_new_keys_need_new_isos(host: Host, owners: list[str], kinds: list[str], expected: str) -> None:
+    host.create_build(host.root / "ha.yaml").rekey(owners, kinds)
+    assert renewed(host) == expected
+
+
+def test_a_machine_is_new_until_the_cluster_has_its_generation(host: Host) -> None:
+    later = merged(GROWN, "kubelet: {maxPods: 90}")
+    assert renewed(host, GROWN) == renewed(host, later) == "worker-2"
+    assert renewed(host, later, since=2) == ""
+
+
+def test_all_machines_need_the_addresses_of_the_control_planes(host: Host) -> None:
+    assert renewed(host, SITE + "  - {name: other, role: control-plane, address: 192.168.10.12}\n") == f"{BOTH} other"
+
+
+def test_only_thin_seeds_follow_the_software(host: Host) -> None:
+    text = SITE.replace("role: worker", "role: worker, media: {type: thin}")
+    renewed(host, text)
+    for role in ("control-plane", "worker"):
+        host.set_payload("a" * 64, role)
+    assert renewed(host, text, since=2) == "worker-1"
+
+
+def test_a_minor_version_counts_and_a_patch_does_not(tmp_path: Path) -> None:
+    texts = [merged(SITE, f"kubernetes: {{version: {version}}}") for version in ("v1.36.7", "v1.36.8", "v1.37.3")]
+    assert [renewed(Host(tmp_path), text) for text in texts] == [BOTH, "", BOTH]
+
+
+def test_a_new_shim_counts_and_other_packages_do_not(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    for digit, package, expected in (("a", "openssl", ""), ("b", "shim-signed", BOTH)):
+        monkeypatch.setattr(iso_renewal, "debian_versions", lambda _, name=package: {f"amd64/{name}": "2"})
+        host.set_payload(digit * 64)
+        assert renewed(host) == expected
+
+
+def test_the_isos_of_a_lost_history_are_replaced(host: Host) -> None:
+    assert renewed(host, after=Generation(7, "0" * 12)) == BOTH
