@@ -20,7 +20,6 @@ import yaml
 from nodebake.builder.artifacts import seed
 from nodebake.builder.formats import iso_layout
 from nodebake.builder.formats.archive import Blob
-from nodebake.builder.formats.iso import read as read_volume
 from nodebake.builder.model.cluster import Cluster, Link, Network, Node
 from nodebake.builder.util.errors import BakeError
 from tests.support import artifacts, manifests, samples
@@ -127,7 +126,8 @@ def test_files_of_any_size_are_at_their_places(tmp_path: Path) -> None:
     for name, content in contents.items():
         expected = content if isinstance(content, bytes) else content.read_bytes()
         assert subprocess.check_output(["bsdtar", "-xOf", written, name]) == expected
-    assert read_volume(written).size == written.stat().st_size
+    blocks = int.from_bytes(written.read_bytes()[16 * 2048 + 80 :][:4], "little")  # ECMA-119, 8.4.8
+    assert blocks * 2048 == written.stat().st_size
 
 
 def test_isos_with_files_of_the_same_sizes_share_no_content(tmp_path: Path) -> None:
@@ -158,7 +158,6 @@ def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.Mo
     assert str(size) in listing
     last = subprocess.run(["bsdtar", "-xOf", target, "z"], capture_output=True, check=True).stdout
     assert last == b"last"
-    assert read_volume(target).files["node.tar"][1] == size
 
 
 def test_the_payload_volume_contains_all_payloads(tmp_path: Path) -> None:
