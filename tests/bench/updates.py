@@ -89,7 +89,7 @@ def new_site() -> Iterator[Baker]:
 @contextmanager
 def running(bake: Baker) -> Iterator[Lab]:
     """Build and install the cluster, and yield its lab when the add-ons have started."""
-    bake.run(CLUSTER)
+    bake.run(CLUSTER, "accept=securityIndex")  # 0.2.0 refuses a lagging mirror
     with switched_on(bake, CLUSTER) as lab:
         install(lab)
         wait_for_object(lab, "installed")

@@ -71,7 +71,7 @@ def bake_previous_release(bake: Baker) -> None:
     text = previous_release.read("tests/lab/clusters/lifecycle.yaml")
     bake.write("lifecycle").write_text(merged(text, access()))
     with previous_release.installed(bake.project):
-        bake.run("lifecycle")
+        bake.run("lifecycle", "accept=securityIndex")  # 0.2.0 refuses a lagging mirror
 
 
 def install(site: Site) -> None:
