@@ -192,9 +192,20 @@ def pack(files: Sequence[File], *, mtime: int, beginning: Packed | None = None) 
     Args:
         mtime: Seconds since 1970.
         beginning: More files, from pack_beginning().
+
+    Raises:
+        BakeError: Machines would refuse the node files, because they unpack to too many bytes.
     """
     data, unpacked = targz.pack(files, mtime=mtime)
-    return Packed(beginning.data + data, beginning.unpacked + unpacked) if beginning else Packed(data, unpacked)
+    if beginning:
+        data = beginning.data + data
+        unpacked += beginning.unpacked
+    if unpacked > len(data) * LARGEST_RATIO + ALWAYS_ALLOWED:
+        raise BakeError(
+            f"cannot pack the node files: {len(data)} bytes unpack to {unpacked}, which machines refuse",
+            remedy="remove large files of repeated bytes from your objects",
+        )
+    return Packed(data, unpacked)
 
 
 def pack_beginning(files: Sequence[File], *, mtime: int) -> Packed:
@@ -212,16 +223,8 @@ def write(packed: Packed, target: Path, secrets: store.Secrets, *, payload: Buil
 
     Args:
         full: Include the payload. Otherwise only the manifest lists it.
-
-    Raises:
-        BakeError: Machines would refuse the node files, because they unpack to too many bytes.
     """
     blob = packed.blob
-    if packed.unpacked > blob.part.size * LARGEST_RATIO + ALWAYS_ALLOWED:
-        raise BakeError(
-            f"cannot sign the node files: {blob.part.size} bytes unpack to {packed.unpacked}, which machines refuse",
-            remedy="remove large files of repeated bytes from your objects",
-        )
     signed = store.sign_manifest(secrets, payload.payload.manifest(secrets.cluster_id, blob.part, packed.unpacked))
     with atomic_write(target, defer_sync=True) as out:
         archive.write(out, signed, [blob, *payload.blobs] if full else [blob])

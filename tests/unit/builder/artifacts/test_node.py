@@ -191,9 +191,9 @@ def test_a_changed_tarball_is_not_read_back(secrets: store.Secrets, tmp_path: Pa
         nodes.read(path, secrets)
 
 
-def test_node_files_that_machines_would_refuse_are_not_signed(secrets: store.Secrets, tmp_path: Path) -> None:
+def test_node_files_that_machines_would_refuse_are_not_signed() -> None:
     with pytest.raises(BakeError, match="which machines refuse"):
-        nodes.write(nodes.Packed(b"x", 17 << 20), tmp_path / "node.tar", secrets, payload=NOT_BUILT, full=False)
+        nodes.pack([], mtime=0, beginning=nodes.Packed(b"x", 17 << 20))
 
 
 def test_host_keys_are_baked_only_on_request(cluster: Cluster, secrets: store.Secrets, tmp_path: Path) -> None:
