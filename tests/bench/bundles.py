@@ -1,4 +1,4 @@
-"""Measure the update bundles and the restarts for changes of the sample cluster's software, and its full ISOs."""
+"""Measure bundles and restarts for changes of the sample cluster, its full ISOs, and the time of a small update."""
 
 from __future__ import annotations
 
@@ -6,16 +6,20 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 from nodebake.protocol import restarts
-from tests.bench import images
+from tests.bench import images, measure
 from tests.conftest import ROOT, copy_project
+from tests.lab import previous_release
 from tests.support import cluster_files
 from tests.support.doit_runs import BuildHost, last_bundle
 from tests.support.software_changes import AGENT_MODULE, add_line, installed_files, release_patch, write_image
 
 MB = 1_000_000
+ROUNDS = 3
+TIME_GOAL = 0.3  # of the time that Nodebake 0.2.0 takes
 MACHINES = ("control-1", "worker-1")
 AGENT_DAEMONS = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "update")}
 CONTROL_PLANE = {"etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"}
@@ -45,10 +49,39 @@ def main(build_host: str) -> None:
             for line in table(host, tools.command("unsquashfs")):
                 print(line, flush=True)
                 lines.append(line)
+    with tempfile.TemporaryDirectory(prefix="project-", dir=results) as folder:
+        lines += ["", one_changed_value(Path(folder))]
+    print(lines[-1])
     text = "\n".join([*lines, "", build_host, ""])
     (results / "bundles.md").write_text(text)
     if "missed" in text:
         sys.exit(1)
+
+
+def one_changed_value(folder: Path) -> str:
+    """Time a plain `doit update`, with the working tree and with the previous release in turns. Return the medians."""
+    current, previous = (BuildHost(copy_project(folder / name), "ha") for name in ("current", "previous"))
+    runs: dict[BuildHost, list[measure.Run]] = {current: [], previous: []}
+    accept = "accept=securityIndex"  # 0.2.0 refuses a lagging mirror
+    with previous_release.installed(previous.project):
+        for host in runs:
+            host.project.remember(host.name)
+            host.doit("node:worker-1", accept)
+        for number in range(ROUNDS + 1):
+            for host, results in runs.items():
+                cluster_files.edit(host.file, f"kubelet: {{maxPods: {90 + number}}}")
+                measure.sync_pending()
+                run = measure.run([*host.project.command(), "update", accept], host.project.root)
+                print(host.project.root.name, run, file=sys.stderr)
+                if number:  # the first round warms the caches
+                    results.append(run)
+    new, old = (median(run.seconds for run in results) for results in runs.values())
+    new_processor, old_processor = (median(run.processor for run in results) for results in runs.values())
+    return (
+        f"One changed value: {new:.1f} s against {old:.1f} s with {previous_release.VERSION} ({new / old:.2f}x), "
+        f"processor {new_processor:.1f} s against {old_processor:.1f} s. "
+        f"{TIME_GOAL}x: {'met' if new / old <= TIME_GOAL else '**missed**'}"
+    )
 
 
 def table(host: BuildHost, unsquashfs: Sequence[str]) -> Iterator[str]:
