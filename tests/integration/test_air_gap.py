@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import yaml
 from debian.debian_support import Version
 
 from nodebake.builder.site import lock_file
@@ -151,6 +152,8 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     inside.step(8)
     old = debian_versions(lock_file.beside(inside.file))
 
+    [control_plane] = yaml.safe_load(inside.file.read_text())["nodes"]
+    edit(inside.file, f"nodes: {[control_plane | {'taints': []}]}")
     edit(inside.file, WORKER % "amd64")  # the connected host's file has no machine of this role
     run_every_task(inside)
     check_missing_software(inside)

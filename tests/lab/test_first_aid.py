@@ -137,7 +137,8 @@ def remove_the_worker(operator: Operator) -> None:
 
     def remove_entry() -> None:
         wait_for_row(lab, "worker-1 worker no report")
-        file.write_text(re.sub(r".*name: worker-1.*\n", "", file.read_text()))
+        text = re.sub(r".*name: worker-1.*\n", "", file.read_text())
+        file.write_text(text.replace("role: control-plane", "role: control-plane, taints: []"))
 
     operator.follow("remove-a-worker", by_hand={1: None, 3: retire, 4: remove_entry}, NAME="worker-1")
     assert "worker-1" not in lab.machine("control-1").run("nodebake status --cluster").stdout

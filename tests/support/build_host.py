@@ -25,7 +25,7 @@ name: ha
 machineNetwork: {subnet: 192.168.10.0/24, interface: eno1}
 access: {machineUsers: []}
 nodes:
-  - {name: control-1, role: control-plane, address: 192.168.10.11}
+  - {name: control-1, role: control-plane, taints: [], address: 192.168.10.11}
 """
 
 

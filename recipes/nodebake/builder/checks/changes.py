@@ -20,6 +20,7 @@ from typing import Any, Final
 from nodebake.builder.clusterfile import schema
 from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.schema import ClusterFile
+from nodebake.builder.clusterfile.validation import CONTROL_PLANE_TAINT
 from nodebake.builder.model.cluster import Cluster, Node, join_ranges
 from nodebake.builder.model.history import History
 from nodebake.builder.model.versions import numbers, setting
@@ -27,7 +28,7 @@ from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
-from nodebake.protocol.facts import FIXED, Facts, is_denied
+from nodebake.protocol.facts import FIXED, Facts, Topic, is_denied
 from nodebake.protocol.versions import distance, minor
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
@@ -164,7 +165,14 @@ def check(cluster: Cluster, history: History, now: Facts, accepted: Collection[s
     if not history.records:
         return
     comparison = _Comparison(cluster, history, now)
-    checks = (comparison.versions, comparison.settings, comparison.machines, comparison.networks, comparison.removals)
+    checks = (
+        comparison.versions,
+        comparison.settings,
+        comparison.machines,
+        comparison.networks,
+        comparison.removals,
+        comparison.taints,
+    )
     refusals = [refusal for run in checks for refusal in run() if refusal[0] not in accepted]
     # A new serviceSubnet means a new cluster, and changes the address of the DNS Service too.
     if not refusals and "networking.serviceSubnet" not in dict(comparison.settings()):
@@ -273,6 +281,29 @@ class _Comparison:
             problem = f"cannot remove {join_ranges(denied)}: a denied machine's certificate would be accepted again"
             remedy = f"keep the machine and its denial until the certificate has expired: {PROCEDURES}"
             yield "access.denied", BakeError(problem, where=Location(file), remedy=remedy)
+
+    def taints(self) -> Iterator[Refusal]:
+        """Ask for a choice when the first or the last worker changes the default taint of existing control planes."""
+        before = self._history.facts[Topic.MACHINES]
+        had_workers = any(machine.startswith("worker") for machine in before.values())
+        if had_workers == bool(self._cluster.workers):
+            return
+        spec, _ = self._file
+        undecided = {entry.name for entry in (*spec.nodes, *spec.pools) if entry.taints is None}
+        existing = [node for node in self._cluster.control_planes if node.name in before]
+        changed = [node for node in existing if not before[node.name].startswith(node.role_and_taints)]
+        if names := [node.name for node in changed if (node.pool or node.name) in undecided]:
+            listed = join_ranges(names)
+            problem = (
+                f"cannot remove the last worker: that would open {listed} to the pods of all namespaces"
+                if had_workers
+                else f"cannot add the first worker: that would taint {listed}, and strand pods with local volumes there"
+            )
+            remedy = (
+                "choose in each control plane's entry: write `taints: []` to run workloads there, or "
+                f'`taints: ["{CONTROL_PLANE_TAINT}"]` to keep new pods off'
+            )
+            yield "taints", BakeError(problem, where=self._place(names[0], "name"), remedy=remedy)
 
     def networks(self) -> Iterator[Refusal]:
         """Refuse to replace all cards at once. That usually renames a card, which no rollback undoes."""

@@ -190,6 +190,13 @@ class Node(NamedTuple):
         return " ".join(self.system.kernel_args) if self.system else ""
 
     @property
+    def role_and_taints(self) -> str:
+        """The machine's description in a plan. It also says if a control plane is open to all workloads."""
+        if self.taints:
+            return f"{self.role} tainted {' and '.join(sorted(self.taints))}"
+        return f"{self.role} without taints" if self.role == "control-plane" else self.role
+
+    @property
     def kubelet_labels(self) -> tuple[tuple[str, str], ...]:
         """The labels that the kubelet sets. It does not start if it is given a role's label."""
         return tuple(label for label in self.labels if not label[0].startswith(ROLE_LABEL))

@@ -42,7 +42,7 @@ def declared(build: Build) -> Facts:
     cluster = build.cluster
     conceal = partial(_conceal, build)
     return {
-        Topic.MACHINES: _machines(cluster, cache(conceal)),
+        Topic.MACHINES: _machines(cluster, cache(conceal), build.ownership.history().facts),
         Topic.ADDRESSES: {node.name: " ".join(map(str, node.network.addresses)) for node in cluster.nodes},
         Topic.ADMINISTRATORS: dict.fromkeys(cluster.admins, ""),
         Topic.USERS: {user.name: conceal(user) for user in cluster.users},
@@ -131,12 +131,16 @@ def _conceal(build: Build, value: object) -> str:
     return "\t" + inputs.keyed_digest(build, {"value": value})[:16]
 
 
-def _machines(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
+def _machines(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, str]:
+    """Describe each machine. Taints have no topic of their own, because older agents would leave it out of the plan."""
     machines = {}
     for node in cluster.nodes:
         # The machines of a pool differ only in name and addresses, so they share one digest and one line.
         rest = node._replace(name="", network=node.network._replace(addresses=()))
-        machines[node.name] = f"{node.role}{DENIED if node.denied else ''}{conceal(rest)}"
+        digest = conceal(rest)
+        old = before.get(Topic.MACHINES, {}).get(node.name, "")
+        new = f"{node.role_and_taints}{DENIED if node.denied else ''}{digest}"
+        machines[node.name] = old if old.endswith(digest) else new  # another release's wording is not a change
     return machines
 
 

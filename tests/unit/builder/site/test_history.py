@@ -186,7 +186,6 @@ def test_the_comparison_names_machines_people_and_credentials(host: Host) -> Non
     host.file("ha.yaml", with_users(merged(FILE, "access: {clusterAdmins: [admin, dave]}"), "alice"))
     recorded = history.recorded(host.record(file))
     assert facts.describe(facts.between(recorded.parent.facts, recorded.facts)) == [
-        "changed machines: control-1",  # without workers, it runs workloads
         "removed machines: worker-1 to worker-3 (worker)",
         "removed administrators: carol",
         "added administrators: dave",
