@@ -167,8 +167,8 @@ def test_the_runbook_quotes_messages_as_they_are() -> None:
 
 def test_each_procedure_of_the_runbook_is_listed_and_has_a_test() -> None:
     index = (RUNBOOK / "README.md").read_text()
-    without_machine = ROOT / "tests/unit/protocol/test_archive.py"
-    tests = "".join(path.read_text() for path in (*ROOT.glob("tests/lab/*.py"), without_machine))
+    without_machine = [ROOT / "tests/unit/protocol/test_archive.py", ROOT / "tests/integration/test_git_habits.py"]
+    tests = "".join(path.read_text() for path in (*ROOT.glob("tests/lab/*.py"), *without_machine))
     pages = [page.stem for page in RUNBOOK.glob("[a-z]*.md")]
     assert pages and [page for page in pages if f"({page}.md)" not in index] == []
     assert [page for page in pages if steps(page) and f'"{page}"' not in tests] == []

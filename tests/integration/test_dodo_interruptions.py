@@ -231,7 +231,7 @@ def test_an_interrupted_task_runs_again_even_if_its_inputs_are_restored(apart: B
     history.write_bytes(generations)  # an input too: otherwise the restored file is a further generation
     assert code == -9, output
     assert (apart.build / "seeds/balancer-1.iso").exists()
-    assert tasks_in(apart.doit("node:balancer-1")) == {"node:balancer-1"}
+    assert tasks_in(apart.doit("node:balancer-1", "accept=history")) == {"node:balancer-1"}
     assert apart.digests() == before
 
 

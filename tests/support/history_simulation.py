@@ -100,6 +100,8 @@ class Clone:
         return self.source, {name: (self.host.root / name).read_bytes() for name in (STORE, "ha.history")}
 
     def check_out(self, commit: Commit) -> None:
+        """Become a new, shallow clone of a commit, so that only the cluster can notice a fork."""
+        (self.host.root / STORE).with_name(".history").unlink(missing_ok=True)
         self.source, files = commit
         for name, data in files.items():
             (self.host.root / name).write_bytes(data)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from nodebake.protocol.facts import REVOKED, Facts, reissued, revoked_after
+from nodebake.protocol.facts import REVOKED, Facts, Topic, reissued, revoked_after
 from nodebake.protocol.generation import Generation, Lineage
 
 Difference = Mapping[str, Mapping[str, str | None]]  # like Facts; None removes a name
@@ -149,15 +149,27 @@ class History:
         return reissued({REVOKED: revoked_after(self.facts, valid)}, credentials)
 
     def extended(
-        self, facts: Facts, *, rounds: int = 0, second_parent: Generation | None = None, accepted: Iterable[str] = ()
+        self,
+        facts: Facts,
+        *,
+        rounds: int = 0,
+        second_parent: Generation | None = None,
+        accepted: Iterable[str] = (),
+        reinstated: Collection[str] = (),
     ) -> History:
         """Return the history with one more generation.
 
         Args:
             facts: All topics except REVOKED, which follows from the parent.
             rounds: How many numbers stay free below the generation's own, for the rounds of key rotations.
+            reinstated: Machines whose credentials in `facts` are no longer revoked. A cluster that knows of the
+                revocation refuses the generation.
         """
-        facts = {**facts, REVOKED: revoked_after(self.facts, facts)}
+        revoked = revoked_after(self.facts, facts)
+        for name in reinstated:
+            valid = [facts[topic].get(name) for topic in (Topic.CREDENTIALS, Topic.KEYS)]
+            revoked[name] = " ".join(value for value in revoked[name].split() if value not in valid)
+        facts = {**facts, REVOKED: {name: values for name, values in revoked.items() if values}}
         number = max(self.newest, second_parent or self.newest).number + rounds + 1
         record = Record(Generation(number), second_parent, tuple(sorted(accepted)), _difference(self.facts, facts))
         digest = hashlib.sha256(json.dumps([self.newest, record], sort_keys=True).encode()).hexdigest()

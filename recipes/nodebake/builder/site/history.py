@@ -11,10 +11,12 @@ from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.profiles import admin_owner, owner_word
 from nodebake.builder.model.cluster import Node, join_ranges
 from nodebake.builder.model.history import History
-from nodebake.builder.site import facts, inputs
+from nodebake.builder.site import facts, git_log, inputs
 from nodebake.builder.site.context import Build
+from nodebake.builder.site.ownership import NO_HISTORY
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.facts import Facts
+from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol.facts import Facts, Topic, natural_order
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import KINDS
 from nodebake.protocol.versions import distance
@@ -24,6 +26,7 @@ _STATE = "state"
 _DECLARED = "declared"
 _ALL = "all"
 _ROUNDS = "rounds of key rotations"
+_RETURNING = "returningMachines"  # for accept=
 
 
 @cache
@@ -40,7 +43,9 @@ def _with_build(build: Build, history: History) -> History:
     history = _with_base(build, history)
     second_parent = build.after if build.after and not history.knows(build.after) else None
     state = inputs.desired_state(build)
-    if history.facts.get(_STATE, {}).get(_ALL) == state and not second_parent:
+    # A generation records the decision. Otherwise every clone would find the revert in git's log again.
+    accepts_revert = NO_HISTORY in build.host.accepted and git_log.reverted_version(build.ownership.history_path)
+    if history.facts.get(_STATE, {}).get(_ALL) == state and not second_parent and not accepts_revert:
         return history
     # Each round that the keys have had takes a number, because a bundle may contain all these rounds.
     rounds = build.newest_secrets.keys.number
@@ -51,7 +56,13 @@ def _with_build(build: Build, history: History) -> History:
         _STATE: {_DECLARED: inputs.declared_state(build), _ALL: state, _ROUNDS: str(rounds)},
     }
     downgrades.check(history, current, build.host.accepted, build.host.choices.path)
-    return history.extended(current, rounds=rounds, second_parent=second_parent, accepted=build.host.accepted)
+    return history.extended(
+        current,
+        rounds=rounds,
+        second_parent=second_parent,
+        accepted=build.host.accepted,
+        reinstated=_returning(build, history),
+    )
 
 
 def _with_base(build: Build, history: History) -> History:
@@ -146,8 +157,21 @@ def replace_revoked(build: Build) -> None:
 
     Raises:
         BakeError: A shared key was revoked. Replacing such a key restarts all machines, so the operator decides.
+            Or a machine returns whose removal may never have been shipped, so that its ISO may still be in use.
     """
-    names = build.ownership.history().revoked_among(fingerprints.of(build.cluster, build.newest_secrets))
+    credentials = fingerprints.of(build.cluster, build.newest_secrets)
+    history = _with_base(build, build.ownership.history())
+    returning = _returning(build, history)
+    if returning and _RETURNING not in build.host.accepted:
+        machines = sorted(returning, key=natural_order)
+        raise BakeError(
+            f"cannot add {join_ranges(machines)} again: the removal in an earlier build has revoked the credentials",
+            where=build.cluster.file,
+            remedy="if that build never reached the cluster, discard its media, and keep the credentials: build with "
+            f"`accept={','.join(sorted({*build.host.accepted, _RETURNING}))}`\n"
+            f"  -> Otherwise run `doit rekey {' '.join(machines)}`, and build again. Earlier ISOs then cannot join",
+        )
+    names = [name for name in history.revoked_among(credentials) if name not in returning]
     if shared := [name for name in names if name in KINDS]:
         raise BakeError(
             f"cannot use this secret store: the history has replaced its keys for {', '.join(shared)}",
@@ -159,3 +183,28 @@ def replace_revoked(build: Build) -> None:
         admins = {owner_word(owner): owner for owner in map(admin_owner, build.cluster.admins)}
         build.rekey({admins.get(name, name) for name in names})
         build.host.progress.note(f"Generated new credentials for {join_ranges(names)}: the earlier ones were revoked.")
+
+
+def _returning(build: Build, history: History) -> set[str]:
+    """Return the machines that were removed after the base, and are back with their last credentials."""
+    added = {node.name for node in build.cluster.nodes} - {*history.facts.get(Topic.MACHINES, ()), *history.rekeyed}
+    return {
+        name
+        for topic, values in fingerprints.of(build.cluster, build.newest_secrets).items()
+        for name, _ in values.items() & history.first_and_last(topic)[1].items()
+        if name in added
+    }
+
+
+def revocation_warnings(build: Build) -> list[BakeWarning]:
+    """Warn about machines and administrators that have left the cluster file, perhaps through a typing error."""
+    history = build.ownership.history()
+    # Repeat the warning until the next change, because a later run may write the bundle.
+    while history.facts.get(_STATE, {}).get(_DECLARED) == inputs.declared_state(build):
+        history = history.parent
+    before = history.facts
+    current = fingerprints.of(build.cluster, build.newest_secrets)
+    removed = {name for topic, values in current.items() for name in before.get(topic, ()) if name not in values}
+    names = join_ranges(sorted(removed, key=natural_order))
+    text = f"the last change removes {names}, and revokes the credentials. If that is a mistake, do not ship it"
+    return [BakeWarning("revoked-credentials", text)] if removed else []

@@ -6,6 +6,10 @@ reviewer can read vouch for the store, before anything is generated or overwritt
     NAME.id                         the cluster's ID, which is the SHA-256 of its signing key
     NAME.history                    signed with that key; names a revision that the store must have had
     build/<cluster>/cluster.json    the ID of the cluster whose artifacts are in that folder
+
+git can take back history and store together. The branch's log shows that, and so does a file that git ignores:
+
+    <secret store>/.history         the history as the last build on this host has left it
 """
 
 from __future__ import annotations
@@ -16,10 +20,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
+from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.credentials.store import Secrets, Summary, has_secrets
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.history import History
-from nodebake.builder.site import history_file
+from nodebake.builder.site import git_log, history_file
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.locks import locked
@@ -70,6 +75,8 @@ class Ownership:
             old = self.history()
             if (new := change(old)) != old:
                 history_file.write(self.history_path, new, secrets)
+            if not self._is_copy_equal():
+                atomic.write(self._history_copy, self.history_path.read_bytes(), mode=0o600)
         return new
 
     def require_store(self) -> None:
@@ -90,7 +97,7 @@ class Ownership:
         self._check_folder(None)
 
     def check_store(self, accepted: Collection[str], summary: Summary) -> None:
-        """Refuse a secret store that is forged or was reverted, or whose history is missing."""
+        """Refuse a secret store that is forged or was reverted, or whose history is missing or was reverted."""
         if self._cluster_id() not in (None, summary.cluster_id):
             raise BakeError(
                 f"cannot use this secret store: it is forged, or belongs to a different cluster than {self.id_path}. "
@@ -100,16 +107,8 @@ class Ownership:
                 "Or name the right store with secrets=DIR",
             )
         history = self.history()
-        is_missing = self.id_path.exists() and not self.history_path.exists()
-        is_reverted = summary.last_build not in ("", *(record.generation.digest for record in history.records))
-        if (is_missing or is_reverted) and NO_HISTORY not in accepted:
-            raise BakeError(
-                "cannot find the history of this cluster: the file is missing, or lacks the secret store's last build. "
-                "The machines refuse a build that does not continue their generation",
-                where=self.history_path,
-                remedy="restore history and store from the same commit or backup. If they are lost, follow "
-                "recipes/docs/runbook/restore-the-secret-store.md",
-            )
+        if NO_HISTORY not in accepted:
+            self._check_history(history, summary)
         if history.store_revision not in ("", *summary.revisions) and _OLDER_STORE not in accepted:
             raise BakeError(
                 f"cannot use this secret store: it is older than {self.history_path}, or from another branch. "
@@ -118,6 +117,51 @@ class Ownership:
                 remedy="restore the store that was committed or backed up together with the history. If that store is "
                 "lost, follow recipes/docs/runbook/restore-the-secret-store.md",
             )
+
+    def _check_history(self, history: History, summary: Summary) -> None:
+        """Refuse a history that lacks a build or a change of keys. Only the operator knows whether that was shipped."""
+        files = [self.history_path, beside(self.cluster.file, ".lock"), self.store / ENCRYPTED]
+        digests = [record.generation.digest for record in history.records]
+        if version := git_log.reverted_version(self.history_path):
+            problem = "it was reverted, and lacks a build or a change of keys that this branch has committed"
+            restore = f"run `{git_log.restore_command(files, version)}`, and build again"
+        elif copy := self._newer_copy(history, summary):
+            lost = copy.newest if copy.records and not history.knows(copy.newest) else "a change of keys"
+            problem = f"it lacks {lost}, which this build host has seen"
+            command = git_log.restore_command(files, git_log.object_id(self._history_copy, self.history_path.parent))
+            has_store = command or copy.store_revision in summary.revisions
+            command = command or shlex.join(["cp", str(self._history_copy), str(self.history_path)])
+            restore = f"run `{command}`, and build " + ("again" if has_store else f"with `accept={_OLDER_STORE}`")
+        elif summary.last_build not in ("", *digests) or (self.id_path.exists() and not self.history_path.exists()):
+            problem = "the file is missing, or lacks the secret store's last build"
+            restore = "restore the newest history from git or from a backup"
+        else:
+            return
+        raise BakeError(
+            f"cannot continue this history: {problem}",
+            where=self.history_path,
+            remedy=f"if that build may have reached the cluster, {restore}\n"
+            f"  -> If it was only a trial, discard its media, and build with `accept={NO_HISTORY}`\n"
+            "  -> With accept=, repeat any lost doit rekey or doit encrypt: recipes/docs/runbook/undo-a-build.md",
+        )
+
+    @property
+    def _history_copy(self) -> Path:
+        return self.store / ".history"
+
+    def _is_copy_equal(self) -> bool:
+        both_exist = self._history_copy.exists() and self.history_path.exists()
+        return both_exist and self._history_copy.read_bytes() == self.history_path.read_bytes()
+
+    def _newer_copy(self, history: History, summary: Summary) -> History | None:
+        """Return this host's copy of the history, if it has a generation or a store revision that the site lacks."""
+        signed = None if self._is_copy_equal() else history_file.read(self._history_copy)
+        if signed is None or signed.cluster_id != summary.cluster_id:
+            return None
+        copy = signed.history
+        lacks_generation = copy.records and not history.knows(copy.newest)
+        lacks_keys = copy.store_revision not in (history.store_revision, *summary.revisions)
+        return copy if lacks_generation or lacks_keys else None
 
     def check(self) -> None:
         """Refuse a build folder with another cluster's artifacts. Works with an encrypted store."""

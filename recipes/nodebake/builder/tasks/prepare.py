@@ -52,6 +52,7 @@ def _warnings(build: Build) -> list[BakeWarning]:
             "(recipes/docs/reference/pipeline.md)"
         )
         warnings.append(BakeWarning("no-lock-file", text))
+    warnings += history.revocation_warnings(build)
     warnings += build.cluster.warnings
     warnings += advisories.warnings(build.cluster)
     warnings += secret_files.warnings(build)

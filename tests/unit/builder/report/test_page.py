@@ -137,6 +137,7 @@ def test_changes_are_listed_and_survive_the_build_folder(tmp_path: Path) -> None
     clone = tmp_path / "clone"
     shutil.copytree(build.store_dir, clone / build.store_dir.name)
     shutil.copy(build.ownership.history_path, clone)
+    assert "removes gpu-9 to gpu-24, and revokes the credentials" in html
     assert write(clone, edited, openssl="3.5.2").paths.report.read_text() == html
 
 

@@ -172,7 +172,8 @@ def test_a_worker_names_the_generation_that_last_changed_it(host: Host) -> None:
 
 
 def test_a_machine_that_returns_gets_another_token(host: Host) -> None:
-    first, _, last = (host.record(host.file("ha.yaml", text)).secrets for text in (FILE + POOL, FILE, FILE + POOL))
+    first, _ = (host.record(host.file("ha.yaml", text)).secrets for text in (FILE + POOL, FILE))
+    last = host.record(host.file("ha.yaml", FILE + POOL), since=2).secrets
     assert first.tokens["worker-1"] != last.tokens["worker-1"]
     assert first.tokens["control-1"] == last.tokens["control-1"]
 
@@ -239,7 +240,7 @@ def test_git_cannot_merge_two_branches_that_have_both_built(host: Host) -> None:
         ("b", ("first",), "operatingSystem: {swap: 'off'}"),
     ):
         git("checkout", "-b", branch, *start)
-        host.build(host.file("ha.yaml", FILE + line))
+        host.build(host.file("ha.yaml", FILE + line), accept="history")
         assert git("add", "ha.history") == git("commit", "-m", branch) == 0
     assert git("merge", "a") == 1
     with pytest.raises(BakeError) as caught:

@@ -199,10 +199,10 @@ def test_deleting_the_history_disables_no_guard(host: Host) -> None:
     file = host.file("ha.yaml")
     build = host.record(file)
     (host.root / "ha.history").unlink()
-    assert "cannot find the history" in error(host, file)
+    assert "cannot continue this history" in error(host, file)
     store.change_last_build(build.store_dir, build.key, history.generation(build).digest, lambda _: b"{}")
     (host.root / "ha.id").unlink()
-    assert "cannot find the history" in error(host, file)
+    assert "cannot continue this history" in error(host, file)
     assert host.build(file, after=Generation(41, "0123456789ab")) == 42
 
 
@@ -212,6 +212,7 @@ def test_a_history_that_was_reverted_without_the_store_stops_the_build(host: Hos
     build = host.record(host.file("ha.yaml", merged(FILE, "kubelet: {maxPods: 90}")))
     store.change_last_build(build.store_dir, build.key, history.generation(build).digest, lambda _: b"{}")
     host.file("ha.history", first)
+    (build.store_dir / ".history").unlink()  # as in a new clone
     assert "lacks the secret store's last build" in error(host, build.cluster.file)
 
 
