@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 from dataclasses import dataclass
@@ -86,6 +87,24 @@ def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: Build
     with edited(operator.host.file, lambda text: merged(text, "kubelet: {maxPods: 90}")):
         assert operator.host.doit("diff", operator.key) == output
     assert git(runner.project.clusters, "status", "--porcelain") == " M site.yaml\n"
+
+
+@pytest.mark.gate
+def test_a_revert_neither_forks_nor_overwrites_the_shipped_bundle(operator: Operator, runner: BuildHost) -> None:
+    runner.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
+    runner.doit("update", operator.key)
+    shipped = (runner.build / "update-2.tar").read_bytes()
+    git(runner.project.clusters, "commit", "--all", "--message=update")
+    git(runner.project.clusters, "revert", "--no-edit", "HEAD")
+    restore, discard = re.findall("`(.*?)`", runner.doit("update", operator.key, fails=True))
+
+    subprocess.run(["sh", "-c", restore], cwd=runner.project.root, check=True)
+    assert "update-3.iso" in runner.doit("update", operator.key)
+
+    git(runner.project.clusters, "stash")
+    assert "update-2.iso" in runner.doit("update", discard, operator.key)
+    assert [file.read_bytes() for file in runner.build.glob("replaced/*.tar")] == [shipped]
+    runner.doit(operator.key)
 
 
 def test_diff_has_json_and_exit_codes(operator: Operator, runner: BuildHost) -> None:

@@ -112,7 +112,7 @@ class Paths:
     @property
     def artifacts(self) -> list[Path]:
         """All existing files in the build folder that steps have written, including those of removed machines."""
-        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks"))
+        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks", "replaced"))
         others = (
             self.folder / RECORD,
             *self.folder.glob("*.conf"),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from nodebake.builder.artifacts import update
@@ -12,10 +13,12 @@ from nodebake.builder.credentials import rotation
 from nodebake.builder.model.cluster import Arch, Node
 from nodebake.builder.site import history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
+from nodebake.builder.site.fingerprint import digest, stamp
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems, built_os
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import sha256_of
 
 
 class UpdateBundle(ClusterStep):
@@ -60,8 +63,9 @@ class UpdateBundle(ClusterStep):
             if secrets.authorities_end > build.now
         ]
         iso, tar = self.deliverables(key)
-        bundle.write(tar, omitted=scope.omitted, earlier=earlier)
-        update.write_iso(tar, iso, mtime=build.mtime)
+        with keeping_other_bundles(build, [iso, tar], scope.base):
+            bundle.write(tar, omitted=scope.omitted, earlier=earlier)
+            update.write_iso(tar, iso, mtime=build.mtime)
         last_build.record(build, build.cluster.nodes, lambda machine: packed[machine.name])
         build.host.progress.note(
             f"This bundle works from generation {scope.base} on, even if earlier bundles were skipped."
@@ -71,6 +75,26 @@ class UpdateBundle(ClusterStep):
 def iso_tasks(build: Build) -> dict[str, list[str]]:
     """Return the tasks for the ISOs that come with the bundle, for doit's `calc_dep`."""
     return {"task_dep": [f"node:{node.name}" for node in iso_renewal.machines(build.cluster, history.recorded(build))]}
+
+
+@contextmanager
+def keeping_other_bundles(build: Build, files: Sequence[Path], base: int) -> Iterator[None]:
+    """Move files away before the block writes them, unless they are known to have the same generation and base.
+
+    A fork has the same number, and a bundle with an earlier base has software that a site may need for a restore.
+    """
+
+    def identity(file: Path) -> str:
+        return digest({"file": stamp(file), "generation": history.generation(build), "base": base})
+
+    for file in files:
+        if file.exists() and build.record_digests.get("bundles", file.name) != identity(file):
+            kept = build.paths.folder / "replaced" / f"{file.stem}-{sha256_of(file)[:12]}{file.suffix}"
+            kept.parent.mkdir(mode=0o700, exist_ok=True)
+            file.rename(kept)
+            build.host.progress.note(f"Moved the existing {file.name} to {kept}: it may be a different bundle.")
+    yield
+    build.record_digests.update({"bundles": {file.name: identity(file) for file in files}})
 
 
 def _round(build: Build, systems: Mapping[Arch, OsImage], base: int) -> Update:
