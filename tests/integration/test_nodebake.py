@@ -967,7 +967,7 @@ def test_status_shows_the_state_of_cluster_objects(plane: Baked) -> None:
     assert refused in machine.warnings
     assert "this machine's artifact is ignored" in machine.problems
     text = nodebake_at(plane.root, "status", fails=1)
-    assert "cluster objects\n  generation 7 is applied\n" in text and refused in text
+    assert "cluster objects: generation 7 is applied\n" in text and refused in text
     for wrong in ({"artifact": "of the artifact before"}, {"state": None, "problems": 5}):
         report_objects(plane, **wrong)
         assert collect.gather(plane.system).cluster_objects == ""
@@ -1080,7 +1080,7 @@ sys.exit(main.main(["status"]))
     assert "cannot check whether first boot has finished" in result.stdout
     for path in ("/var/lib/nodebake/installed", "/var/lib/kubelet/pki", "/etc/kubernetes/scheduler.conf"):
         assert f"  {path}: only root may read it" in result.stdout
-    assert "/etc/kubernetes/pki/kube-apiserver.crt" in result.stdout
+    assert "kube-apiserver.crt: only root" not in result.stdout
 
 
 # ---- diagnose

@@ -125,7 +125,7 @@ def _add_status_commands(commands: _Commands) -> None:
         "status",
         "cli.status:status",
         "show the status",
-        help="show problems, progress of first boot, services and certificates",
+        help="show problems, warnings and the progress of first boot",
         epilog="Exit code: 0 installed and healthy, 1 not installed or not healthy, 2 usage error.",
     )
     status.add_argument(

@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from itertools import accumulate
 
-from nodebake.protocol.tables import lay_out
+from nodebake.protocol import paths
+from nodebake.protocol.tables import WIDTH, lay_out
 
 from ..host.identity import Machine
 from ..host.systemd import Unit
@@ -29,6 +31,7 @@ class _Colour(StrEnum):
     YELLOW = "33"
 
 
+_PROBLEM_ROWS = 17  # leaves room for the next steps and the prompt on a console of 24 rows
 _STEP_COLOURS = {StepState.DONE: _Colour.GREEN, StepState.FAILED: _Colour.RED, StepState.NOT_STARTED: _Colour.FAINT}
 
 
@@ -44,10 +47,9 @@ def supports_colour() -> bool:
 
 
 def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetime | None = None) -> list[str]:
-    """Return the lines that `nodebake status` prints. `summarize` fits a healthy machine on one screen."""
+    """Return the status as text: with `summarize` for a console, otherwise with every check for `nodebake diagnose`."""
     now = now or datetime.now(UTC)
-    is_compact = summarize and status.healthy
-    page = _Page(colour, is_compact=is_compact)
+    page = _Page(colour, is_compact=summarize)
     page.add_line(f"{_headline(status.machine)} (Nodebake {status.nodebake_version})")
     if details := _artifact_details(status.machine):
         page.add_line(f"  {details}")
@@ -57,13 +59,13 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_line(f"  boot mirror: {status.boot_mirror}")
     if status.healthy:
         page.add_line("healthy", _Colour.GREEN)
-    else:
+    elif not summarize:
         page.add_line("not healthy", _Colour.RED)
-    page.add_list("problems", status.problems, _Colour.RED)
+        page.add_list("problems", status.problems, _Colour.RED)
     page.add_list("warnings", status.warnings, _Colour.YELLOW)
     page.add_list("not checked", status.not_checked, _Colour.FAINT)
     page.add_list("chosen on this machine", status.choices)
-    if not is_compact:
+    if not summarize:
         _add_installation(page, status, now)
     if status.cluster_objects:
         page.add_list("cluster objects", [status.cluster_objects])
@@ -71,12 +73,31 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_list("etcd backups", [status.backups])
     if status.backup_target:
         page.add_list("backup target", [status.backup_target])
-    page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
-    if is_compact:
+    if status.healthy or not summarize:  # an add-on that needs attention is also a warning
+        page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
+    if summarize:
         _add_summary(page, status, now)
     else:
         _add_checks(page, status, now)
     return page.lines
+
+
+def _add_problems(page: _Page, status: Status, now: datetime) -> None:
+    """End the page with the first problems and the next steps, because a console shows only the last rows."""
+    if not status.first_boot.installed and (step := status.first_boot.current):
+        page.add_table("first boot", [_step_row(step, now)])
+    rows = accumulate(len(f"  {problem}") // WIDTH + 1 for problem in status.problems)
+    count = max(1, sum(total <= _PROBLEM_ROWS for total in rows))
+    others = status.problems[count:]
+    page.add_list("more problems", others, _Colour.RED)
+    page.add_line("not healthy", _Colour.RED)
+    for problem in status.problems[:count]:
+        page.add_line(f"  {problem}", _Colour.RED)
+    if others:
+        page.add_line(f"  and {len(others)} more above: sudo nodebake status | less", _Colour.RED)
+    if failing := [unit.name for unit in status.units if unit.problem]:
+        page.add_line(f"Read the log: sudo journalctl -e -u {failing[0]}")
+    page.add_line(f"Look up the problem: less {paths.RUNBOOK}/README.md")
 
 
 def _add_installation(page: _Page, status: Status, now: datetime) -> None:
@@ -95,13 +116,16 @@ def _add_checks(page: _Page, status: Status, now: datetime) -> None:
 
 
 def _add_summary(page: _Page, status: Status, now: datetime) -> None:
-    if dates := [certificate.not_after for certificate in status.certificates if certificate.not_after]:
+    dates = [certificate.not_after for certificate in status.certificates if certificate.not_after]
+    if dates and min(dates) > now:  # an expired certificate is among the problems
         page.add_line(
             f"certificates: the first expires on {min(dates):%Y-%m-%d} ({_format_duration(min(dates) - now)})"
         )
     if restarts := [f"{unit.name.removesuffix('.service')} {unit.restarts}" for unit in status.units if unit.restarts]:
         page.add_line(f"restarts: {', '.join(restarts)}")
     page.add_line(f"checked {len(status.units)} units and {len(status.endpoints)} endpoints. For details, add --json")
+    if not status.healthy:
+        _add_problems(page, status, now)
 
 
 def _headline(machine: Machine) -> str:
