@@ -22,6 +22,7 @@ control-plane:
   python3-cryptography: # nodebake-controller parses and signs certificates
     - usr/lib/python3/dist-packages/cryptography
     - usr/lib/python3/dist-packages/_cffi_backend*
+  python3-yaml: [usr/lib/python3/dist-packages/yaml] # nodebake-controller reads the manifests of Helm releases
   python3-zstandard: # `nodebake images add` reads .tar.zst
     - usr/lib/python3/dist-packages/zstandard/__init__.py
     - usr/lib/python3/dist-packages/zstandard/backend_c.*

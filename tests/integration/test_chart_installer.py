@@ -27,10 +27,12 @@ from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
+from nodebake.agent.controller.inventory_configmap import pack, unpack
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update import commit, transitions
+from nodebake.agent.update.removal_plan import RemovalPlan
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.errors import Location
@@ -490,7 +492,8 @@ def test_an_existing_release_is_adopted_once_an_administrator_has_labelled_it(st
 
 def test_a_release_returns_after_its_delete_hook_has_failed(stand: Stand, helm: Helm, tmp_path: Path) -> None:
     invalid_hook = job("hook", "", "helm.sh/hook: pre-delete")
-    release = HelmRelease("returning/app", "", package(tmp_path / "a.tgz", SECRET, invalid_hook), "")
+    archive = package(tmp_path / "a.tgz", SERVICE, CLAIM, invalid_hook)  # for the claim, the manifest is rewritten
+    release = HelmRelease("returning/app", "", archive, "type: ClusterIP")
     helm.install(release)
     with pytest.raises(HelmError, match="pre-delete"):
         helm.uninstall(release.title)
@@ -511,3 +514,118 @@ def test_helm_does_not_run_without_the_policy(stand: Stand, helm: Helm) -> None:
             helm.install(release)
     finally:
         stand.admin.call("POST", policies, {"metadata": {"name": POLICY}, "spec": spec})
+
+
+# ---- data in stored manifests
+
+CLAIM_SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+CLAIM = json.dumps(resource("v1", "PersistentVolumeClaim", "files", spec=CLAIM_SPEC))
+BLOCK_CLAIM = f"apiVersion: v1\nkind: PersistentVolumeClaim\nspec: {json.dumps(CLAIM_SPEC)}\nmetadata:\n"
+CLAIM_STYLES = {
+    "comment": BLOCK_CLAIM + "    # a comment\n  labels:\n    name: other\n  name: files",
+    "anchors": BLOCK_CLAIM + "  labels: {a: &name other, b: &name files}\n  name: other\n  <<: {name: *name}",
+    "escapes": BLOCK_CLAIM + '  name: "fil\\x65s"\n  namespace:\n  annotations: {a: =, b: "y", c: "\\U0001F600"}',
+    "list": f"apiVersion: v1\nkind: List\nitems: [{CLAIM}, {{apiVersion: v1, kind: Secret, metadata: {{name: b}} }}]",
+}
+
+
+def install(helm: Helm, namespace: str, *templates: str) -> None:
+    helm.install(HelmRelease(f"{namespace}/app", "", package(helm.runtime / "data.tgz", SECRET, *templates), ""))
+
+
+def claim_path(namespace: str) -> str:
+    return f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/files"
+
+
+def is_intact(stand: Stand, path: str) -> bool:
+    item = stand.found(path)
+    return item is not None and "deletionTimestamp" not in item["metadata"]
+
+
+def recreate_claim(stand: Stand, namespace: str) -> None:
+    """Replace the claim with one that has no labels and annotations, as an administrator does in a restore."""
+    path = claim_path(namespace)
+    stand.admin.call("PATCH", path, {"metadata": {"finalizers": None}}, kind=MERGE)
+    stand.admin.call("DELETE", path)
+    stand.admin.call("POST", path.removesuffix("/files"), json.loads(CLAIM))
+
+
+def release_plan(stand: Stand, namespace: str, *, is_upgrade: bool = False) -> str:
+    """Return the plan of an update that removes or upgrades the release."""
+    title = f"{namespace}/app"
+    ledger.put(stand.control_plane, replace(ledger.get(stand.admin), releases={title: ledger.Outcome("old")}))
+    plan = RemovalPlan(stand.admin)
+    plan.add_releases(json.dumps({"charts": {title: "new"} if is_upgrade else {}}).encode())
+    return "\n".join(plan.lines)
+
+
+def test_an_upgrade_keeps_a_claim_that_was_recreated_by_hand(stand: Stand, helm: Helm) -> None:
+    install(helm, "restored", CLAIM)
+    recreate_claim(stand, "restored")
+    plan = release_plan(stand, "restored")
+    install(helm, "restored")
+    assert is_intact(stand, claim_path("restored"))
+    assert "kept: PersistentVolumeClaim restored/files" in plan
+
+
+def test_an_upgrade_keeps_a_definition_that_is_annotated_for_another_release(stand: Stand, helm: Helm) -> None:
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
+    spec = {"group": "a.test", "scope": "Cluster", "names": {"plural": "disks", "kind": "Disk"}, "versions": [version]}
+    definition = resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", "disks.a.test", spec=spec)
+    path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/disks.a.test"
+    install(helm, "moved", json.dumps(definition))
+    annotations = {"meta.helm.sh/release-name": "other", "helm.sh/resource-policy": None}
+    stand.admin.call("PATCH", path, {"metadata": {"annotations": annotations}}, kind=MERGE)
+    install(helm, "moved")
+    assert is_intact(stand, path)
+
+
+@pytest.mark.parametrize("style", CLAIM_STYLES)
+def test_uninstalling_keeps_a_claim_in_any_yaml_style(stand: Stand, helm: Helm, style: str) -> None:
+    install(helm, style, CLAIM_STYLES[style], SERVICE.replace("{{ .Values.type }}", "ClusterIP"))
+    assert f"kept: PersistentVolumeClaim {style}/files" in release_plan(stand, style)
+    helm.uninstall(f"{style}/app")
+    assert is_intact(stand, claim_path(style))
+    for collection in ("secrets", "services"):
+        assert stand.admin.call("GET", f"/api/v1/namespaces/{style}/{collection}")["items"] == []
+
+
+def test_an_upgrade_after_a_failure_keeps_a_claim_of_the_deployed_revision(stand: Stand, helm: Helm) -> None:
+    install(helm, "retried", CLAIM)
+    with pytest.raises(HelmError, match="pre-upgrade"):
+        install(helm, "retried", job("hook", "", "helm.sh/hook: pre-upgrade"))
+    assert statuses(stand, "retried") == ["deployed", "failed"]
+    recreate_claim(stand, "retried")
+    install(helm, "retried")
+    assert is_intact(stand, claim_path("retried"))
+
+
+def test_a_rollback_by_an_administrator_keeps_a_claim_of_the_failed_revision(stand: Stand, helm: Helm) -> None:
+    install(helm, "back")
+    with pytest.raises(HelmError, match="post-upgrade"):
+        install(helm, "back", CLAIM, job("hook", "", "helm.sh/hook: post-upgrade"))
+    subprocess.run(helm_as(stand, ADMINISTRATOR, "back", "rollback", "app", "1"), check=True)
+    assert is_intact(stand, claim_path("back"))
+
+
+def test_the_plan_names_a_claim_that_is_an_upgrade_hook(stand: Stand, helm: Helm) -> None:
+    install(helm, "hooked", BLOCK_CLAIM + "  name: files\n  annotations: {helm.sh/hook: pre-upgrade}")
+    assert "MAY DELETE DATA: PersistentVolumeClaim files" in release_plan(stand, "hooked", is_upgrade=True)
+
+
+def test_an_unparsable_manifest_stops_its_release_and_the_remedy_keeps_a_claim(stand: Stand, helm: Helm) -> None:
+    install(helm, "damaged", CLAIM)
+    record = "/api/v1/namespaces/damaged/secrets/sh.helm.release.v1.app.v1"
+    content = json.loads(unpack(base64.b64decode(stand.admin.call("GET", record)["data"]["release"]).decode()))
+    content["manifest"] += "\n---\npassword: *hunter2"
+    stand.admin.call("PATCH", record, {"stringData": {"release": pack(json.dumps(content).encode())}}, kind=MERGE)
+    remedy = "kubectl -n damaged delete secret sh.helm.release.v1.app.v1"
+    with pytest.raises(HelmError, match=remedy):
+        install(helm, "damaged")
+    with pytest.raises(HelmError, match=remedy):
+        helm.uninstall("damaged/app")
+    plan = release_plan(stand, "damaged")
+    assert plan.startswith("kept: ") and remedy in plan and "hunter2" not in plan
+    stand.admin.call("DELETE", record)
+    install(helm, "damaged")
+    assert is_intact(stand, claim_path("damaged")) and statuses(stand, "damaged") == ["deployed"]

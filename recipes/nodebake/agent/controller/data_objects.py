@@ -61,7 +61,6 @@ class DataObjects:
 
     Attributes:
         objects: UID -> apiVersion, kind and metadata of the objects that hold data, and of all their owners.
-        doubts: Namespace or kind -> why its objects may be unknown owners of data. The key "" stands for all objects.
 
     Raises:
         ApiError: The API server refuses to list its API groups.
@@ -70,7 +69,7 @@ class DataObjects:
 
     def __init__(self, api: Api) -> None:
         self.objects: dict[str, Json] = {}
-        self.doubts: dict[str, str] = {}
+        self._doubts: dict[str, str] = {}  # by namespace or kind. The key "" stands for all objects
         self._api = api
         self._client = ServerSideApply(api)
         self._versions = {"": ["v1"]}
@@ -92,9 +91,12 @@ class DataObjects:
             return "it may hold data"
         if is_always_removed(name):
             return ""
-        subjects = ("", metadata.get("namespace", ""), name.partition(" ")[0].partition(".")[0])
-        doubts = (self.doubts[subject] for subject in subjects if subject in self.doubts)
-        return self._reasons.get(metadata["uid"]) or next(doubts, "")
+        kind = name.partition(" ")[0].partition(".")[0]
+        return self._reasons.get(metadata["uid"]) or self.doubt_about(kind, metadata.get("namespace", ""))
+
+    def doubt_about(self, kind: str, namespace: str) -> str:
+        """Return why such an object may be an unknown owner of data, or ""."""
+        return next((self._doubts[subject] for subject in ("", namespace, kind) if subject in self._doubts), "")
 
     def _add_owners(self, dependent: Json) -> Iterator[Json]:
         """Add the owners of an object, and yield those that were not known."""
@@ -129,5 +131,5 @@ class DataObjects:
             if failure := self._errors.get(path or version):
                 doubt = f"cannot find the owners of data in {version}: {failure}"
                 # Without a path, the kind is only a tenant's word.
-                self.doubts |= dict.fromkeys((namespace, kind) if path else (namespace,), doubt)
+                self._doubts |= dict.fromkeys((namespace, kind) if path else (namespace,), doubt)
         return {}

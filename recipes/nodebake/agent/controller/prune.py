@@ -10,7 +10,7 @@ from nodebake.protocol.types import Json
 from ..kube.client import MERGE, METADATA, Api, get_object
 from . import data_objects
 from .charts import ledger
-from .charts.last_revision import LastRevision
+from .charts.stored_release import StoredRelease
 from .data_objects import DataObjects
 from .object_record import AppliedObject
 
@@ -22,7 +22,7 @@ def find(api: Api, entry: AppliedObject) -> Json:
     return dict(get_object(api, entry.path, METADATA).get("metadata", {}))
 
 
-def release_of(metadata: Json) -> str:
+def _release_of(metadata: Json) -> str:
     """Return NAMESPACE/NAME of the Helm release that an object's annotations name, or ""."""
     annotations = metadata.get("annotations", {})
     name = annotations.get("meta.helm.sh/release-name")
@@ -35,7 +35,7 @@ def reason_to_forget(api: Api, name: str, entry: AppliedObject, metadata: Json) 
         return "it may hold data"
     if metadata["uid"] != entry.uid:
         return "someone else has recreated it"
-    release = release_of(metadata)
+    release = _release_of(metadata)
     needs_proof = data_objects.is_always_removed(name) or entry.revision.startswith(RELEASE)
     if release and (not needs_proof or _is_in_release(api, name, release)):
         return "it belongs to a Helm release now"  # Helm would not create a deleted object again
@@ -43,7 +43,7 @@ def reason_to_forget(api: Api, name: str, entry: AppliedObject, metadata: Json) 
 
 
 def _is_in_release(api: Api, name: str, release: str) -> bool:
-    return release in ledger.get(api).releases and LastRevision(api, release).mentions(name)
+    return release in ledger.get(api).releases and name in StoredRelease(api, release).titles
 
 
 def delete(api: Api, name: str, entry: AppliedObject, data: DataObjects) -> str:

@@ -13,7 +13,7 @@ from nodebake.protocol.update_round import UpdateRound
 
 from ..controller import data_objects, object_record, prune, stored_consent
 from ..controller.charts import kept_data, ledger, releases
-from ..controller.charts.last_revision import LastRevision
+from ..controller.charts.stored_release import StoredRelease
 from ..controller.data_objects import DataObjects
 from ..etcd.member import removal
 from ..host.log import printable
@@ -57,10 +57,16 @@ class RemovalPlan:
             name = f"{consent.RELEASE}{release}"
             if not releases.has_helm(inventory):
                 self._add_line(f"kept: {name}: the update has no Helm. Write `helmCharts: []` in the cluster file")
-            elif release not in wanted:
-                self._add_uninstallation(name, release)
-            elif outcome.digest != wanted[release]:
-                self._add_line(f"upgraded: {name}. Helm deletes what the chart no longer renders, except data")
+            elif outcome.digest != wanted.get(release):
+                try:
+                    stored = StoredRelease(self._api, release)
+                except AgentError as error:
+                    self._add_line(f"kept: {name}: {error}")
+                    continue
+                if release in wanted:
+                    self._add_upgrade(name, stored)
+                else:
+                    self._add_uninstallation(name, stored)
 
     def add_objects(self, objects: Iterable[Json]) -> None:
         """Add the applied objects that are not among the update's objects."""
@@ -83,12 +89,13 @@ class RemovalPlan:
     def _data(self) -> DataObjects:
         return DataObjects(self._api)
 
-    def _add_uninstallation(self, name: str, release: str) -> None:
-        try:
-            hooks = ", ".join(LastRevision(self._api, release).delete_hooks())
-        except AgentError as error:
-            self._add_line(f"kept: {name}: {error}")
-            return
+    def _add_upgrade(self, name: str, release: StoredRelease) -> None:
+        hooks = ", ".join(filter(data_objects.holds_data, release.hooks("upgrade")))
+        detail = f". It recreates hooks, and MAY DELETE DATA: {hooks}" if hooks else ""
+        self._add_line(f"upgraded: {name}. Helm deletes what the chart no longer renders, except data{detail}")
+
+    def _add_uninstallation(self, name: str, release: StoredRelease) -> None:
+        hooks = ", ".join(release.hooks("delete"))
         self._announce(name, detail=f". Its delete hooks run, and MAY DELETE DATA: {hooks}" if hooks else "")
         for object_name, reason in kept_data.reasons(self._data, release).items():
             self._keep(object_name, reason)

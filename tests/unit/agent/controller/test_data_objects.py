@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import cast
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
@@ -69,8 +70,9 @@ def test_an_unknown_owner_of_a_namespace_stops_helm(monkeypatch: pytest.MonkeyPa
     [namespace] = server.items("Namespace", "")
     del namespace["metadata"]["namespace"]
     monkeypatch.setattr(server, "items", lambda path, **options: [namespace] if path.endswith("Namespace") else [])
+    release: Any = SimpleNamespace(objects={"Secret mail/a": {"kind": "Secret", "metadata": {"namespace": "mail"}}})
     with pytest.raises(HelmError, match="cannot find the owners"):
-        kept_data.protect(cast(Api, server), "mail/app")
+        kept_data.protect(cast(Api, server), release)
 
 
 def test_an_owner_in_a_broken_api_keeps_only_objects_of_its_namespace() -> None:

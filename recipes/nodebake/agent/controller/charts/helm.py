@@ -17,15 +17,16 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import REVISION_LABEL
 
 from ...host.log import printable
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Authority, issue
 from . import kept_data, leftovers
-from .last_revision import LastRevision
 from .records import HelmError, ReleaseRecords
 from .releases import HelmRelease
+from .stored_release import StoredRelease
 
 log = logging.getLogger(__name__)
 
@@ -65,9 +66,10 @@ class Helm:
         records = ReleaseRecords(self.api, namespace, name)
         records.protect()
         revision = self._discard_unfinished(records) + 1
+        before = StoredRelease(self.api, release.title)
         command = ["install"]  # unlike an upgrade, it refuses a record that has appeared since the check
         if revision > 1:
-            self._keep_data(release.title)
+            self._keep_data(before)
             command = ["upgrade", "--install", "--reset-values"]  # otherwise empty values mean the last revision's
         arguments = [
             *command,
@@ -80,8 +82,10 @@ class Helm:
             "--force-conflicts",
             f"--labels={REVISION_LABEL}={revision}",
         ]
-        before = LastRevision(self.api, release.title)
-        self._run(arguments, release.values)
+        try:
+            self._run(arguments, release.values)
+        finally:
+            self._prepare_rollback(release.title)
         leftovers.collect(self.api, release.title, before)
 
     def uninstall(self, title: str) -> None:
@@ -94,17 +98,24 @@ class Helm:
         records = ReleaseRecords(self.api, namespace, name)
         if records.trusted():
             records.protect()
-            before = LastRevision(self.api, title)
-            self._keep_data(title, is_uninstalling=True)
+            before = StoredRelease(self.api, title)
+            self._keep_data(before, is_uninstalling=True)
             self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"], "")
             leftovers.collect(self.api, title, before)
         elif records.has_untrusted():
             log.warning("keeping the Helm release %s, because Nodebake did not install it", title)
         records.unprotect()
 
-    def _keep_data(self, title: str, *, is_uninstalling: bool = False) -> None:
+    def _prepare_rollback(self, title: str) -> None:
+        """Protect the data that Helm has just created, because an administrator may run `helm rollback` next."""
         try:
-            kept_data.protect(self.api, title, is_uninstalling=is_uninstalling)
+            kept_data.protect(self.api, StoredRelease(self.api, title))
+        except (AgentError, OSError) as error:
+            log.warning("cannot protect the data of the Helm release %s from `helm rollback`: %s", title, error)
+
+    def _keep_data(self, release: StoredRelease, *, is_uninstalling: bool = False) -> None:
+        try:
+            kept_data.protect(self.api, release, is_uninstalling=is_uninstalling)
         except ApiError as error:
             raise HelmError(f"cannot protect the objects that hold data: {error}") from error
 

@@ -1,7 +1,7 @@
 """Keep Helm from deleting a release's data. The functions raise HelmError, ApiError or OSError.
 
-An upgrade skips the stored objects that have the annotation helm.sh/resource-policy (Helm v4.3, pkg/kube/client.go).
-`helm uninstall` ignores that annotation, so the objects are first taken out of the release's manifest.
+Helm skips objects with the annotation helm.sh/resource-policy. An upgrade or rollback looks for the annotation on the
+live object (Helm 4, pkg/kube/client.go), and `helm uninstall` in the stored manifest (pkg/action/resource_policy.go).
 """
 
 from __future__ import annotations
@@ -11,39 +11,35 @@ from http import HTTPStatus
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, Api, ApiError
-from .. import data_objects
 from ..data_objects import DataObjects
 from ..inventory import title
-from ..prune import release_of
 from ..server_side_apply import ServerSideApply
-from .last_revision import LastRevision
 from .records import HelmError
+from .stored_release import RESOURCE_POLICY, StoredRelease
 
 
-def reasons(data: DataObjects, release: str) -> dict[str, str]:
-    """Return title -> reason for the objects that stay if the release NAMESPACE/NAME is uninstalled."""
-    owned = {title(item): item["metadata"] for item in data.objects.values() if release_of(item["metadata"]) == release}
-    return {name: reason for name, metadata in owned.items() if (reason := data.reason_to_keep(name, metadata))}
+def reasons(data: DataObjects, release: StoredRelease) -> dict[str, str]:
+    """Return title -> reason for the objects that Helm must not delete. The plan and protect() both use this list."""
+    listed = {title(item): item["metadata"] for item in data.objects.values() if title(item) in release.titles}
+    return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 
 
-def protect(api: Api, release: str, *, is_uninstalling: bool = False) -> None:
+def protect(api: Api, release: StoredRelease, *, is_uninstalling: bool = False) -> None:
     """Prepare a release's data for the next run of Helm."""
     data = DataObjects(api)
-    revision = LastRevision(api, release)
-    for subject, doubt in data.doubts.items():
-        if revision.mentions(subject):
+    for item in release.objects.values():
+        if doubt := data.doubt_about(item["kind"], item["metadata"]["namespace"]):
             raise HelmError(doubt)
-    if is_uninstalling:
-        revision.leave_out(
-            [name for name in map(title, data.objects.values()) if not data_objects.is_always_removed(name)]
-        )
-    owned = {uid for uid, item in data.objects.items() if release_of(item["metadata"]) == release}
-    removable = {uid for uid in owned if data_objects.is_always_removed(title(data.objects[uid]))}
+    kept = reasons(data, release)
+    if kept and is_uninstalling:
+        release.mark_as_kept(kept)
+    unprotected = release.titles - kept.keys()
+    removable = {uid for uid, item in data.objects.items() if title(item) in unprotected}
     client = ServerSideApply(api)
-    for uid, item in data.objects.items():
+    for item in data.objects.values():
         changes: Json = {}
-        if uid in owned and uid not in removable and not is_uninstalling:
-            changes["annotations"] = {"helm.sh/resource-policy": "keep"}
+        if title(item) in kept and not is_uninstalling:
+            changes["annotations"] = {RESOURCE_POLICY: "keep"}
         references = item["metadata"].get("ownerReferences", ())
         if any(reference["uid"] in removable for reference in references):  # Helm cannot orphan single objects
             changes["ownerReferences"] = [reference for reference in references if reference["uid"] not in removable]
@@ -52,7 +48,7 @@ def protect(api: Api, release: str, *, is_uninstalling: bool = False) -> None:
         try:
             api.call("PATCH", client.path(item), {"metadata": changes}, kind=MERGE, accept=METADATA)
         except ApiError as error:
-            # Any tenant can copy the release's annotations to an object that cannot be patched.
-            is_relevant = "namespace" not in item["metadata"] or revision.mentions(title(item))
+            # Any tenant can name the release's ClusterRole as the owner of an object that cannot be patched.
+            is_relevant = "namespace" not in item["metadata"] or title(item) in release.titles
             if error.status != HTTPStatus.NOT_FOUND and is_relevant:
                 raise HelmError(f"cannot protect {title(item)}: {error}") from error

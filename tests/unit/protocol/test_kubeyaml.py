@@ -1,0 +1,10 @@
+"""A rewritten manifest has the same objects. The tests of builder/formats compare the parser with kubectl."""
+
+from __future__ import annotations
+
+from nodebake.protocol import kubeyaml
+
+
+def test_dumped_values_keep_their_types() -> None:
+    objects = [{"values": [80, 0.5, True, None, "80", "y", "1e3", "a\n---\nb", "\x85\U0001f600"]}, {"<<": {"n": ""}}]
+    assert [item for _, item in kubeyaml.parse(kubeyaml.dump(objects)).objects] == objects
