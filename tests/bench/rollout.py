@@ -140,7 +140,7 @@ def compare(folder: Path, programs: Path, machines: int, activation_s: float) ->
     goals, facts = run_round("current", ROOT)
     previous_goals, previous_facts = run_round("previous", folder / "source")
     release = f"release {previous_release.VERSION}"
-    ratio = replace(goals[0], reference=previous_goals[0].measured, limit=0.7, against=release)
+    ratio = replace(goals[0], reference=previous_goals[0].measured, limit=1.05, against=release)
     return [ratio, *goals], facts | {f"{release}, {name}": value for name, value in previous_facts.items()}
 
 

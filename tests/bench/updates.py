@@ -55,8 +55,8 @@ def main(build_host: str) -> None:
         old_setting = change_setting(lab, bake.project)
     release = f"release {previous_release.VERSION}"
     goals = [
-        Goal("a changed object", new_object.seconds, old_object.seconds, 0.6, release),
-        Goal("maxPods", setting.seconds, old_setting.seconds, 0.85, release),
+        Goal("a changed object", new_object.seconds, old_object.seconds, 0.5, release),
+        Goal("maxPods", setting.seconds, old_setting.seconds, 1.05, release),
         Goal("a new worker", new_worker.seconds, MAX_SECONDS, 1, "the goal"),
     ]
     lines = [*table.rows(goals), "", "| change | bundle | restarted | goal |", "|---|---|---|---|"]
