@@ -61,7 +61,8 @@ class Container(container.Container, Machine):
         words = ("sh", "-c", *command) if len(command) == 1 else command
         namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd")
         environment = ("env", "-i", f"PATH={PATH}", "HOME=/root", "TERM=dumb", "LANG=C.UTF-8")
-        return ["nsenter", f"--target={self.pid}", *namespaces, "--", *environment, *words]
+        parent = ("timeout", "--foreground", "0")  # see the lab's command `shell`
+        return ["nsenter", "--no-fork", f"--target={self.pid}", *namespaces, "--", *environment, *parent, *words]
 
     def write(self, path: str, text: str) -> None:
         command: list[Argument] = ["chroot", self._disk, "sh", "-c", 'mkdir -p "${1%/*}" && cat >"$1"', "write", path]

@@ -10,10 +10,30 @@ from pathlib import Path
 
 import yaml
 
+from nodebake.builder.model.cluster import Cluster
 from tests.lab.lab import Lab
 
 _WRITER = Path(__file__).with_name("writer.py")
 _TIMEOUT_S = 120
+
+
+def writer_command(cluster: Cluster, admin_conf: Path, folder: Path) -> list[str]:
+    """Return the command that writes to all API servers. Its credentials are put into the folder."""
+    urls = ",".join(f"https://{node.address}:6443" for node in cluster.control_planes)
+    return [sys.executable, str(_WRITER), urls, *map(str, _write_credentials(admin_conf, folder))]
+
+
+def _write_credentials(admin_conf: Path, folder: Path) -> list[Path]:
+    """Write the CA's certificate, and the administrator's certificate and key. Return the three files."""
+    config = yaml.safe_load(admin_conf.read_text())
+    fields = config["clusters"][0]["cluster"] | config["users"][0]["user"]
+    files = []
+    for name in ("certificate-authority-data", "client-certificate-data", "client-key-data"):
+        file = folder / name
+        file.touch(mode=0o600)
+        file.write_bytes(base64.b64decode(fields[name]))
+        files.append(file)
+    return files
 
 
 class Ledger:
@@ -26,21 +46,8 @@ class Ledger:
         self._lab = lab
         self._log = lab.folder / "writes.log"
         self._rewound = (math.inf, math.inf)
-        urls = ",".join(f"https://{node.address}:6443" for node in lab.cluster.control_planes)
         with self._log.open("wb") as log:
-            lab.namespaces.start([sys.executable, _WRITER, urls, *self._write_credentials()], stdout=log)
-
-    def _write_credentials(self) -> list[Path]:
-        """Write the CA's certificate, and the administrator's certificate and key. Return the three files."""
-        config = yaml.safe_load(self._lab.admin_conf.read_text())
-        fields = config["clusters"][0]["cluster"] | config["users"][0]["user"]
-        files = []
-        for name in ("certificate-authority-data", "client-certificate-data", "client-key-data"):
-            file = self._lab.folder / name
-            file.touch(mode=0o600)
-            file.write_bytes(base64.b64decode(fields[name]))
-            files.append(file)
-        return files
+            lab.namespaces.start(writer_command(lab.cluster, lab.admin_conf, lab.folder), stdout=log)
 
     def acknowledged(self) -> dict[int, float]:
         """Return the number of each acknowledged write, and its time in seconds since 1970."""
