@@ -84,6 +84,21 @@ VIRTUAL = Root(
     ),
     _MACHINE_OPTIONS,
 )
+# An operator's computer: Debian's standard kernel and kernel settings, and the packages that the tutorial installs.
+COMPUTER = Root(
+    (
+        *(package for package in VIRTUAL.packages if not package.startswith("linux-image")),
+        "curl",
+        "libarchive-tools",
+        "linux-image-amd64",
+        "linux-sysctl-defaults",
+        "nftables",
+        "procps",
+        "python3-venv",
+        "systemd-container",
+    ),
+    _MACHINE_OPTIONS,
+)
 # QEMU comes from Debian 13 too, not from the host: versions before 10 take minutes for what takes this one seconds.
 EMULATOR: Mapping[Arch, Root] = {
     "amd64": Root(("qemu-system-x86", "qemu-utils", "libfaketime"), (*_OPTIONS, "--variant=extract")),

@@ -46,7 +46,8 @@ def check(cluster: Cluster, images: Path | None) -> None:
         LabError: The host lacks a requirement or uses the cluster's networks, a machine is not amd64, or the folder has
             no image archives.
     """
-    host.prepare()
+    if (error := host.missing_requirement()) is not None:
+        raise error
     if unsupported := [f"{node.name} ({node.arch})" for node in cluster.nodes if node.arch != "amd64"]:
         raise LabError(
             f"cannot boot the cluster: the lab supports only amd64, not {', '.join(unsupported)}",
@@ -204,6 +205,8 @@ def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
     """Boot the machines and keep them until SIGTERM."""
     folder = build / "lab"
     signal.signal(signal.SIGTERM, _end)
+    os.umask(0o022)  # the machines' users must be able to read their disks
+    os.environ["PATH"] = host.PATH  # after `su`, the PATH lacks nft and modprobe
     write(folder / "pid", f"{os.getpid()}\n".encode())
     try:
         cluster = validation.load(cluster_file, now=datetime.now(UTC))

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from nodebake.builder.lab import cgroups
-from nodebake.builder.lab.host import Argument
+from nodebake.builder.lab.host import PATH, Argument
 from nodebake.builder.lab.media import Drives
 from nodebake.builder.lab.namespaces import Namespaces, children
 from nodebake.builder.lab.network import Switch, card_name
@@ -62,9 +62,11 @@ class Container:
         (wanted / "lab-stand-ins.service").symlink_to("../lab-stand-ins.service")
         (folder / "upper/etc/tmpfiles.d").mkdir()
         (folder / "upper/etc/tmpfiles.d/90-lab.conf").write_text(_LOOP_DEVICES)
-        for path in (folder / "upper").rglob("*"):
-            if path.is_dir():
-                path.chmod(0o755)  # the umask may have removed permissions; files keep the mode they have in Git
+        for path in (
+            folder / "upper",
+            *(folder / "upper").rglob("*"),
+        ):  # the shims have the umask of their installation
+            path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
         self._mount_disk()
 
     def _mount_disk(self) -> None:
@@ -130,6 +132,8 @@ class Container:
             f"--net=/run/netns/{namespace}",
             "--",
             "env",
+            "--ignore-environment",
+            f"PATH={PATH}",
             "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1",
             "SYSTEMD_NSPAWN_API_VFS_WRITABLE=network",
             "systemd-nspawn",
@@ -140,10 +144,13 @@ class Container:
             "--register=no",
             "--keep-unit",
             "--console=read-only",
+            "--settings=no",
+            "--timezone=off",
             "--resolv-conf=off",
             "--link-journal=no",
             "--capability=all",
             "--system-call-filter=@keyring bpf",
+            "--system-call-filter=~@module @swap clock_settime settimeofday",  # these would change the host
             f"--network-namespace-path=/run/netns/{namespace}",
             *binds,
         ]

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import re
-from ipaddress import IPv4Address, IPv4Network
+from contextlib import suppress
+from ipaddress import IPv4Network
 from pathlib import Path
 
 from nodebake.builder.lab import host
@@ -71,8 +72,10 @@ def _used_by_host() -> list[tuple[IPv4Network, str]]:
             used.append((IPv4Network(route["dst"]), purpose))
         if "gateway" in route:
             used.append((IPv4Network(route["gateway"]), purpose))
-    servers = re.findall(r"^nameserver +([\d.]+) *$", Path("/etc/resolv.conf").read_text(), re.MULTILINE)
-    return used + [(IPv4Network(IPv4Address(server)), f"nameserver {server}") for server in servers]
+    with suppress(FileNotFoundError):  # a host without a network may have no such file
+        servers = re.findall(r"^nameserver +([\d.]+) *$", Path("/etc/resolv.conf").read_text(), re.MULTILINE)
+        used += [(IPv4Network(server), f"nameserver {server}") for server in servers]
+    return used
 
 
 def connect(cluster: Cluster, namespaces: Namespaces) -> None:

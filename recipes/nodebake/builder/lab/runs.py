@@ -38,6 +38,9 @@ def isolated() -> Iterator[tuple[Path, Namespaces]]:
     assert lock is not None, "the folder is new, so no other process can have locked it"
     try:
         with closing(Namespaces()) as namespaces:
+            # systemd-nspawn passes on only the controllers of PID 1. A login session lacks cpuset, which kubelets need.
+            for group in cgroups.create(folder.name, "init.scope"):
+                (group / "cgroup.procs").write_text(str(namespaces.pid))
             yield folder, namespaces
     finally:
         _remove(folder)
