@@ -1,6 +1,6 @@
 """Shared fixtures: copies of this project in temporary folders, in which whole clusters are baked from real components.
 
-All copies use this project's cache of components (build/downloads), because filling it takes 20 minutes.
+All copies use one cache of components (tests/support/cache.py), because filling it takes 20 minutes.
 build/tests/components.lock is a lock file with the versions that are in the cache. `.ci/run` renews it, because tests
 can add Debian packages only while the mirror has the same versions of their libraries.
 """
@@ -34,6 +34,7 @@ from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from tests.support import results, samples, seeds
+from tests.support.cache import DOWNLOADS, TEST_CACHE
 from tests.support.needs import programs_required, require
 
 ROOT = Path(__file__).parent.parent
@@ -227,9 +228,9 @@ def copy_project(root: Path) -> Project:
         if name.split("/")[0] in ("dodo.py", "pyproject.toml", "recipes", "overlays") and (ROOT / name).exists():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, root / name, follow_symlinks=False)
-    (ROOT / "build" / "downloads").mkdir(parents=True, exist_ok=True)
+    DOWNLOADS.mkdir(parents=True, exist_ok=True)
     (root / "build").mkdir()
-    (root / "build" / "downloads").symlink_to(ROOT / "build" / "downloads")
+    (root / "build" / "downloads").symlink_to(DOWNLOADS)
     return Project(root)
 
 
@@ -308,7 +309,7 @@ def rebaking(baked: Project, tmp_path: Path) -> Iterator[Project]:
 def unsquashfs(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """The first words of a command that reads payload images. It is Debian's, and comes with mksquashfs."""
     folder = tmp_path_factory.mktemp("squashfs-tools") / "files"
-    host = BuildHost(build=ROOT / "build", progress=Lines(), choices=StateFile(REMEMBERED))
+    host = BuildHost(build=TEST_CACHE, progress=Lines(), choices=StateFile(REMEMBERED))
     with packages.unpacked([squashfs.PACKAGE], "whole", native_arch() or "amd64", samples.ha(), host) as tools:
         shutil.copytree(tools, folder, symlinks=True)
     loader = next(folder.glob("usr/lib/*/ld-linux-*.so.*"))

@@ -24,8 +24,9 @@ from nodebake.builder.sources import wheels
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import os_image
-from tests.conftest import REMEMBERED, ROOT, copy_project
+from tests.conftest import REMEMBERED, copy_project
 from tests.support import charts, runbook, upstream
+from tests.support.cache import DOWNLOADS
 from tests.support.cluster_files import edit
 
 pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "faketime")]
@@ -100,7 +101,7 @@ def outside(warm_cache: None, module_path: Path) -> Host:
     host = Host(site, site, ["bash", "-ec"])
     host.doit("new . subnet=192.168.10.0/24 interface=eno1 controlPlanes=1 workers=0")
     (site / "build").mkdir()
-    (site / "build/downloads").symlink_to(ROOT / "build/downloads")
+    (site / "build/downloads").symlink_to(DOWNLOADS)
     lock_file.beside(host.file).update({name: StateFile(REMEMBERED).section(name) for name in ("components", "images")})
     edit(host.file, "media: {type: thin}", CHART % "6.9.1")
     for folder in (site, project.clusters):

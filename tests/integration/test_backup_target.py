@@ -29,9 +29,9 @@ from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from tests.conftest import ROOT
 from tests.lab.outside import Host
 from tests.support import s3, samples
+from tests.support.cache import TEST_CACHE
 from tests.support.certificates import data
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("root", "ip", "nft")]
@@ -84,7 +84,7 @@ class Machine:
 @pytest.fixture(scope="module")
 def rclone(module_path: Path) -> str:
     cluster = samples.ha(backup_target=BackupTarget("/mnt/backups"))
-    host = BuildHost(build=ROOT / "build", progress=Lines(), choices=StateFile(module_path / "lock"))
+    host = BuildHost(build=TEST_CACHE, progress=Lines(), choices=StateFile(module_path / "lock"))
     arch = native_arch() or "amd64"
     archive, *_ = runtime.obtain(overlays.packages(cluster, "control-plane"), arch, cluster, host)
     files = runtime.extract(archive, module_path)

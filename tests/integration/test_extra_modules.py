@@ -15,8 +15,9 @@ from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.conftest import REMEMBERED, ROOT
+from tests.conftest import REMEMBERED
 from tests.support import debs, samples
+from tests.support.cache import TEST_CACHE
 from tests.support.cluster_files import cluster, load
 
 pytestmark = pytest.mark.built
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.built
 def host(warm_cache: None, module_path: Path) -> BuildHost:
     lock = StateFile(module_path / "lock")
     lock.update({packages.SECTION: StateFile(REMEMBERED).section(packages.SECTION)})
-    return BuildHost(build=ROOT / "build", progress=Lines(), choices=lock)
+    return BuildHost(build=TEST_CACHE, progress=Lines(), choices=lock)
 
 
 @pytest.fixture(scope="module")

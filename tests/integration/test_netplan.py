@@ -14,8 +14,9 @@ from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.conftest import REMEMBERED, ROOT
+from tests.conftest import REMEMBERED
 from tests.support import samples
+from tests.support.cache import TEST_CACHE
 from tests.support.cluster_files import load
 
 pytestmark = pytest.mark.built
@@ -49,7 +50,7 @@ pools:
 
 @pytest.fixture(scope="module")
 def tools() -> Iterator[Tools]:
-    host = BuildHost(build=ROOT / "build", progress=Lines(), choices=StateFile(REMEMBERED))
+    host = BuildHost(build=TEST_CACHE, progress=Lines(), choices=StateFile(REMEMBERED))
     wanted = netplan.request(samples.ha())
     with packages.unpacked(wanted.names, wanted.scope, wanted.arch, samples.ha(), host) as folder:
         yield Tools(folder, 0)

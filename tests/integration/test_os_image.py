@@ -27,8 +27,9 @@ from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.conftest import ROOT, Project
+from tests.conftest import Project
 from tests.support import samples
+from tests.support.cache import TEST_CACHE
 
 NOBODY = 65534
 # Drivers of disks, network cards, keyboards and volumes, and of what Kubernetes needs
@@ -58,7 +59,7 @@ def missing_for_servers(system: OsImage, unsquashfs: list[str]) -> set[str]:
     return (set(MODULES.split()) - modules) | (set(FILES.split()) - set(paths))
 
 
-def host_with_lock(baked: Project, folder: Path, build: Path = ROOT / "build") -> BuildHost:
+def host_with_lock(baked: Project, folder: Path, build: Path = TEST_CACHE) -> BuildHost:
     """Return a build host that has the sample's locked packages, but knows of no image."""
     lock = StateFile(folder / "lock")
     lock.update({SECTION: baked.lock("ha").section(SECTION)})

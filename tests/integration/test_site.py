@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import REMEMBERED, ROOT, copy_project
+from tests.support.cache import DOWNLOADS
 from tests.support.cluster_files import edit
 from tests.support.doit_runs import sha256, tasks_in
 from tests.support.environments import locked_environment
@@ -95,7 +96,7 @@ def installation(warm_cache: None, module_path: Path) -> Installation:
     subprocess.run([*pip, "install", *offline, wheel], check=True)
     installation = Installation(checkout, wheel, folder / "venv", folder / "home of an operator")
     unfinished = shutil.ignore_patterns("builds", "locks", "partial", "temp")
-    shutil.copytree(ROOT / "build/downloads", installation.cache, copy_function=os.symlink, ignore=unfinished)
+    shutil.copytree(DOWNLOADS, installation.cache, copy_function=os.symlink, ignore=unfinished)
     return installation
 
 

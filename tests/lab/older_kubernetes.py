@@ -11,6 +11,7 @@ from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
 from tests.conftest import REMEMBERED, ROOT, Project
 from tests.lab.scenario import Baker
+from tests.support.cache import DOWNLOADS
 
 CURRENT = load_components()["kubernetes"].version
 OLDEST = "v1.35.12"
@@ -34,7 +35,7 @@ def imitate_previous_patch(project: Project) -> str:
     locked = StateFile(REMEMBERED).section("components")["kubernetes/amd64"]
     if locked["source"] == "release":
         return version
-    cache = Cache(ROOT / "build" / "downloads")
+    cache = Cache(DOWNLOADS)
     digests = dict(locked["files"])
     with cache.temporary() as kubelet:
         kubelet.write_bytes(cache.path(digests["kubelet"]).read_bytes().replace(CURRENT.encode(), version.encode()))

@@ -15,15 +15,16 @@ from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.conftest import REMEMBERED, ROOT
+from tests.conftest import REMEMBERED
 from tests.support import runbook, samples
+from tests.support.cache import TEST_CACHE
 from tests.support.certificates import private_ca
 
 PAGE = runbook.RUNBOOK / "send-logs-to-a-collector.md"
 
 
 def build_host() -> BuildHost:
-    return BuildHost(build=ROOT / "build", progress=Lines(), choices=StateFile(REMEMBERED))
+    return BuildHost(build=TEST_CACHE, progress=Lines(), choices=StateFile(REMEMBERED))
 
 
 @contextmanager

@@ -16,11 +16,12 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.golang import COMPILER_FLAGS, find_go
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.locks import locked
+from tests.support.cache import TEST_CACHE
 from tests.support.needs import unavailable
 from tests.support.upstream_files import FILES, FOLDER
 
 _ROOT = Path(__file__).parents[2]
-_PROGRAMS = _ROOT / "build" / "tests" / "programs"
+_PROGRAMS = TEST_CACHE / "programs"
 _KUBERNETES_MODULE = _ROOT / "recipes/nodebake/builder/sources/modules/kubernetes"
 _BUILD = ["build", "-ldflags=-s -w"]
 # name -> module, and its digest in the format of go.sum. The module's own go.sum pins its dependencies.

@@ -1,4 +1,4 @@
-"""Share one download cache between all sites of a user."""
+"""Share one download cache between all sites and clones of a user."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.installation import runs_in_checkout
 
 DOWNLOADS = BUILD / "downloads"
 
@@ -23,12 +24,14 @@ def link_shared_cache() -> None:
     if DOWNLOADS.is_dir():
         return
     if os.geteuid() == 0 and "SUDO_UID" in os.environ and Path().stat().st_uid != 0:
+        if runs_in_checkout():  # the build creates a plain directory, and gives it to the user
+            return
         raise BakeError(
             "cannot create the download cache under sudo: it would belong to root",
             where=DOWNLOADS,
             remedy="run doit once without sudo",
         )
-    cache = DOWNLOADS.resolve() if DOWNLOADS.is_symlink() else _default_cache()
+    cache = DOWNLOADS.resolve() if DOWNLOADS.is_symlink() else default_cache()
     try:
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may hold images from private registries
         BUILD.mkdir(exist_ok=True)
@@ -42,7 +45,7 @@ def link_shared_cache() -> None:
         ) from error
 
 
-def _default_cache() -> Path:
+def default_cache() -> Path:
     """Return Nodebake's folder by the XDG Base Directory Specification 0.8, which ignores a relative path."""
     base = Path(os.environ.get("XDG_CACHE_HOME", ""))
     return (base if base.is_absolute() else Path.home() / ".cache") / "nodebake"
