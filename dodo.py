@@ -9,7 +9,6 @@ from functools import partial
 
 from nodebake.builder.commands.arguments import argument, is_update, read_build, requested_machines
 from nodebake.builder.commands.lab import LabCommands
-from nodebake.builder.sources import host_requirements
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
 from nodebake.builder.tasks.doit_plugin.site import ensure_main
 from nodebake.builder.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
@@ -60,8 +59,7 @@ DOIT_CONFIG = {
 
 def task__store() -> Task:
     """check the build host, and generate the keys and tokens that the secret store lacks"""
-    check = action(host_requirements.check, build.cluster, build.host)
-    return {"actions": [check, action(prepare_build, build)], "uptodate": [False]}
+    return {"actions": [action(build.examine_host), action(prepare_build, build)], "uptodate": [False]}
 
 
 def task__debian() -> Task:

@@ -33,7 +33,7 @@ from nodebake.builder.model.files import USERS, Fetched, File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources.components import Component, load_components
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.sources.records import read_fetched, read_images
 from nodebake.builder.tasks import nodefiles
@@ -297,7 +297,7 @@ def test_the_record_counts_all_files_of_a_payload(
     baked: Project, name: str, role: str, request: pytest.FixtureRequest
 ) -> None:
     machine: Machine = request.getfixturevalue(name)
-    pinned = {component.name: component.version for component in load_components().values()}
+    pinned = {component.name: component.version for component in expected_components(baked)}
     rows = record(ha(baked), role)
     images = image_catalog.read(machine.image / image_catalog.FILE).pinned
     byte_code = list(machine.image.glob("nodebake/**/*.pyc"))  # is added while the layer is packed
@@ -356,11 +356,17 @@ def test_openssl_and_coreutils_can_check_tarballs(baked: Project, tmp_path: Path
 
 # -- programs and images ----------------------------------------------------------------------------------------------
 
+
+def expected_components(baked: Project) -> list[Component]:
+    is_downloaded = baked.lock("ha").section("components")["kubernetes/amd64"]["source"] == "release"
+    return [entry.released if is_downloaded and entry.released else entry for entry in load_components().values()]
+
+
 NO_FLAG = {"kubectl": ["version", "--client"], "etcdctl": ["version"], "etcdutl": ["version"]}
 
 
-def test_programs_have_the_pinned_version_and_architecture(plane: Machine) -> None:
-    pinned = {name: component.version for component in load_components().values() for name in component.files}
+def test_programs_have_the_pinned_version_and_architecture(baked: Project, plane: Machine) -> None:
+    pinned = {name: component.version for component in expected_components(baked) for name in component.files}
     programs = [path for path in (*plane.image.glob("bin/*"), *plane.image.glob("cni/*")) if path.name in pinned]
     names = {path.name for path in programs}
     assert {"kube-apiserver", "etcd", "kubelet", "containerd", "runc", "flanneld", "crictl", "bridge"} <= names

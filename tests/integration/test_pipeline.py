@@ -80,6 +80,7 @@ def test_a_clone_builds_the_same_bytes_and_follows_its_lock_file(operator: Opera
 
 def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: BuildHost) -> None:
     (runner.project.root / "build/downloads").unlink()
+    (runner.project.root / "build/downloads").mkdir()
     assert runner.doit("diff", "os=locked", operator.key) == "No machine changes.\n"
     runner.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
     output = runner.doit("diff", operator.key)
@@ -134,6 +135,7 @@ def test_info_has_json(operator: Operator) -> None:
 
 def test_validate_works_in_a_clone_without_key_cache_and_network(runner: BuildHost) -> None:
     (runner.project.root / "build/downloads").unlink()
+    (runner.project.root / "build/downloads").mkdir()
     runner.file.write_text(f"{SITE}networking: {{dnsDomain: other.local}}\n")
     command = ["unshare", "-rn", *runner.project.command("validate", f"cluster={runner.file}")]
     if subprocess.run(["unshare", "-rn", "true"], capture_output=True).returncode:
@@ -172,4 +174,5 @@ def test_validate_checks_settings_with_the_cached_programs_or_names_them(runner:
     [error] = document["errors"]
     assert (code, error["line"]) == (3, 8) and "Did you mean service-node-port-range?" in error["remedy"]
     (runner.project.root / "build/downloads").unlink()
+    (runner.project.root / "build/downloads").mkdir()
     assert "skipped  settings (not in the cache: kube-apiserver)\n" in runner.doit("validate")

@@ -35,7 +35,7 @@ def publish_all(hosts: ReleaseHosts, binaries: Path, folder: Path) -> dict[str, 
     programs |= {path.name: path for path in binaries.iterdir()} | {"helm": upstream.helm()}
     for name, component in load_components().items():
         files = {file: programs[file] for file in component.files} or {name: binaries / "static"}
-        hosts.publish(name, PATCHED.get(name, component.version), files, ["amd64"])
+        hosts.publish(name, PATCHED.get(name, (component.released or component).version), files, ["amd64"])
         if component.definitions:
             objects = definitions.read([definitions.obtain(component, new_run(folder), released=False)])
             hosts.publish_definitions(name, component.version, objects[name])

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.sources.components import load_components
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.versions import NODEBAKE_VERSION
@@ -69,6 +70,8 @@ def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
 def bake_previous_release(bake: Baker) -> None:
     """Build that release's own cluster file, so that renaming a key in today's copy cannot hide an incompatibility."""
     text = previous_release.read("tests/lab/clusters/lifecycle.yaml")
+    # Release 0.2 does not know `released`, so with release hosts the first update would also bring a new containerd.
+    text = merged(text, f"versions: {{containerd: {load_components()['containerd'].version}}}")
     bake.write("lifecycle").write_text(merged(text, access()))
     with previous_release.installed(bake.project):
         bake.run("lifecycle", "accept=securityIndex")  # 0.2.0 refuses a lagging mirror

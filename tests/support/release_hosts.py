@@ -202,7 +202,8 @@ class ReleaseHosts:
     def pin(self, path: Path) -> None:
         """Replace upstream's digests in a copy of components.yaml by those of the published files."""
         pinned: dict[str, str] = {}
-        for component in load_components(path).values():
+        for entry in load_components(path).values():
+            component = entry.released or entry
             release = component.release
             if isinstance(release.sha256, str):
                 pinned[str(parse(component.fill(str(release.image), file=component.name)))] = release.sha256

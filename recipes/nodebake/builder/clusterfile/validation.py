@@ -171,6 +171,7 @@ class _Rules:
             "nodes": tuple([machine.node for machine in machines]),
             "kubernetes_version": spec.kubernetes.version,
             "versions": tuple(sorted(spec.versions.items())),
+            "released": (),
             "operating_system": spec.operating_system.type,
             "extra_packages": [name for name in spec.operating_system.extra_packages if not name.endswith(".deb")],
             "local_packages": local,

@@ -6,6 +6,7 @@ import atexit
 import os
 import re
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,7 +20,8 @@ from nodebake.builder.model.history import ID_DIGITS
 from nodebake.builder.site import lock_file, ownership, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
-from nodebake.builder.site.shared_cache import DOWNLOADS
+from nodebake.builder.site.shared_cache import DOWNLOADS, link_shared_cache
+from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import for_this_terminal
@@ -68,6 +70,7 @@ def read_build(*, default: Path) -> Build:
     site_version.check(file, accepted)  # first, because a newer cluster file may have keys that are unknown here
     cluster = validation.load(file, now=now)
     store_dir = Path(argument("secrets") or store.default_directory(file))
+    link_shared_cache()
     host = BuildHost(
         build=BUILD.absolute(),
         mirror=argument("mirror"),
@@ -77,6 +80,8 @@ def read_build(*, default: Path) -> Build:
         choices=lock_file.beside(file),
         accepted=accepted,
     )
+    with suppress(BakeError):  # only the commands that need the lock file report a damaged one
+        cluster = with_sources(cluster, host)
     atexit.register(_return_to_user, store_dir, file)
     return Build(
         cluster,

@@ -17,7 +17,6 @@ from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.completion import complete
 from nodebake.builder.commands.parser import Parser
 from nodebake.builder.commands.result import ExitCode, Result, error_document, single_errors
-from nodebake.builder.site.shared_cache import link_shared_cache
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.installation import PROJECT
@@ -80,6 +79,5 @@ def load_site(defaults: Mapping[str, str]) -> dict[str, Any]:
     """
     words = [f"{name}={value}" for name, value in defaults.items() if name not in command_line.options]
     command_line.options |= Parser("doit", table.ARGUMENTS).read(words)
-    link_shared_cache()
     names = graph.load(PROJECT / "dodo.py")
     return {name: value for name, value in names.items() if name.startswith(("task_", "DOIT_CONFIG", "build"))}

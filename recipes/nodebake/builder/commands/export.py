@@ -15,7 +15,7 @@ from nodebake.builder.checks import advisories, named_images
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site import secret_files
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import binaries, charts, export_file, host_requirements, images, wheels
+from nodebake.builder.sources import binaries, charts, export_file, images, wheels
 from nodebake.builder.sources.build_host import IMPORTED, BuildHost
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.debian.versions import security_status
@@ -40,7 +40,7 @@ def write_export(build: Build) -> None:
     if host.imported:
         remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
         raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
-    host_requirements.check(build.cluster, host)
+    build.examine_host()
     path = host.build / f"{build.cluster.name}-export.tar"
     with host.cache.temporary_folder() as folder:
         files = {export_file.DOWNLOADS + file.name: file for file in _downloads(build)}

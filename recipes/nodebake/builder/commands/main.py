@@ -18,6 +18,7 @@ from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
 from nodebake.builder.site.context import Build
+from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol.rotation import KINDS
 
@@ -34,7 +35,7 @@ def info(build: Build, names: Sequence[str]) -> Result:
 def diff(build: Build, file: str | None) -> Result:
     """Describe what would change on the machines, since the last build or since another cluster file."""
     build = replace(build, generates=False)
-    old_cluster = validation.load(Path(file), now=build.now) if file else None
+    old_cluster = with_sources(validation.load(Path(file), now=build.now), build.host) if file else None
     result = describe(build, old_cluster)
     try:
         if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render

@@ -396,6 +396,7 @@ class Cluster:
     settings: Settings = field(default_factory=Settings)
     kubernetes_version: str | None = None  # such as "v1.36.8"; None: the version in components.yaml
     versions: tuple[tuple[str, str], ...] = ()  # another component, and the version that replaces its default
+    released: tuple[str, ...] = ()  # components whose default is `released` in components.yaml: see with_sources()
     monitoring_namespace: str | None = None  # where Prometheus runs; None: the machines serve no metrics
     log_collector: LogCollector | None = None
     download_hosts: tuple[DownloadHost, ...] = ()

@@ -17,7 +17,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.site.fingerprint import source_code
 from nodebake.builder.site.ownership import NO_HISTORY, Ownership
 from nodebake.builder.site.paths import Paths
-from nodebake.builder.sources import records
+from nodebake.builder.sources import binaries, host_requirements, records
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
@@ -87,6 +87,11 @@ class Build:
             creating=self._create,
             opening=self.check_store,
         )
+
+    def examine_host(self) -> None:
+        """Check the build host's programs, and settle the default versions, which depend on what the host can reach."""
+        host_requirements.check(self.cluster, self.host)
+        self.cluster = binaries.with_sources(self.cluster, self.host, probe=True)
 
     def check_store(self, summary: store.Summary) -> None:
         """Raise BakeError unless the cluster's ID and history vouch for a secret store."""

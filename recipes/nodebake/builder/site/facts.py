@@ -32,7 +32,7 @@ from nodebake.protocol.versions import NODEBAKE_VERSION
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
 BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
-_NOT_SETTINGS = ("nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
+_NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
 _COMPONENT_TOPICS = {components.Category.PROGRAM: Topic.PROGRAMS, components.Category.IMAGE: Topic.IMAGES}
 Conceal = Callable[[object], str]
 

@@ -1,4 +1,4 @@
-"""Obtain the files of each component: upstream's release binaries, or the same version built from Go modules."""
+"""Obtain the files of each component: upstream's release binaries, or binaries built from Go modules."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import subprocess
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, get_args
 
 import yaml
 
-from nodebake.builder.model.cluster import Arch, Source
+from nodebake.builder.model.cluster import Arch, Cluster, Source
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.components import Component
+from nodebake.builder.sources.components import Component, load_components, used_components
 from nodebake.builder.sources.golang import (
     COMPILER_FLAGS,
     Build,
@@ -45,7 +45,7 @@ from nodebake.builder.util.workers import CORES
 
 MODULES = Path(__file__).parent / "modules"
 PINS = MODULES / "pins.yaml"
-SECONDS_PER_PACKAGE = 0.3  # on one core; measured: the sample's components take 18 minutes on 2 idle cores
+SECONDS_PER_PACKAGE = 0.45  # on one core; between the 0.3 and 0.5 s that a fast and a slow host took for the sample
 
 HeadersDirectory = Path | Callable[[], Path] | None
 Pins = Mapping[str, Mapping[str, Mapping[str, Mapping[str, str]]]]  # see load_pins()
@@ -132,6 +132,23 @@ def source_of(component: Component, arch: Arch, build_host: BuildHost) -> Source
     if component.modules is None:  # a whole image
         return build_host.source or build_host.choices.get("images", f"{component.name} {arch}")
     return _Target(component, arch, build_host).source
+
+
+def with_sources(cluster: Cluster, build_host: BuildHost, *, probe: bool = False) -> Cluster:
+    """Return the cluster with the default versions of the sources that its components come from.
+
+    Args:
+        probe: Ask the release hosts if no source is chosen yet. Otherwise assume that they are reachable.
+    """
+    released = []
+    for name, component in load_components().items():
+        if component.released and name in used_components(cluster):
+            source = source_of(component, cluster.control_planes[0].arch, build_host)
+            if source is None and probe and not build_host.imported and releases.is_cut_off(build_host):
+                source = "modules"
+            if source != "modules":
+                released.append(name)
+    return replace(cluster, released=tuple(released))
 
 
 def _build_all(builds: Sequence[_ModuleBuild], build_host: BuildHost) -> Iterator[tuple[str, list[Fetched]]]:
@@ -349,10 +366,13 @@ class _ModuleBuild:
         self._generated: dict[str, str] = {}  # go.mod and go.sum of a version that is not pinned: name -> content
 
     def from_cache(self) -> list[Fetched] | None:
-        """Return the pinned files if the cache has them from an earlier build. Otherwise return None."""
-        if self._pins and self._target.from_cache(self._pins, self._identity):
-            return self._keep(self._pins)
-        return None
+        """Return the pinned files, or without pins those that this user has compiled. None if they are not cached."""
+        digests = self._pins or {
+            name: path.name
+            for name in self.component.files
+            if (path := self._build_host.cache.find_derived([self._target.inputs, self._identity, name]))
+        }
+        return self._keep(digests) if self._target.from_cache(digests, self._identity) else None
 
     def find_packages(self, downloaded: Callable[[], None]) -> set[str]:
         """Download and check the modules. Return the packages to compile."""
@@ -392,8 +412,8 @@ class _ModuleBuild:
             with self._module() as module:
                 digests = _compile(self.component, module, self._toolchain, self._build_host, compiled)
         if self._pins is None:
-            text = 'some compiled binaries have no pinned digests for this toolchain; manifests say "not pinned"'
-            progress.warn(BakeWarning("not-pinned", text))
+            for name, digest in digests.items():
+                self._build_host.cache.note_derived([self._target.inputs, identity, name], digest)
         elif changed := _changed_files(digests, self._pins):
             raise BakeError(
                 f"cannot use {title}: {changed}, built with {identity}, does not have the pinned SHA-256",
@@ -406,6 +426,11 @@ class _ModuleBuild:
         """Lock the files. Raises BakeError if the lock file has other ones, unless `source=modules` replaces those."""
         title = self._target.title
         identity = self._identity
+        # Each update of the C library makes another toolchain, so the warning depends only on the version of Go.
+        with_same_go = [name for name in load_pins() if name.split()[0] == self._toolchain.go.version]
+        if not any(map(self._target.pins, with_same_go)):
+            text = 'some compiled binaries have no pinned digests for this toolchain; manifests say "not pinned"'
+            self._build_host.progress.warn(BakeWarning("not-pinned", text))
         earlier = self._target.remembered_digests("modules")
         if earlier and (changed := _changed_files(digests, earlier)):
             previous = self._target.remembered["toolchain"]
@@ -439,6 +464,7 @@ def _inputs(component: Component, arch: Arch) -> str:
     definition = asdict(component)
     del definition["release"]["checksums"]  # it only says where the digests are
     del definition["is_pinned"]  # the version shows it
+    del definition["released"]  # another version
     del definition["cluster_file"]  # only for messages
     del definition["definitions"]  # not part of any program
     digest = hashlib.sha256(json.dumps([definition, arch, COMPILER_FLAGS], sort_keys=True).encode())

@@ -88,13 +88,20 @@ class Cache:
             inputs: Everything that decides the file's bytes, as a JSON value.
             build: Adds the file to the cache, and returns its path.
         """
-        note = self.root / "derived" / _mac(inputs)
-        sha256, _, mac = (note.read_text("ascii", "ignore") if note.exists() else "").partition(" ")
-        path = self.find(sha256) if hmac.compare_digest(mac, _mac(inputs, sha256)) else None
+        path = self.find_derived(inputs)
         if path is None:
             path = build()
-            atomic.write(note, f"{path.name} {_mac(inputs, path.name)}".encode())
+            self.note_derived(inputs, path.name)
         return path
+
+    def find_derived(self, inputs: object) -> Path | None:
+        """Return the file that note_derived() has recorded for this user, or None. See derived()."""
+        note = self.root / "derived" / _mac(inputs)
+        sha256, _, mac = (note.read_text("ascii", "ignore") if note.exists() else "").partition(" ")
+        return self.find(sha256) if hmac.compare_digest(mac, _mac(inputs, sha256)) else None
+
+    def note_derived(self, inputs: object, sha256: str) -> None:
+        atomic.write(self.root / "derived" / _mac(inputs), f"{sha256} {_mac(inputs, sha256)}".encode())
 
     def reject(self, path: Path, name: str) -> Path:
         """Move a damaged or wrong file to root/rejected, where the operator can examine it. Return its new path."""

@@ -82,13 +82,16 @@ class Component:
     release: Release
     modules: GoModules | None = None
     definitions: Definitions | None = None
-    is_pinned: bool = True  # False: the version is not that of components.yaml, and has no go.sum
+    is_pinned: bool = True  # False: modules/ has no go.sum for this version
     cluster_file: Path | None = None  # the file that has chosen a version which is not pinned
+    released: Component | None = None  # a later patch release, which is the default if the component is downloaded
 
     def at(self, version: str | None, cluster_file: Path | None = None) -> Component:
-        """Return the component in another version, whose digests are all "". None stands for the same version."""
+        """Return the component in another version, with "" for unknown digests. None stands for the same version."""
         if version is None or version == self.version:
             return self
+        if self.released and version == self.released.version:
+            return self.released
         pinned = self.release.sha256
         unknown = "" if isinstance(pinned, str) else {arch: dict.fromkeys(pinned[arch], "") for arch in pinned}
         return replace(
@@ -98,6 +101,7 @@ class Component:
             definitions=self.definitions and self.definitions.at(version),
             is_pinned=False,
             cluster_file=cluster_file,
+            released=None,
         )
 
     @property
@@ -134,7 +138,11 @@ def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
 def components_of(cluster: Cluster) -> dict[str, Component]:
     """Return all components as load_components() does, in the cluster's versions."""
     versions = {"kubernetes": cluster.kubernetes_version, "etcd": cluster.kubernetes.etcd, **dict(cluster.versions)}
-    return {name: component.at(versions.get(name), cluster.file) for name, component in load_components().items()}
+    components = {}
+    for name, component in load_components().items():
+        default = component.released if component.released and name in cluster.released else component
+        components[name] = component.at(versions.get(name) or default.version, cluster.file)
+    return components
 
 
 def used_components(cluster: Cluster) -> dict[str, Component]:
@@ -168,7 +176,7 @@ def _component(name: str, entry: Mapping[str, Any]) -> Component:
             modules[key] = {file: tuple(words) for file, words in modules.get(key, {}).items()}
     if entry["install"] not in get_args(Install):
         raise TypeError(f"{name}: install must be one of {', '.join(get_args(Install))}")
-    return Component(
+    component = Component(
         name=name,
         version=entry["version"],
         install=entry["install"],
@@ -176,3 +184,7 @@ def _component(name: str, entry: Mapping[str, Any]) -> Component:
         modules=GoModules(**modules) if modules is not None else None,
         definitions=Definitions(**entry["definitions"]) if "definitions" in entry else None,
     )
+    if "released" not in entry:
+        return component
+    released = replace(component, version=entry["released"], is_pinned=False)  # the digests are those of this version
+    return replace(released.at(component.version), is_pinned=True, released=released)

@@ -1,6 +1,7 @@
-# All components: version, place on the machines, and two sources for the same version.
+# All components: version, place on the machines, and two sources.
 #
 # version    upstream's version
+# released   a later patch release, which replaces version for downloads. The digests in release are then for this one.
 # install    bin or cni: directories below /opt/nodebake/current. image: each file becomes a container image.
 # release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules.
 #   url        the file itself, or an archive if there is a member
@@ -9,10 +10,11 @@
 #   sha256     for each architecture, the SHA-256 of the download or of each file; for an image, that of its index.
 #              If a digest is "" or missing, the first download locks upstream's checksum or the digest of the tag.
 #   checksums  URL of upstream's list of SHA-256 digests, relative to url. For versions without digests.
-# modules    Go modules to build the same version from, with modules/<component>/go.mod and go.sum. Nodebake uses them if
+# modules    Go modules to build the version from, with modules/<component>/go.mod and go.sum. Nodebake uses them if
 #            no release host is reachable, or if `doit source=modules` requires it.
 #   packages   the main package of each file. For a component with one file, modules/<component>/<file>.go can replace it.
-#   tags       build tags of upstream's release; more_tags adds tags for single files
+#   tags       build tags of upstream's release; more_tags adds tags for single files. Components that share
+#              Kubernetes' libraries need its tags instead: see recipes/docs/reference/dependencies.md
 #   stamp      Go variables that the linker sets, so that programs report their version
 #   cgo        architectures for which a C compiler is needed
 #   headers    C library to compile and link with, such as libseccomp
@@ -56,7 +58,7 @@ kubernetes:
       kube-proxy: k8s.io/kubernetes/cmd/kube-proxy
       kubelet: k8s.io/kubernetes/cmd/kubelet
       kubectl: k8s.io/kubernetes/cmd/kubectl
-    tags: [selinux, notest, grpcnotrace]
+    tags: &kubernetes-tags [selinux, notest, grpcnotrace]
     stamp:
       k8s.io/client-go/pkg/version.gitVersion: "{version}"
       k8s.io/client-go/pkg/version.gitMajor: "{major}"
@@ -92,6 +94,7 @@ etcd:
 
 containerd:
   version: v2.3.8  # 2.3 has long-term support
+  released: v2.3.9  # one of its Go modules could not be downloaded
   install: bin
   release:
     url: https://github.com/containerd/containerd/releases/download/{version}/containerd-{number}-linux-{arch}.tar.gz

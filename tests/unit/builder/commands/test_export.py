@@ -37,6 +37,7 @@ def outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Build:
     digest = plant(build.host)
     LockEntry(build.host, "charts", "app").replace(digest)
     monkeypatch.setattr(export, "_downloads", lambda _: [build.host.cache.path(digest)])
+    monkeypatch.setattr("nodebake.builder.sources.releases.is_cut_off", lambda _: False)
     monkeypatch.setattr(wheels, "collect", lambda folder, _: (folder / f"{'long' * 30}.whl").write_text("wheel"))
     monkeypatch.setattr(wheels, "own_wheel", lambda: b"Nodebake")
     return build

@@ -1,0 +1,80 @@
+"""The default version of a component depends on its source."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nodebake.builder.checks import advisories
+from nodebake.builder.model.cluster import Source
+from nodebake.builder.model.versions import numbers
+from nodebake.builder.sources.binaries import with_sources
+from nodebake.builder.sources.components import COMPONENTS, load_components, versions_of
+from tests.support import samples
+from tests.support.release_hosts import CDNS, ReleaseHosts, hosts
+from tests.support.sources import new_run
+from tests.tools.missing_digests import missing_digests
+
+__all__ = ["hosts"]
+
+CONTAINERD = load_components()["containerd"]
+COMPILED = CONTAINERD.version
+RELEASED = (CONTAINERD.released or CONTAINERD).version
+
+
+@pytest.mark.parametrize(
+    ("argument", "locked", "version"),
+    [
+        ("modules", "release", COMPILED),
+        ("release", "modules", RELEASED),
+        (None, "modules", COMPILED),
+        (None, "release", RELEASED),
+    ],
+)
+def test_the_argument_or_the_lock_decides(
+    tmp_path: Path, argument: Source | None, locked: Source, version: str
+) -> None:
+    host = new_run(tmp_path, source=argument)
+    host.choices.remember("components", "containerd/amd64", {"source": locked, "toolchain": "", "files": {}})
+    cluster = with_sources(samples.ha(), host)
+    assert versions_of(cluster)["containerd"] == version
+    for chosen in (COMPILED, RELEASED):
+        assert versions_of(replace(cluster, versions=(("containerd", chosen),)))["containerd"] == chosen
+
+
+def test_only_a_first_build_asks_the_release_hosts(hosts: ReleaseHosts, tmp_path: Path) -> None:
+    cluster = with_sources(samples.ha(), new_run(tmp_path))
+    assert not hosts.requests
+    assert not list(advisories.warnings(cluster))
+    assert versions_of(with_sources(cluster, new_run(tmp_path), probe=True))["containerd"] == RELEASED
+    hosts.blocked = {*CDNS, "get.helm.sh"}
+    assert versions_of(with_sources(cluster, new_run(tmp_path), probe=True))["containerd"] == COMPILED
+
+
+def test_the_compiled_version_lags_only_by_patch_releases() -> None:
+    for component in load_components().values():
+        if component.released:
+            compiled = numbers(component.version)
+            assert compiled < numbers(component.released.version) < (compiled[0], compiled[1] + 1)
+
+
+def test_neither_version_gets_the_others_digests_or_modules(tmp_path: Path) -> None:
+    entry = yaml.safe_load(COMPONENTS.read_text())["coredns"]
+    (tmp_path / "c.yaml").write_text(yaml.safe_dump({"coredns": entry | {"released": "v9.9.9"}}))
+    compiled = load_components(tmp_path / "c.yaml")["coredns"]
+    released = compiled.at("v9.9.9")
+    assert compiled.is_pinned and compiled.release.sha256 == {"amd64": {"": ""}, "arm64": {"": ""}}
+    assert not released.is_pinned and released.release == load_components()["coredns"].release
+
+
+@pytest.mark.slow
+def test_each_missing_digest_is_found(hosts: ReleaseHosts, tmp_path: Path) -> None:
+    for name, component in load_components().items():
+        programs = {file: f"{file} {{arch}}".encode() for file in component.files}
+        hosts.publish(name, (component.released or component).version, programs)
+    digests = dict(missing_digests(new_run(tmp_path)))
+    images = load_components()["metallb"].files  # components.yaml has no place for their digests
+    assert len(set(digests.values())) == COMPONENTS.read_text().count(': ""') + len(images)
