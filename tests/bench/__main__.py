@@ -7,11 +7,12 @@ import platform
 import subprocess
 
 from nodebake.builder.util.workers import CORES
-from tests.bench import boot, build, bundles, flood, rollout, scale, updates
+from tests.bench import boot, build, bundles, first_build, flood, rollout, scale, updates
 from tests.conftest import ROOT
 
 # Name -> the module, and the optional number that its main() takes
 BENCHMARKS = {
+    "first-build": (first_build, None),
     "build": (build, "rounds"),
     "scale": (scale, None),
     "boot": (boot, "rounds"),

@@ -29,6 +29,8 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.progress import Lines, counter
 from nodebake.builder.util.statefile import StateFile
+from tests.support.cache import TEST_CACHE
+from tests.tools.shared_libraries import aligned_files
 
 COMMAND = "python -m tests.tools.bump"
 
@@ -41,7 +43,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         choices = StateFile(Path(folder, "lock"))
-        host = BuildHost(build=PROJECT / "build", progress=Lines(), choices=choices, mirror=options.mirror)
+        host = BuildHost(build=TEST_CACHE, progress=Lines(), choices=choices, mirror=options.mirror)
         try:
             for remaining_task in change_version(options.component, options.version, host):
                 print(f"- {remaining_task}")
@@ -52,7 +54,7 @@ def main() -> None:
 def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
     """Change every file that pins a component. Return a line for each task that remains.
 
-    If the component already has this version, only compile it for each architecture and pin the digests of its files.
+    If the component already has this version, align its shared libraries, compile it, and pin its files' digests.
 
     Raises:
         BakeError: If a part of the new version cannot be found. No file is changed then.
@@ -64,6 +66,8 @@ def change_version(name: str, version: str, host: BuildHost) -> Sequence[str]:
     if version == old.version:
         if old.modules is None:
             raise BakeError(f"cannot change the version of {name}: it is already {version}", where=COMPONENTS)
+        if aligned := aligned_files(name):
+            replace_files({**aligned, binaries.PINS: _without_pins(old)})
         replace_files({binaries.PINS: _with_new_pins(old, host)})
         return []
     if not re.fullmatch(rf"{'v' if old.version.startswith('v') else ''}\d+(\.\d+)+[\w.-]*", version):
@@ -129,6 +133,7 @@ def _with_digests(text: str, old: Component, version: str, digests: Sequence[str
     end = re.compile(r"^\S", re.MULTILINE).search(text, start.end())
     entry = text[start.start() : end.start() if end else None]
     new_entry = re.sub(rf'^(  version: "?){re.escape(old.version)}\b', rf"\g<1>{version}", entry, flags=re.MULTILINE)
+    new_entry = re.sub(r"\n  released: .*", "", new_entry)  # both sources have the new version
     remaining = iter(digests)
     new_entry = re.sub(r'(?<=: )([0-9a-f]{64}|"")', lambda _: next(remaining), new_entry)
     return text.replace(entry, new_entry)

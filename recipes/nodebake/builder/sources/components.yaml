@@ -191,6 +191,7 @@ coredns:
   modules:
     packages:
       coredns: github.com/coredns/coredns
+    tags: *kubernetes-tags
 
 cri-tools:
   version: v1.36.0  # the newest version that both sources have
@@ -205,6 +206,7 @@ cri-tools:
   modules:
     packages:
       crictl: sigs.k8s.io/cri-tools/cmd/crictl
+    tags: *kubernetes-tags
     stamp:
       sigs.k8s.io/cri-tools/pkg/version.Version: "{version}"
 
@@ -227,6 +229,7 @@ kube-network-policies:
   modules:
     packages:
       netpol: sigs.k8s.io/kube-network-policies/cmd
+    tags: *kubernetes-tags
     version_arguments:
       netpol: []
 
@@ -239,6 +242,7 @@ metrics-server:
   modules:
     packages:
       metrics-server: sigs.k8s.io/metrics-server/cmd/metrics-server
+    tags: *kubernetes-tags
     stamp:
       k8s.io/client-go/pkg/version.gitVersion: "{version}"
 
@@ -252,6 +256,7 @@ local-path-provisioner:
   modules:
     packages:
       local-path-provisioner: github.com/rancher/local-path-provisioner
+    tags: *kubernetes-tags
     stamp:
       main.VERSION: "{version}"
 

@@ -34,9 +34,9 @@ go1.26.8:
       containerd-shim-runc-v2: 3b28752c8e929b6625041f510b48015ad03f6a984bf6b15f2a59cfce69ff8ae6
       ctr: bd386867be99fc78e4948aebc5dafab420e2b86abc19c64093fc33abc71feaf8
     coredns v1.14.7:
-      coredns: 0e39c5b61ab8ff26863c82e0a3206e2b73fb92b0cbfd2cd5459634cc6336b841
+      coredns: d3e9723504ac289778dfa981415ecd29cb47f4bf71d54b2f88da80133f5a7ad5
     cri-tools v1.36.0:
-      crictl: d3338fa3a3c03d38e0969d4186e0285f3e57ec7b94edf6360365c4eef9a7f821
+      crictl: b9c7a2d1cac158654b43e9a9f02c4c8bf49a82cedd734a154b9066e62915c6e4
     etcd v3.7.5:
       etcd: 740939f333fb99c7a3107bb45b94de628ac3aac2a46d444a795195fcf4ecd747
       etcdctl: 52ac27a7d9898a4d20011ec23daa7f896d97924e950acc641a26be39b99bd7ea
@@ -44,7 +44,7 @@ go1.26.8:
     helm v4.3.3:
       helm: d520e656bcfb6c359afe63b6871b3517dd9b6dcf32a23e814158abf24fbb0af9
     kube-network-policies v0.8.0:
-      netpol: 2dc5921be4ac87c5b88cc1ef1f9e98df00592756ef4045f7cb9511c94de4c4ec
+      netpol: 7f1b4696dad3d0ce7884606936f5297b66934c0e6c4f0a0216c7fd23d6cbb57c
     kubernetes v1.37.3:
       kube-apiserver: 36a70cf783245f2095cfbf136b0b4ae86659772e34d5bcc4a270599bc61bd0ce
       kube-controller-manager: d72fce14da1d8dc15aabb91a42ad3e7e5132e529d7aa628ce3df46c2a51463bc
@@ -53,12 +53,12 @@ go1.26.8:
       kubectl: 20a0a871d5a01a50ccc082d5d72ef42c210cb7ef3e8c3e303ab89cb26dffc06c
       kubelet: b996ddb768f21cfbc334c936d09f1e16e409ea76aa2370c0edec98aebf6ee835
     local-path-provisioner v0.0.37:
-      local-path-provisioner: 9d09fda9bb33f763a946054ba39abd2925a28a268e63d7df4ef209b6eea89e7d
+      local-path-provisioner: 7a289e1ba3149067d28bc849a6e24976bea217d3fa93487f5a73a8f77ddab6a2
     metallb v0.16.2:
       metallb-controller: 920dbf01153fc3d0de911bf31bf6f08af86977c67e9bd573d987c73881896c33
       metallb-speaker: 16a32b529f55b8e93743bf0be42fd26c7df19b1201c727f08e222707b4418bfe
     metrics-server v0.8.1:
-      metrics-server: 53bb02d61ddcd7d758176faa45e6c17e61e469de15424706472cc223e84b5fdc
+      metrics-server: 901228d1522a9f62e40d0663de2d83cb78f6034407e5d2c3766b771f580d207f
     traefik v3.6.25:
       traefik: 5b9d5e76be58f855c612d1491fa326dee5385148ca5a00547259eaf665da9dc7
   arm64:
@@ -85,10 +85,6 @@ go1.26.8:
       containerd: bee632c95d76cf04564dfa65b63be7ddcd619d613c79f50b0f0ee98f79d61b2e
       containerd-shim-runc-v2: 8fe6f9d49b220088b3b7c244ae371a4f61d9354eef84d000e423101d4905b456
       ctr: d4bd086a68ff57f543e1a5e98d8a9065c73781590e8fe2f77adfd1e66cd8e2f0
-    coredns v1.14.7:
-      coredns: 70b78d5f3b8f708a39ec8b320d0201764c2546235d5b65e86c41148b364c9fca
-    cri-tools v1.36.0:
-      crictl: c033ea267b7a17eb0500fff8598d496005eccf016033eea4d6f15fbbc71dcb75
     etcd v3.7.5:
       etcd: ba0185abc3c73dd1c44d15fa1bbcfed91e4541ea33b2e28ab8ebb5b198683ab6
       etcdctl: b02f48eac51982160ebe00dd36486f587bdd7c7f336226cf2c027f3a4fba590c
@@ -97,8 +93,6 @@ go1.26.8:
       flanneld: 04b5f96ec33e5035a91cc07a84d6da69795e3b28f5834c913cf0f93be9114327
     helm v4.3.3:
       helm: e7208ebfc28d34f47e9f54806805d8c24e21b1683b71dabb249b5a5afa8a5c79
-    kube-network-policies v0.8.0:
-      netpol: 046abbf9376d064ece5f8405f8ad143fa16f9cad2b6e007a34a21f55b7a16942
     kubernetes v1.37.3:
       kube-apiserver: 741b108813ee0725f576e9c588ba13fdb4a78882701fb6e21a27ec3dd896dbe0
       kube-controller-manager: e6a8d7f96a4678480adb02e3532d9456846e45487a7bc6454612fd50b4009543
@@ -106,13 +100,9 @@ go1.26.8:
       kube-scheduler: c975835a48f9caa59dcf72eca5680c7e9b64cd0ff86317a80e7c39ebc6e78b39
       kubectl: e1aa1d0e1d6f0ec3afe364e747141226779cb03662f7b7d2b121a191abb81091
       kubelet: 52f6bada31b4f0a75565e535684be1bb1dfcfdc45db5335ce874c580be28fae4
-    local-path-provisioner v0.0.37:
-      local-path-provisioner: a3609bb8db3a6989c73cd234192731a25bc16b550d3698f04d9bb5fd36ae4c35
     metallb v0.16.2:
       metallb-controller: 23d8e7d741e58ad6b655e3ece4ce022a0fe22b845df083c63ddb748c81b3d31b
       metallb-speaker: 913db15ab1f1a4bc81b73e0c082f176101bf4c4febb114648ac1387b85f0d411
-    metrics-server v0.8.1:
-      metrics-server: 386ee278097b8c1e12304869857b54f934e222fc4110723004695656ac40c166
     traefik v3.6.25:
       traefik: ecd42d5629d2d1afe900ba73e9bbefbcb7e5ba78ff0cc664be2937ffe26d6d9e
 
@@ -147,8 +137,6 @@ go1.27.3:
       tuning: 67e76dd73f1ca2f375febb8f48a84ea7d748cb3bfecb309f7692595e4476e9ab
       vlan: 6c8bdaab05185d3381abf7b0c0bec54bf38a978620eaec3b9d917573e3e904ab
       vrf: 5f5247873416b9af256eb18f631876fbaafd74571efe1d8875671525385b44cc
-    cri-tools v1.36.0:
-      crictl: e45b892abb4ada86f9ee2cb3900cc47aa25dcb19c929228fb748e34e9629110f
 
 go1.27.3 gcc 12.2.0 (9dea8d35b853):
   amd64:
@@ -159,3 +147,8 @@ go1.26.8 gcc 12.2.0 (929fdbf5370c) libseccomp 2.6.0 (024c01f4d9ce):
   amd64:
     runc v1.5.4:
       runc: 9151e45c84deb7e824aad760adc4cd112850331b05fb19231adf43830e4821d6
+
+go1.26.8 gcc 12.2.0 (9dea8d35b853) libseccomp 2.6.0 (024c01f4d9ce):
+  amd64:
+    runc v1.5.4:
+      runc: 2f2c704084197b57fc61f4ba07d11a73ff11e427b1d094841f7f3b9142845cec
