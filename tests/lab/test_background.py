@@ -269,7 +269,7 @@ def test_the_updated_sample_survives_forced_reboots_of_all_machines(sample: Tria
     """After an update and under a write load, reboot all six machines at once, three times. No write may be lost."""
     build = sample.folder.parent
     machines = [node.name for node in samples.ha().nodes]
-    edit(sample.project.clusters / "ha.yaml", "kubelet: {maxPods: 100}")
+    edit(sample.project.clusters / "ha.yaml", "kubelet: {maxPods: 90}")
     Project(sample.project.root).doit("update", "since=1", sample.cluster)
     wait_healthy(sample, machines)
     with last_bundle(build).open("rb") as bundle:
@@ -287,7 +287,7 @@ def test_the_updated_sample_survives_forced_reboots_of_all_machines(sample: Tria
                 report(f"healthy after {time.monotonic() - started:.0f} s, with {check_writes(sample, writes)} writes")
         finally:
             writer.kill()
-    assert sample.kubectl("get", "nodes", "-o", "jsonpath={..capacity.pods}").split() == ["100"] * len(machines)
+    assert sample.kubectl("get", "nodes", "-o", "jsonpath={..capacity.pods}").split() == ["90"] * len(machines)
 
 
 def force_reboots(lab: Trial, machines: list[str]) -> None:
