@@ -6,6 +6,7 @@ import base64
 import gzip
 import itertools
 import json
+import os
 import random
 import re
 import signal
@@ -979,7 +980,9 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
         assert len(asked) < 60 and {plane.outcome(name)[0] for name in asked} <= {"Denied"}
         plane.ask("waits", kubelets_request(plane, "worker-3", KEY), token=plane.bearer("worker-3"))
         assert plane.outcome("waits")[0] == "Approved"
-        running.process.send_signal(signal.SIGTERM)
+        # After the SIGSTOP of a forced reboot, any thread may receive the signal. Linux prefers the one that is named.
+        threads = [int(task.name) for task in Path(f"/proc/{running.process.pid}/task").iterdir()]
+        os.kill(threads[1], signal.SIGTERM)
         assert running.process.wait(60) == 0
     plane.ask("too-late", kubelets_request(plane, "worker-2", KEY), token=plane.bearer("worker-2"))
     plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-4'].id}")

@@ -150,7 +150,9 @@ class Controller:
         self._wait_for_api_server()
         _start_thread("object applier", self._applier.run)
         # On a new API server, the controller has no permissions until its first objects are applied.
-        self._applier.authorized.wait()
+        # Never wait without a limit here: only this thread runs signal handlers, but any thread may receive a signal.
+        while not self._applier.authorized.wait(1):
+            pass
         _start_thread("inventory informer", self._record.run)
         _start_thread("revocations", partial(self._revocations.run, lambda: self._latest_record, self._queue_all))
         _start_thread("Node informer", self._nodes.run)
@@ -165,7 +167,7 @@ class Controller:
         _start_thread("Event quota", partial(self._event_quota.run, [self._events]))
         _start_thread("chart installer", self._charts.run)
         while True:
-            signal.pause()
+            time.sleep(1)
 
     def stop(self) -> None:
         """Clean up before the program ends."""
