@@ -24,7 +24,6 @@ _COMPONENTS = (
     "overlays/initrd",
     "overlays/os",
     "overlays/os.yaml",
-    "overlays/packages.yaml",
     "recipes/nodebake/builder/artifacts/operating_system/boot_mirror.py",
     "recipes/nodebake/builder/sources/components.yaml",
     "recipes/nodebake/builder/sources/go-licenses.yaml",

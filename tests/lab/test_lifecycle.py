@@ -93,7 +93,7 @@ def update(site: Site) -> None:
     change_payloads(site.project)
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, site.project, "kubelet: {maxPods: 90}"))
-    assert int(plane.run("stat", "--format=%s", bundle).stdout) < 3e6, "the bundle has only the changed layers"
+    assert int(plane.run("stat", "--format=%s", bundle).stdout) < 40e6, "no unchanged layer of Kubernetes is included"
 
     result = plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
 
