@@ -33,12 +33,12 @@ class Outcome(NamedTuple):
     listing: str
 
 
-def check(folder: Path, *archives: Path, more: str = "", keys: str = "") -> Outcome:
+def check(folder: Path, *archives: Path, more: str = "", keys: str = "", accept: str = "") -> Outcome:
     entries = [f"{{name: r{at}, namespace: app, chart: {archive}, {keys}}}" for at, archive in enumerate(archives)]
     file = Host(folder).file("c.yaml", f"{FILE}helmCharts: [{', '.join(entries)}]\n{more}\n")
     cluster = validation.load(file, now=NOW)
     by_chart = dict(zip(cluster.helm_charts, archives, strict=True))
-    result = charts.check(cluster, by_chart, upstream.helm(), Path(tempfile.mkdtemp(dir=folder)))
+    result = charts.check(cluster, by_chart, upstream.helm(), Path(tempfile.mkdtemp(dir=folder)), [accept])
     names = [image.name for images in result.images.values() for image in images if not image.exemption]
     return Outcome(names, result.warnings, result.describe_images())
 
@@ -107,6 +107,16 @@ def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a
     with pytest.raises(BakeError) as caught:
         check(tmp_path, second, more=more)
     assert "no CustomResourceDefinition defines Issuer" in str(caught.value)
+
+
+@pytest.mark.parametrize("condition", ["true", ".Release.IsUpgrade"])
+def test_a_claim_that_is_a_hook_needs_consent(tmp_path: Path, condition: str) -> None:
+    metadata = "{name: data, annotations: {helm.sh/hook: pre-upgrade}}"
+    claim = f"apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {metadata}\nspec: {{}}"
+    archive = package(tmp_path / "a.tgz", job("j", "app:1"), f"{{{{ if {condition} }}}}\n{claim}\n{{{{ end }}}}")
+    with pytest.raises(BakeError, match=r"(?s)PersistentVolumeClaim app/data: it is a hook.*accept=dataHooks"):
+        check(tmp_path, archive)
+    assert check(tmp_path, archive, accept="dataHooks").images
 
 
 def test_images_of_the_clusters_registries_are_left_to_the_machines(tmp_path: Path) -> None:

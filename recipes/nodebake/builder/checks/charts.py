@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -30,6 +30,7 @@ from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 from nodebake.builder.util.warnings import BakeWarning
 
 _TIMEOUT_S: Final = 300
+_DATA_HOOKS: Final = "dataHooks"  # for accept=
 
 
 class Examination(NamedTuple):
@@ -53,7 +54,9 @@ class Examination(NamedTuple):
         return printable("\n".join(lines))
 
 
-def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scratch: Path) -> Examination:
+def check(
+    cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scratch: Path, accepted: Collection[str] = ()
+) -> Examination:
     """Render and check all charts of a cluster.
 
     Args:
@@ -61,6 +64,7 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
         archives: The packaged chart or the directory for each entry of helmCharts.
         helm: The program for the build host's architecture. It need not be executable.
         scratch: An empty folder that only this user can read.
+        accepted: The values of `accept=`.
 
     Raises:
         BakeError: Helm cannot render a chart, or the cluster could not install the objects.
@@ -86,6 +90,8 @@ def check(cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scra
         upgraded = []
         with suppress(BakeError):  # for an upgrade, many charts must look up their passwords in the cluster
             upgraded = _read(chart, render(option="--is-upgrade"), cluster)
+        if _DATA_HOOKS not in accepted:
+            _refuse_data_hooks([*manifests, *upgraded])
         images[chart.title] = _images(chart, [*manifests, *upgraded], cluster)
         rendered += manifests
     _check_owners(operator_objects.read(cluster.extra_objects, cluster.kubernetes)[0], rendered)
@@ -108,9 +114,24 @@ def _check_owners(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> 
                 where=manifest.where,
                 remedy="remove the other object, or rename or disable the chart's object in the values",
             )
-        annotations = manifest.content["metadata"].get("annotations")
-        if not isinstance(annotations, dict) or "helm.sh/hook" not in annotations:
+        if not _is_hook(manifest):
             owners[title] = manifest.where
+
+
+def _refuse_data_hooks(manifests: Sequence[Manifest]) -> None:
+    """Raise BakeError for a hook that holds data. Helm deletes hooks despite helm.sh/resource-policy, except CRDs."""
+    for manifest in filter(_is_hook, manifests):
+        if re.fullmatch("Namespace|PersistentVolume(Claim)?|VolumeSnapshot(Content)?", manifest.content["kind"]):
+            raise BakeError(
+                f"cannot protect the data of {kinds.title(manifest.content)}: it is a hook, which Helm deletes",
+                where=manifest.where,
+                remedy=f"remove its annotation helm.sh/hook. If its data is disposable, add accept={_DATA_HOOKS}",
+            )
+
+
+def _is_hook(manifest: Manifest) -> bool:
+    annotations = manifest.content["metadata"].get("annotations")
+    return isinstance(annotations, dict) and "helm.sh/hook" in annotations
 
 
 def _stored_title(manifest: Manifest) -> str:

@@ -80,7 +80,7 @@ def _objects(build: Build, programs: Programs) -> Sequence[BakeWarning]:
         examination = charts.Examination({}, [*prerequisites.check(cluster), *effect.warnings(cluster)], [])
     elif HELM in programs and len(archives) == len(cluster.helm_charts):
         with build.host.cache.temporary_folder() as folder:
-            examination = charts.check(cluster, archives, programs[HELM], folder)
+            examination = charts.check(cluster, archives, programs[HELM], folder, build.host.accepted)
         build.host.progress.note(examination.describe_images())
     else:
         return ()

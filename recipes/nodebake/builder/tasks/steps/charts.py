@@ -64,7 +64,7 @@ def examine(build: Build) -> chart_checks.Examination:
     helm = native_programs(build, [HELM])[HELM]
     build.host.progress.note("Rendering the charts with Helm")
     with build.host.cache.temporary_folder() as folder:
-        examination = chart_checks.check(build.cluster, archives, helm, folder)
+        examination = chart_checks.check(build.cluster, archives, helm, folder, build.host.accepted)
     build.host.progress.note(examination.describe_images())
     for warning in examination.warnings:
         build.host.progress.warn(warning)
