@@ -218,6 +218,16 @@ def test_verify_knows_the_files_of_every_build(build: Build, tmp_path: Path) -> 
     assert verifier.verify(tmp_path / "second").endswith("intact; generation 2")
 
 
+def test_verify_refuses_the_files_of_a_discarded_generation(build: Build) -> None:
+    before = build.ownership.history()
+    build.ownership.change_history(lambda _: before.extended({"topic": {"name": "trial"}}), build.secrets)
+    (build.paths.folder / SEED).write_text("trial")
+    finish_with(build, SEED)
+    build.ownership.change_history(lambda _: before.extended({"topic": {"name": "real"}}), build.secrets)
+    with pytest.raises(BakeError, match="a generation that the history lacks"):
+        Verifier(build).verify(build.paths.folder / SEED)
+
+
 def test_verify_accepts_an_accompanying_list_only_with_the_clusters_signature(build: Build, tmp_path: Path) -> None:
     copy = hand_over(build.paths.folder, tmp_path / "copy")
     shutil.rmtree(build.paths.folder)

@@ -9,6 +9,7 @@ from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol.generation import Generation
 
 
 class Verifier:
@@ -19,7 +20,9 @@ class Verifier:
         self._build = build
         self._lists: set[Path] = set()
         self._known: dict[str, tuple[int, str]] = {}  # SHA-256 (hex) -> its last generation or 0, and its name
-        self._newest = build.ownership.history().newest.number
+        self._forked: set[str] = set()  # SHA-256 (hex) of the files of generations that the history lacks
+        self._history = build.ownership.history()
+        self._newest = self._history.newest.number
         for path in (build.paths.checksums[0], *build.paths.kept_checksums.glob("*")):
             self._read_list(path)
 
@@ -34,6 +37,12 @@ class Verifier:
             raise BakeError(f"cannot read this file: {error.strerror}", where=path, remedy=remedy) from error
         for folder in path.absolute().parents[:2]:  # files that were handed over come with their list
             self._read_list(folder / self._build.paths.checksums[0].name)
+        if digest in self._forked and digest not in self._known:
+            raise BakeError(
+                "cannot verify this file: it is from a generation that the history lacks, such as a discarded trial",
+                where=path,
+                remedy="do not hand it over. Build it again, or run git pull if it was built elsewhere",
+            )
         if digest not in self._known:
             raise BakeError(
                 "cannot verify this file: it was changed, or no known SHA256SUMS of this cluster lists it",
@@ -49,6 +58,9 @@ class Verifier:
             return
         self._lists.add(path)
         if manifest := handover.read(self._build, path):
-            number = int(manifest.fields.get("generation", "0").partition("-")[0])  # 0.2.0 names none
+            number, _, generation_id = manifest.fields.get("generation", "0").partition("-")  # 0.2.0 names none
+            if generation_id and not self._history.knows(Generation(int(number), generation_id)):
+                self._forked.update(digest for _, digest, _ in manifest.parts)
+                return
             for name, digest, _ in manifest.parts:
-                self._known[digest] = max((number, name), self._known.get(digest, (0, "")))
+                self._known[digest] = max((int(number), name), self._known.get(digest, (0, "")))
