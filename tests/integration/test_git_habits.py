@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import pyrage
@@ -122,6 +123,15 @@ def test_a_stash_can_be_popped_after_the_runbook_has_discarded_it(site: Site) ->
     assert site.follow(runbook.steps("undo-a-build")[1].commands).generation.number == 1
     site.shell("git stash pop")
     assert site.build() == trial
+
+
+def test_a_corrected_base_is_not_a_revert(site: Site) -> None:
+    installed = site.build(TRIAL)
+    build = site.open()
+    for since in (1, 2, 1):
+        build.ownership.change_history(partial(replace, since=since), build.secrets)
+        site.shell(COMMIT)
+    assert site.build() == installed
 
 
 def test_the_remedy_for_two_reverts_restores_the_newest_history_and_lock_file(site: Site) -> None:

@@ -15,6 +15,11 @@ def reverted_version(file: Path) -> str | None:
     return versions[-1] if len(versions) > 1 and object_id(file, file.parent) in versions[:-1] else None
 
 
+def content(version: str, repository: Path) -> bytes:
+    """Return the lines of the text file with this object ID."""
+    return "\n".join(_git(repository, "cat-file", "blob", version)).encode()
+
+
 def object_id(file: Path, repository: Path) -> str:
     """Return the ID that a file's content has in a repository, or ""."""
     return "".join(_git(repository, "hash-object", str(file.absolute())))

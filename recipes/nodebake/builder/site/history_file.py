@@ -48,7 +48,7 @@ def read(path: Path) -> SignedHistory | None:
         BakeError: The file cannot be read, has a merge conflict, or was edited.
     """
     try:
-        return _verified(path, path.read_bytes())
+        return parse(path, path.read_bytes())
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -58,7 +58,8 @@ def read(path: Path) -> SignedHistory | None:
 
 
 @lru_cache(maxsize=1)  # a build reads the same megabytes several times
-def _verified(path: Path, data: bytes) -> SignedHistory:
+def parse(path: Path, data: bytes) -> SignedHistory:
+    """Verify one version of the file at `path`. Raise BakeError if it has a merge conflict, or was edited."""
     lines = data.splitlines()  # git may have converted the line endings
     for number, line in enumerate(lines, 1):
         if line.startswith(b"<<<<<<<"):

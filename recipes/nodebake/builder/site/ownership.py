@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
@@ -122,7 +123,7 @@ class Ownership:
         """Refuse a history that lacks a build or a change of keys. Only the operator knows whether that was shipped."""
         files = [self.history_path, beside(self.cluster.file, ".lock"), self.store / ENCRYPTED]
         digests = [record.generation.digest for record in history.records]
-        if version := git_log.reverted_version(self.history_path):
+        if version := self._reverted_version(history):
             problem = "it was reverted, and lacks a build or a change of keys that this branch has committed"
             restore = f"run `{git_log.restore_command(files, version)}`, and build again"
         elif copy := self._newer_copy(history, summary):
@@ -144,6 +145,16 @@ class Ownership:
             f"  -> If it was only a trial, discard its media, and build with `accept={NO_HISTORY}`\n"
             "  -> With accept=, repeat any lost doit rekey or doit encrypt: recipes/docs/runbook/undo-a-build.md",
         )
+
+    def _reverted_version(self, history: History) -> str | None:
+        """Return git's ID of the history before a revert. A corrected `since=` also restores an earlier version."""
+        path = self.history_path
+        if version := git_log.reverted_version(path):
+            with suppress(BakeError):  # a version that cannot be read may have had a build
+                newer = history_file.parse(path, git_log.content(version, path.parent)).history
+                if replace(newer, since=history.since) == history:
+                    return None
+        return version
 
     @property
     def _history_copy(self) -> Path:
