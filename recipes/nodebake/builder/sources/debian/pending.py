@@ -46,10 +46,8 @@ def warn_about_fixes(cluster: Cluster, host: BuildHost, command: str) -> None:
     """Warn if the locked versions lack security fixes, or if that is unknown. `command` is "update" or "export"."""
     try:
         names = sorted({update.name for update in updates(cluster, host, security_only=True)})
-    except BakeError:
-        text = (
-            "cannot check for Debian's security fixes: no current index is available. For details, run: doit outdated"
-        )
+    except BakeError as error:
+        text = f"cannot check for Debian's security fixes: {error.problem}. For a remedy, run: doit outdated"
         host.progress.warn(BakeWarning("unchecked-security-fixes", text))
         return
     if names:
