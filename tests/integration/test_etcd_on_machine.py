@@ -122,9 +122,11 @@ def test_compaction_ends_when_etcd_reports_the_free_pages(binaries: Path, tmp_pa
 
 
 def test_members_are_defragmented_one_after_the_other(
-    binaries: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    binaries: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the leader's machine does this, and the leader is the last one."""
+    # Members commit in different batches. With this small quota, one file can be full while another is below 70%.
+    monkeypatch.setattr(etcd, "_NEARLY_FULL", 0.1)
     with members(tmp_path, binaries, 3) as clients:
         fill(clients[0])
         clients[0].call("kv/deleterange", {"key": KEY, "range_end": AFTER})
