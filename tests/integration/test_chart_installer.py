@@ -608,9 +608,43 @@ def test_a_rollback_by_an_administrator_keeps_a_claim_of_the_failed_revision(sta
     assert is_intact(stand, claim_path("back"))
 
 
-def test_the_plan_names_a_claim_that_is_an_upgrade_hook(stand: Stand, helm: Helm) -> None:
-    install(helm, "hooked", BLOCK_CLAIM + "  name: files\n  annotations: {helm.sh/hook: pre-upgrade}")
-    assert "MAY DELETE DATA: PersistentVolumeClaim files" in release_plan(stand, "hooked", is_upgrade=True)
+UPGRADE_HOOK = "annotations: {helm.sh/hook: 'pre-install,pre-upgrade'}"
+HOOKED_CLAIMS = {
+    "hooked": f"{BLOCK_CLAIM}  name: files\n  {UPGRADE_HOOK}",
+    "hooked-list": f"apiVersion: v1\nkind: List\nitems: [{CLAIM}]\nmetadata:\n  {UPGRADE_HOOK}",
+}
+
+
+@pytest.mark.parametrize("style", HOOKED_CLAIMS)
+def test_the_plan_names_a_claim_that_is_an_upgrade_hook(stand: Stand, helm: Helm, style: str) -> None:
+    install(helm, style, HOOKED_CLAIMS[style])
+    assert f"MAY DELETE DATA: PersistentVolumeClaim {style}/files" in release_plan(stand, style, is_upgrade=True)
+
+
+def test_a_claim_that_was_a_hook_is_adopted_with_helms_label_and_annotations(stand: Stand, helm: Helm) -> None:
+    install(helm, "unhooked", HOOKED_CLAIMS["hooked"])
+    annotations = {"meta.helm.sh/release-name": "app", "meta.helm.sh/release-namespace": "unhooked"}
+    metadata = {"labels": {"app.kubernetes.io/managed-by": "Helm"}, "annotations": annotations}
+    stand.admin.call("PATCH", claim_path("unhooked"), {"metadata": metadata}, kind=MERGE)
+    install(helm, "unhooked", CLAIM)
+    assert is_intact(stand, claim_path("unhooked"))
+
+
+def test_an_upgrade_waits_while_one_of_its_hooks_owns_a_claim(stand: Stand, helm: Helm) -> None:
+    hook = f"apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: database\n  {UPGRADE_HOOK}"
+    path = "/api/v1/namespaces/owned/configmaps/database"
+    install(helm, "owned", hook, CLAIM)
+    uid = stand.admin.call("GET", path)["metadata"]["uid"]
+    owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "database", "uid": uid}
+    stand.admin.call("PATCH", claim_path("owned"), {"metadata": {"ownerReferences": [owner]}}, kind=MERGE)
+    with pytest.raises(HelmError, match="kubectl delete --namespace=owned configmap database --cascade=orphan"):
+        install(helm, "owned", hook, CLAIM)
+    assert stand.admin.call("GET", path)["metadata"]["uid"] == uid
+    assert "ConfigMap owned/database" in release_plan(stand, "owned", is_upgrade=True)
+
+    stand.admin.call("PATCH", claim_path("owned"), {"metadata": {"ownerReferences": None}}, kind=MERGE)
+    install(helm, "owned", hook, CLAIM)
+    assert statuses(stand, "owned") == ["superseded", "deployed"]
 
 
 def test_an_unparsable_manifest_stops_its_release_and_the_remedy_keeps_a_claim(stand: Stand, helm: Helm) -> None:

@@ -15,6 +15,7 @@ from ..controller import data_objects, object_record, prune, stored_consent
 from ..controller.charts import kept_data, ledger, releases
 from ..controller.charts.stored_release import StoredRelease
 from ..controller.data_objects import DataObjects
+from ..controller.inventory import title
 from ..etcd.member import removal
 from ..host.log import printable
 from ..host.system import System
@@ -90,14 +91,14 @@ class RemovalPlan:
         return DataObjects(self._api)
 
     def _add_upgrade(self, name: str, release: StoredRelease) -> None:
-        hooks = ", ".join(filter(data_objects.holds_data, release.hooks("upgrade")))
+        hooks = ", ".join(kept_data.reasons(self._data, release.hooks("upgrade")))
         detail = f". It recreates hooks, and MAY DELETE DATA: {hooks}" if hooks else ""
         self._add_line(f"upgraded: {name}. Helm deletes what the chart no longer renders, except data{detail}")
 
     def _add_uninstallation(self, name: str, release: StoredRelease) -> None:
-        hooks = ", ".join(release.hooks("delete"))
+        hooks = ", ".join(map(title, release.hooks("delete")))
         self._announce(name, detail=f". Its delete hooks run, and MAY DELETE DATA: {hooks}" if hooks else "")
-        for object_name, reason in kept_data.reasons(self._data, release).items():
+        for object_name, reason in kept_data.reasons(self._data, release.objects.values()).items():
             self._keep(object_name, reason)
 
     def _announce(self, name: str, uid: str = "", *, detail: str = "") -> None:

@@ -125,7 +125,8 @@ def _refuse_data_hooks(manifests: Sequence[Manifest]) -> None:
             raise BakeError(
                 f"cannot protect the data of {kinds.title(manifest.content)}: it is a hook, which Helm deletes",
                 where=manifest.where,
-                remedy=f"remove its annotation helm.sh/hook. If its data is disposable, add accept={_DATA_HOOKS}",
+                remedy="make it a regular object (recipes/docs/reference/helm-charts.md#hooks-with-data). "
+                f"If its data is disposable, add accept={_DATA_HOOKS}",
             )
 
 

@@ -72,7 +72,7 @@ def test_an_unknown_owner_of_a_namespace_stops_helm(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(server, "items", lambda path, **options: [namespace] if path.endswith("Namespace") else [])
     release: Any = SimpleNamespace(objects={"Secret mail/a": {"kind": "Secret", "metadata": {"namespace": "mail"}}})
     with pytest.raises(HelmError, match="cannot find the owners"):
-        kept_data.protect(cast(Api, server), release)
+        kept_data.protect(cast(Api, server), release, "upgrade")
 
 
 def test_an_owner_in_a_broken_api_keeps_only_objects_of_its_namespace() -> None:

@@ -26,7 +26,7 @@ from ...kube.client_certificates import Authority, issue
 from . import kept_data, leftovers
 from .records import HelmError, ReleaseRecords
 from .releases import HelmRelease
-from .stored_release import StoredRelease
+from .stored_release import Operation, StoredRelease
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class Helm:
         before = StoredRelease(self.api, release.title)
         command = ["install"]  # unlike an upgrade, it refuses a record that has appeared since the check
         if revision > 1:
-            self._keep_data(before)
+            self._keep_data(before, "upgrade")
             command = ["upgrade", "--install", "--reset-values"]  # otherwise empty values mean the last revision's
         arguments = [
             *command,
@@ -99,7 +99,7 @@ class Helm:
         if records.trusted():
             records.protect()
             before = StoredRelease(self.api, title)
-            self._keep_data(before, is_uninstalling=True)
+            self._keep_data(before, "delete")
             self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"], "")
             leftovers.collect(self.api, title, before)
         elif records.has_untrusted():
@@ -109,13 +109,13 @@ class Helm:
     def _prepare_rollback(self, title: str) -> None:
         """Protect the data that Helm has just created, because an administrator may run `helm rollback` next."""
         try:
-            kept_data.protect(self.api, StoredRelease(self.api, title))
+            kept_data.protect(self.api, StoredRelease(self.api, title), "rollback")
         except (AgentError, OSError) as error:
             log.warning("cannot protect the data of the Helm release %s from `helm rollback`: %s", title, error)
 
-    def _keep_data(self, release: StoredRelease, *, is_uninstalling: bool = False) -> None:
+    def _keep_data(self, release: StoredRelease, operation: Operation) -> None:
         try:
-            kept_data.protect(self.api, release, is_uninstalling=is_uninstalling)
+            kept_data.protect(self.api, release, operation)
         except ApiError as error:
             raise HelmError(f"cannot protect the objects that hold data: {error}") from error
 

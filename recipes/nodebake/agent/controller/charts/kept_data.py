@@ -6,39 +6,42 @@ live object (Helm 4, pkg/kube/client.go), and `helm uninstall` in the stored man
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from http import HTTPStatus
 
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, Api, ApiError
-from ..data_objects import DataObjects
+from ..data_objects import DataObjects, describe_kept, holds_data
 from ..inventory import title
+from ..object_record import possible_titles
 from ..server_side_apply import ServerSideApply
 from .records import HelmError
-from .stored_release import RESOURCE_POLICY, StoredRelease
+from .stored_release import RESOURCE_POLICY, Operation, StoredRelease
 
 
-def reasons(data: DataObjects, release: StoredRelease) -> dict[str, str]:
+def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
     """Return title -> reason for the objects that Helm must not delete. The plan and protect() both use this list."""
-    listed = {title(item): item["metadata"] for item in data.objects.values() if title(item) in release.titles}
+    titles = {name for item in objects for name in possible_titles(item)}
+    listed = {title(item): item["metadata"] for item in data.objects.values() if title(item) in titles}
     return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 
 
-def protect(api: Api, release: StoredRelease, *, is_uninstalling: bool = False) -> None:
+def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
     """Prepare a release's data for the next run of Helm."""
     data = DataObjects(api)
     for item in release.objects.values():
         if doubt := data.doubt_about(item["kind"], item["metadata"]["namespace"]):
             raise HelmError(doubt)
-    kept = reasons(data, release)
-    if kept and is_uninstalling:
+    kept = reasons(data, release.objects.values())
+    if kept and operation == "delete":
         release.mark_as_kept(kept)
     unprotected = release.titles - kept.keys()
     removable = {uid for uid, item in data.objects.items() if title(item) in unprotected}
     client = ServerSideApply(api)
     for item in data.objects.values():
         changes: Json = {}
-        if title(item) in kept and not is_uninstalling:
+        if title(item) in kept and operation != "delete":
             changes["annotations"] = {RESOURCE_POLICY: "keep"}
         references = item["metadata"].get("ownerReferences", ())
         if any(reference["uid"] in removable for reference in references):  # Helm cannot orphan single objects
@@ -52,3 +55,6 @@ def protect(api: Api, release: StoredRelease, *, is_uninstalling: bool = False) 
             is_relevant = "namespace" not in item["metadata"] or title(item) in release.titles
             if error.status != HTTPStatus.NOT_FOUND and is_relevant:
                 raise HelmError(f"cannot protect {title(item)}: {error}") from error
+    for name, reason in reasons(data, release.hooks(operation)).items():
+        if not holds_data(name):  # the build has asked about hooks that are data themselves
+            raise HelmError(f"Helm would delete data with the hook {describe_kept(name, reason)} --cascade=orphan")

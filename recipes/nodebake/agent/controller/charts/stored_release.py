@@ -10,7 +10,8 @@ from __future__ import annotations
 import base64
 import json
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from typing import Literal
 
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.types import Json
@@ -22,6 +23,7 @@ from ..object_record import possible_titles
 from .records import HelmError, ReleaseRecords
 
 RESOURCE_POLICY = "helm.sh/resource-policy"  # annotation
+Operation = Literal["upgrade", "rollback", "delete"]  # as in the names of hook events
 
 
 class StoredRelease:
@@ -45,11 +47,11 @@ class StoredRelease:
         self.objects = {title(item): item for revision in self._revisions for item in revision.objects}
         self.titles = {name for item in self.objects.values() for name in possible_titles(item)}
 
-    def hooks(self, operation: str) -> list[str]:
-        """Return kind and name of the last revision's hooks for the operation "upgrade" or "delete"."""
-        hooks = self._revisions[-1].content.get("hooks", ()) if self._revisions else ()
+    def hooks(self, operation: Operation) -> list[Json]:
+        """Return the hooks of an operation. Helm deletes each hook before it creates it."""
         events = {f"pre-{operation}", f"post-{operation}"}
-        return [f"{hook['kind']} {hook['name']}" for hook in hooks if events.intersection(hook["events"])]
+        hooks = [item for revision in self._revisions for event, item in revision.hooks if event in events]
+        return list({title(item): item for item in hooks}.values())
 
     def mark_as_kept(self, titles: Collection[str]) -> None:
         """Annotate the objects with these titles in the last revision's manifest, for `helm uninstall`."""
@@ -64,21 +66,29 @@ class StoredRelease:
 
 
 class _Revision:
-    """The content of one record (Helm 4, pkg/storage/driver/util.go), and the named objects of its manifest."""
+    """The content of one record (Helm 4, pkg/storage/driver/util.go), with its objects and (event, hook) pairs."""
 
     def __init__(self, records: ReleaseRecords, secret: str) -> None:
         self.path = f"{records.path}/{secret}"
-        self.objects: list[Json] = []
         stored = records.api.call("GET", self.path)
         try:
             self.content: Json = json.loads(unpack(base64.b64decode(stored["data"]["release"]).decode()))
-            for _, item in kubeyaml.parse(self.content.get("manifest", "")).objects:
-                metadata = item.get("metadata") or {}
-                if item["apiVersion"] and item["kind"] and metadata.get("name"):
-                    namespace = metadata.get("namespace") or records.namespace
-                    self.objects.append({**item, "metadata": {**metadata, "namespace": namespace}})
+            self.objects = list(_named_objects(self.content, records.namespace))
+            self.hooks = [
+                (event, item)
+                for hook in self.content.get("hooks") or ()
+                for item in _named_objects(hook, records.namespace)
+                for event in hook.get("events", ())
+            ]
         except (kubeyaml.Malformed, ValueError, LookupError, TypeError, AttributeError, zlib.error):
             raise HelmError(  # the parser's message may quote a secret value
                 f"cannot parse its record {secret}, so Helm might delete data",
                 f"Delete the record, which keeps its objects: kubectl -n {records.namespace} delete secret {secret}",
             ) from None
+
+
+def _named_objects(record: Json, default_namespace: str) -> Iterator[Json]:
+    for _, item in kubeyaml.parse(record.get("manifest", "")).objects:
+        metadata = item.get("metadata") or {}
+        if item["apiVersion"] and item["kind"] and metadata.get("name"):
+            yield {**item, "metadata": {**metadata, "namespace": metadata.get("namespace") or default_namespace}}
