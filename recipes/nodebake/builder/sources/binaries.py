@@ -411,16 +411,16 @@ class _ModuleBuild:
                 return files
             with self._module() as module:
                 digests = _compile(self.component, module, self._toolchain, self._build_host, compiled)
-        if self._pins is None:
-            for name, digest in digests.items():
-                self._build_host.cache.note_derived([self._target.inputs, identity, name], digest)
-        elif changed := _changed_files(digests, self._pins):
+        if self._pins and (changed := _changed_files(digests, self._pins)):
             raise BakeError(
                 f"cannot use {title}: {changed}, built with {identity}, does not have the pinned SHA-256",
                 where=PINS,
                 remedy="find out whether the toolchain, a module or the pin has changed",
             )
-        return self._keep(digests)
+        files = self._keep(digests)  # first, so that the cache never vouches for files that the lock file contradicts
+        for name, digest in digests.items():
+            self._build_host.cache.note_derived([self._target.inputs, identity, name], digest)
+        return files
 
     def _keep(self, digests: Mapping[str, str]) -> list[Fetched]:
         """Lock the files. Raises BakeError if the lock file has other ones, unless `source=modules` replaces those."""

@@ -449,6 +449,18 @@ def test_a_second_cluster_compiles_nothing_without_pins(
         build_from_modules(tmp_path, tool("0" * 64, tags=("other",)))
 
 
+def test_a_refused_binary_is_not_reused(tmp_path: Path, module: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program(tmp_path / "bin", "go", FAKE_GO)
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
+    good, _ = build_from_modules(tmp_path, tool("0" * 64))
+    good.path.unlink()
+    program(tmp_path / "bin", "go", FAKE_GO.replace("echo v1.2.3", "echo tampered v1.2.3"))
+    with pytest.raises(BakeError, match="differs from"):
+        build_from_modules(tmp_path, tool("0" * 64), source=None)
+    program(tmp_path / "bin", "go", FAKE_GO)
+    assert build_from_modules(tmp_path, tool("0" * 64))[0] == good
+
+
 def static_library(folder: Path, compiler: str) -> Path:
     """Write a library with one function as Debian's -dev packages install it. Return the directory."""
     lib = folder / "usr/lib" / golang.TRIPLETS[golang.native_arch() or "amd64"]
