@@ -23,15 +23,18 @@ def link_shared_cache() -> None:
     """
     if DOWNLOADS.is_dir():
         return
-    if os.geteuid() == 0 and "SUDO_UID" in os.environ and Path().stat().st_uid != 0:
-        if runs_in_checkout():  # the build creates a plain directory, and gives it to the user
+    is_sudo = os.geteuid() == 0 and "SUDO_UID" in os.environ and Path().stat().st_uid != 0
+    cache = default_cache(os.environ.get("SUDO_USER", "") if is_sudo else "")
+    if DOWNLOADS.is_symlink():
+        cache = DOWNLOADS.resolve()
+    if is_sudo and not cache.is_dir():
+        if runs_in_checkout() and not DOWNLOADS.is_symlink():  # the build creates a plain directory for the user
             return
         raise BakeError(
             "cannot create the download cache under sudo: it would belong to root",
             where=DOWNLOADS,
             remedy="run doit once without sudo",
         )
-    cache = DOWNLOADS.resolve() if DOWNLOADS.is_symlink() else default_cache()
     try:
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may hold images from private registries
         BUILD.mkdir(exist_ok=True)
@@ -45,7 +48,7 @@ def link_shared_cache() -> None:
         ) from error
 
 
-def default_cache() -> Path:
+def default_cache(user: str = "") -> Path:
     """Return Nodebake's folder by the XDG Base Directory Specification 0.8, which ignores a relative path."""
     base = Path(os.environ.get("XDG_CACHE_HOME", ""))
-    return (base if base.is_absolute() else Path.home() / ".cache") / "nodebake"
+    return (base if base.is_absolute() else Path(f"~{user}/.cache").expanduser()) / "nodebake"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import pwd
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -50,11 +52,24 @@ def test_a_home_folder_that_cannot_be_written_is_reported(home: Path) -> None:
         link_shared_cache()
 
 
-def test_sudo_does_not_tie_a_users_site_to_roots_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def sudo(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if os.geteuid() == 0:
         os.chown(".", 1000, 1000)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("SUDO_UID", "1000")
+    monkeypatch.setenv("SUDO_USER", "operator")
+    monkeypatch.setenv("HOME", str(home.with_name("root")))
+    monkeypatch.setattr(pwd, "getpwnam", {"operator": SimpleNamespace(pw_dir=str(home))}.get)
+
+
+def test_sudo_uses_the_existing_cache_of_its_caller(home: Path, sudo: None) -> None:
+    (home / ".cache/nodebake").mkdir(parents=True)
+    link_shared_cache()
+    assert DOWNLOADS.readlink() == home / ".cache/nodebake"
+
+
+def test_sudo_does_not_tie_a_users_site_to_roots_cache(sudo: None) -> None:
     with pytest.raises(BakeError, match="once without sudo"):
         link_shared_cache()
     assert not DOWNLOADS.parent.exists()
