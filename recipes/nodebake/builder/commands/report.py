@@ -413,7 +413,7 @@ def _next_steps(build: Build) -> list[str]:
     if number == 1:
         return [f"Next: {install}"]
     bundles = (build.paths.update(number, is_complete=is_complete)[0] for is_complete in (False, True))
-    bundle = next(filter(Path.exists, bundles), None)
+    bundle = next((path for path in bundles if path in handover.current_files(build)), None)
     step = f"carry {_short(bundle)} there, and run sudo nodebake update BUNDLE" if bundle else "doit update"
     return [f"Next, for a running cluster: {step}", f"For an installation, {install}"]
 

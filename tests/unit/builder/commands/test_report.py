@@ -7,6 +7,7 @@ from pathlib import Path
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import report
+from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.progress import Lines
@@ -75,4 +76,7 @@ def test_the_next_step_fits_the_generation(tmp_path: Path) -> None:
     for output in (report.summary(second, second.cluster.nodes), report.up_to_date(second)):
         assert "running cluster: doit update" in output and "Power on" not in output
     (second.paths.folder / "update-2.iso").touch()
+    assert "update-2.iso" not in report.up_to_date(second), "it may be the bundle of a discarded build"
+    handover.write(second, handover.parts_in([handover.receipt(second, [second.paths.folder / "update-2.iso"])]))
+    handover.current_files.cache_clear()
     assert "update-2.iso there" in report.up_to_date(second)
