@@ -157,7 +157,8 @@ def test_git_does_not_bring_back_a_replaced_key(site: Site, habit: str) -> None:
 def test_a_mistyped_name_costs_the_token_only_if_it_was_shipped(site: Site, was_shipped: bool) -> None:
     first = site.build()
     mistyped = site.build(FIRST.replace("worker-1", "wroker-1"))
-    assert "removes worker-1, and revokes" in str(history.revocation_warnings(site.open()))
+    [warning] = history.revocation_warnings(site.open())
+    assert warning.name == "revoked-credentials:worker-1" and "removes worker-1, and revokes" in warning.text
     offered = site.follow(site.remedies(FIRST)[was_shipped])
     assert (offered.facts[Topic.CREDENTIALS] != first.facts[Topic.CREDENTIALS]) == was_shipped
     assert descent.bundle_refusal(offered, first) is None

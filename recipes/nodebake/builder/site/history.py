@@ -207,4 +207,4 @@ def revocation_warnings(build: Build) -> list[BakeWarning]:
     removed = {name for topic, values in current.items() for name in before.get(topic, ()) if name not in values}
     names = join_ranges(sorted(removed, key=natural_order))
     text = f"the last change removes {names}, and revokes the credentials. If that is a mistake, do not ship it"
-    return [BakeWarning("revoked-credentials", text)] if removed else []
+    return [BakeWarning(f"revoked-credentials:{min(removed)}", text)] if removed else []
