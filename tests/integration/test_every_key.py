@@ -280,10 +280,10 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
     build.host.choices.remember("charts", downloaded.source, "1" * 64)  # as a full build does
 
     def machines(cluster: Cluster) -> dict[str, diff.Machine]:
-        return diff._planned(diff._preview(build, cluster), LastBuild(), History().lineage)
+        return diff._planned(diff.preview_of(build, cluster), LastBuild(), History().lineage)
 
     def worker_facts(cluster: Cluster, name: str) -> list[str | None]:
-        preview = diff._preview(build, cluster)
+        preview = diff.preview_of(build, cluster)
         topics = {**facts.declared(preview), **facts.built(preview)}
         return [topics[topic].get(fact) for topic, fact in facts.of_machine(cluster.node(name))]
 

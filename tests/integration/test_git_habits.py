@@ -8,11 +8,13 @@ import subprocess
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pyrage
 import pytest
 
 from nodebake.builder.commands import main
+from nodebake.builder.commands.result import Result
 from nodebake.builder.credentials import encryption, store
 from nodebake.builder.site import history
 from nodebake.builder.site.context import Build
@@ -164,6 +166,14 @@ def test_a_mistyped_name_costs_the_token_only_if_it_was_shipped(site: Site, was_
     assert descent.bundle_refusal(offered, first) is None
     assert (descent.bundle_refusal(offered, mistyped) is None) == was_shipped, "the cluster has the last word"
     assert site.build() == offered
+
+
+def test_diff_predicts_the_error_about_a_returning_machine(site: Site) -> None:
+    site.build(FIRST.replace("worker-1", "wroker-1"))
+    file = site.host.file("ha.yaml", TRIAL)
+    with patch.object(main, "describe", return_value=Result("", {})):
+        [error] = main.diff(site.open(), str(file)).errors
+    assert "cannot add worker-1 again" in str(error)
 
 
 def test_a_returning_machine_never_gets_a_token_that_was_rekeyed(site: Site) -> None:

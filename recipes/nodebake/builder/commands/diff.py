@@ -78,8 +78,8 @@ def describe(build: Build, other: Cluster | None) -> Result:
             remedy="run doit, then change the file. Or name the earlier cluster file: doit diff FILE",
         )
     history = build.ownership.history()
-    preview = _preview(build, build.cluster)
-    earlier = _preview(build, other) if other else None
+    preview = preview_of(build, build.cluster)
+    earlier = preview_of(build, other) if other else None
     old = _planned(earlier, last, history.lineage) if earlier else _built(last)
     new = _planned(preview, last, history.lineage, debian_updates=build.debian == "current")
     new_facts = declared(preview)
@@ -100,7 +100,7 @@ def describe(build: Build, other: Cluster | None) -> Result:
     return Result("\n".join([*facts.describe(changes), *_text(groups), *warnings]), document)
 
 
-def _preview(build: Build, cluster: Cluster) -> Build:
+def preview_of(build: Build, cluster: Cluster) -> Build:
     """Return the build of a cluster, with placeholders for the secrets that it would generate."""
     preview = replace(build, cluster=cluster)
     preview.newest_secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)

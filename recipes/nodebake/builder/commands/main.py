@@ -9,7 +9,7 @@ from pathlib import Path
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import report
-from nodebake.builder.commands.diff import describe
+from nodebake.builder.commands.diff import describe, preview_of
 from nodebake.builder.commands.result import Result, single_errors
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.commands.verify import Verifier
@@ -41,6 +41,7 @@ def diff(build: Build, file: str | None) -> Result:
         if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render
             prerequisites.check(build.cluster)
         history.check_changes(build)
+        history.check_returning(preview_of(build, build.cluster))
     except BakeError as error:
         return replace(result, errors=single_errors(error))
     return result

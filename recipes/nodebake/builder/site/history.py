@@ -157,20 +157,11 @@ def replace_revoked(build: Build) -> None:
 
     Raises:
         BakeError: A shared key was revoked. Replacing such a key restarts all machines, so the operator decides.
-            Or a machine returns whose removal may never have been shipped, so that its ISO may still be in use.
+            Or check_returning() fails.
     """
     credentials = fingerprints.of(build.cluster, build.newest_secrets)
     history = _with_base(build, build.ownership.history())
-    returning = _returning(build, history)
-    if returning and _RETURNING not in build.host.accepted:
-        machines = sorted(returning, key=natural_order)
-        raise BakeError(
-            f"cannot add {join_ranges(machines)} again: the removal in an earlier build has revoked the credentials",
-            where=build.cluster.file,
-            remedy="if that build never reached the cluster, discard its media, and keep the credentials: build with "
-            f"`accept={','.join(sorted({*build.host.accepted, _RETURNING}))}`\n"
-            f"  -> Otherwise run `doit rekey {' '.join(machines)}`, and build again. Earlier ISOs then cannot join",
-        )
+    returning = check_returning(build)
     names = [name for name in history.revoked_among(credentials) if name not in returning]
     if shared := [name for name in names if name in KINDS]:
         raise BakeError(
@@ -183,6 +174,21 @@ def replace_revoked(build: Build) -> None:
         admins = {owner_word(owner): owner for owner in map(admin_owner, build.cluster.admins)}
         build.rekey({admins.get(name, name) for name in names})
         build.host.progress.note(f"Generated new credentials for {join_ranges(names)}: the earlier ones were revoked.")
+
+
+def check_returning(build: Build) -> set[str]:
+    """Return the removed machines that are back. Raise BakeError until the operator accepts their old credentials."""
+    returning = _returning(build, _with_base(build, build.ownership.history()))
+    if returning and _RETURNING not in build.host.accepted:
+        machines = sorted(returning, key=natural_order)
+        raise BakeError(
+            f"cannot add {join_ranges(machines)} again: the removal in an earlier build has revoked the credentials",
+            where=build.cluster.file,
+            remedy="if that build never reached the cluster, discard its media, and keep the credentials: build with "
+            f"`accept={','.join(sorted({*build.host.accepted, _RETURNING}))}`\n"
+            f"  -> Otherwise run `doit rekey {' '.join(machines)}`, and build again. Earlier ISOs then cannot join",
+        )
+    return returning
 
 
 def _returning(build: Build, history: History) -> set[str]:
