@@ -9,6 +9,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, cast
 
@@ -34,12 +35,12 @@ class CommandLine:
 
     Attributes:
         options: The values of the options that the command line or the site's dodo.py sets, by name.
-        tasks: The requested tasks; None if any task may be needed. dodo.py creates subtasks for these only: creating
-            those of 5,000 machines takes longer than building one machine.
+        tasks: The requested tasks, patterns or targets. dodo.py creates subtasks for these only: creating those of
+            5,000 machines takes longer than building one machine.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
-    tasks: Sequence[str] | None = None
+    tasks: Sequence[str] = ("*",)
 
 
 command_line = CommandLine()
@@ -109,7 +110,7 @@ def _second_parent() -> Generation | None:
 
 def is_update() -> bool:
     """Return whether the command line asks for an update bundle."""
-    return "update" in (command_line.tasks or ())
+    return any(fnmatchcase("update", task) for task in command_line.tasks)
 
 
 def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = ()) -> list[Node] | None:
@@ -118,7 +119,7 @@ def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = (
     Args:
         needed_by: Names of tasks that need all machines.
     """
-    if command_line.tasks is None or not {*kinds, *needed_by}.isdisjoint(command_line.tasks):
+    if any("*" in task or "/" in task or task in (*kinds, *needed_by) for task in command_line.tasks):
         return None
     parts = (task.partition(":") for task in command_line.tasks)
     names = dict.fromkeys(name for kind, _, name in parts if kind in kinds)

@@ -78,8 +78,7 @@ def run(names: Sequence[str], commands: Collection[str]) -> int:
     with safe_interrupts(), _build_lock():
         dodo = load(file)
         names = names or dodo["DOIT_CONFIG"]["default_tasks"]
-        if not any("*" in name or "/" in name for name in names):
-            command_line.tasks = names
+        command_line.tasks = names
         tasks = runner.create_tasks(dodo)
         _check_names(tasks, names, commands)
         return _build(dodo["build"], tasks, names)
