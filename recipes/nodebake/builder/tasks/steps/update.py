@@ -7,10 +7,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from nodebake.builder.artifacts import update
+from nodebake.builder.artifacts.node import Packed
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation
-from nodebake.builder.model.cluster import Arch, Node
+from nodebake.builder.model.cluster import Arch
 from nodebake.builder.site import history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest, stamp
@@ -43,7 +44,6 @@ class UpdateBundle(ClusterStep):
 
     def run(self, key: None) -> None:
         build = self.build
-        files = NodeFiles(self.build)
         if build.round is not None:
             raise BakeError(
                 "cannot write an update bundle for one round: a bundle contains all rounds of a key rotation",
@@ -52,13 +52,10 @@ class UpdateBundle(ClusterStep):
         scope = history.bundle_scope(history.recorded(build), is_complete=self._is_complete)
         architectures = OperatingSystems(build).keys()
         systems = {arch: built_os(build, arch) for arch in architectures}
-        bundle = update.Update(build.cluster, build.secrets, history.lineage(build), systems, scope.base)
-        packed = {machine.name: files.packed(machine) for machine in build.cluster.nodes}
-        for machine in _machines(build):
-            bundle.add(machine, packed[machine.name], files.payload_of(machine))
+        bundle, packed = _round(build, systems, scope.base, "node files")
         rounds = rotation.rounds(build.secrets)[scope.finished_rounds + 1 : -1]
         earlier = [
-            _round(build.with_secrets(secrets), systems, scope.base)
+            _round(build.with_secrets(secrets), systems, scope.base, f"files that {secrets.keys.step} keys")[0]
             for secrets in rounds
             if secrets.authorities_end > build.now
         ]
@@ -97,17 +94,15 @@ def keeping_other_bundles(build: Build, files: Sequence[Path], base: int) -> Ite
     build.record_digests.update({"bundles": {file.name: identity(file) for file in files}})
 
 
-def _round(build: Build, systems: Mapping[Arch, OsImage], base: int) -> Update:
-    """Return an update with the files that the machines have in one round of a key rotation."""
-    bundle = update.Update(build.cluster, build.secrets, history.lineage(build), systems, base)
+def _round(build: Build, systems: Mapping[Arch, OsImage], base: int, title: str) -> tuple[Update, dict[str, Packed]]:
+    """Return an update for the round of the build's keys, and each machine's node files. `title` names the progress."""
+    bundle = Update(build.cluster, build.secrets, history.lineage(build), systems, base)
     files = NodeFiles(build)
-    machines = _machines(build)
-    with build.host.progress.step(f"files that {build.secrets.keys.step} keys", len(machines), "machines") as advance:
-        for count, machine in enumerate(machines, 1):
-            bundle.add(machine, files.packed(machine), files.payload_of(machine))
-            advance(count)
-    return bundle
-
-
-def _machines(build: Build) -> list[Node]:
-    return [node for node in build.cluster.nodes if not node.denied]
+    packed = {}
+    with build.host.progress.step(title, len(build.cluster.nodes), "machines") as advance:
+        for machine in build.cluster.nodes:
+            packed[machine.name] = files.packed(machine)
+            if not machine.denied:
+                bundle.add(machine, packed[machine.name], files.payload_of(machine))
+            advance(len(packed))
+    return bundle, packed
