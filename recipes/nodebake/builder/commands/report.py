@@ -114,7 +114,7 @@ def _new_isos(build: Build) -> str:
 
 def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
     """Name the files that restore the site without the build host."""
-    names = ["each machine's newest ISO"]
+    names = ["each machine's newest ISO with its SHA256SUMS"]
     if any(node.media == "thin" for node in build.cluster.nodes):
         names.append("the shared ISOs of the same build")
     names.append(bundle.name if bundle else "all later update bundles")
