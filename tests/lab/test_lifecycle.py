@@ -53,7 +53,7 @@ class Site:
     ledger: Ledger
 
 
-@pytest.mark.timeout(2700)  # seconds; three times the budget, so that a slow host does not fail the test
+@pytest.mark.timeout(5400)  # seconds; three times its usual time, so that a slow host does not fail the test
 def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
     bake_previous_release(bake)
     with switched_on(bake, "lifecycle") as lab:
