@@ -173,7 +173,7 @@ def test_the_next_run_continues_after_an_interruption(apart: BuildHost, moment: 
     assert "Traceback" not in output
     assert not (apart.build / deleted[0]).exists(), "an unfinished file must not have the final name"
     if number != signal.SIGKILL:
-        assert "Run doit again to continue" in output
+        assert "Run the command again to continue" in output
         assert not list(apart.build.glob("*/.*")), "temporary files are removed"
     assert tasks_in(apart.doit("node:balancer-1")) == expected_tasks
     assert apart.digests() == before
@@ -213,7 +213,7 @@ def test_the_next_run_continues_after_an_interrupted_parallel_build(many: BuildH
     finished = {name: digest for name, digest in many.digests().items() if "/." not in name}
     assert 0 < len(finished) < len(before) and finished.items() <= before.items()
     if number != signal.SIGKILL:
-        assert "Run doit again to continue" in output
+        assert "Run the command again to continue" in output
         assert not list(many.build.glob("*/.*")), "temporary files are removed"
     assert "Another build" not in (output := many.doit("node")), "a process of the killed run still holds the lock"
     assert len(tasks_in(output)) < 61 or number == signal.SIGKILL
