@@ -8,7 +8,7 @@ from nodebake.builder.addons import addresses, ingress, metrics, parts, policies
 from nodebake.builder.addons.addon import Addon, Declaration
 from nodebake.builder.addons.parts import Inputs
 from nodebake.builder.model.cluster import Cluster, Role
-from nodebake.builder.model.resources import ADDON_LABEL, rule
+from nodebake.builder.model.resources import ADDON_LABEL, grant, rule
 from nodebake.builder.util.compact_json import Object
 
 __all__ = ["Declaration", "Inputs"]
@@ -56,7 +56,7 @@ def objects(inputs: Inputs, others: Sequence[Object]) -> list[Object]:
         for_status = [rule("apps", "daemonsets deployments", "list")]
         for item in (
             *addon.objects(inputs),
-            *parts.grant("status", parts.NODES, for_status, addon.namespace),
+            *grant("status", parts.NODES, for_status, addon.namespace),
         ):
             item["metadata"]["labels"][ADDON_LABEL] = addon.key
             if _is_default(item) and any(other["kind"] == item["kind"] and _is_default(other) for other in others):

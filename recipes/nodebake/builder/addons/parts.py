@@ -8,7 +8,7 @@ from math import ceil
 from typing import Any
 
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.model.resources import RBAC, resource
+from nodebake.builder.model.resources import RBAC, grant, resource
 from nodebake.builder.util.compact_json import Object
 
 READ = "get list watch"
@@ -51,17 +51,6 @@ def account(
     if namespace_rules:
         objects += grant(name, subject, list(namespace_rules), namespace)
     return objects
-
-
-def grant(name: str, subject: Object, rules: list[Object], namespace: str | None = None) -> list[Object]:
-    """Return a role and its binding, in a namespace or, without one, for the whole cluster."""
-    kind = "Role" if namespace else "ClusterRole"
-    name = f"nodebake:{name}"
-    role = {"apiGroup": RBAC, "kind": kind, "name": name}
-    return [
-        resource(f"{RBAC}/v1", kind, name, namespace=namespace, rules=rules),
-        resource(f"{RBAC}/v1", f"{kind}Binding", name, namespace=namespace, roleRef=role, subjects=[subject]),
-    ]
 
 
 def default_annotation(item: Object) -> str:

@@ -33,3 +33,14 @@ def rule(group: str, resources: str, verbs: str, **names: list[str]) -> Object:
         **names: Further fields of the rule, such as resourceNames.
     """
     return {"apiGroups": [group], "resources": resources.split(), "verbs": verbs.split(), **names}
+
+
+def grant(name: str, subject: Object, rules: list[Object], namespace: str | None = None) -> list[Object]:
+    """Return a role and its binding, in a namespace or, without one, for the whole cluster."""
+    kind = "Role" if namespace else "ClusterRole"
+    name = f"nodebake:{name}"
+    role = {"apiGroup": RBAC, "kind": kind, "name": name}
+    return [
+        resource(f"{RBAC}/v1", kind, name, namespace=namespace, rules=rules),
+        resource(f"{RBAC}/v1", f"{kind}Binding", name, namespace=namespace, roleRef=role, subjects=[subject]),
+    ]

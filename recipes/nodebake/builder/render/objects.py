@@ -14,7 +14,7 @@ from typing import Any
 from nodebake.builder.credentials.profiles import CONTENT_API_USER
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.model.resources import ADDON_LABEL, LOW_PORTS, RBAC, resource, rule
+from nodebake.builder.model.resources import ADDON_LABEL, LOW_PORTS, RBAC, grant, resource, rule
 from nodebake.builder.render import admission, operator_objects
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.compact_json import Object
@@ -73,24 +73,10 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
     """
     name = "kubelet-serving-ca"
     namespace = "kube-system"
-    reader = f"nodebake:{name}"
+    rules = [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get"]}]
     return [
         resource("v1", "ConfigMap", name, namespace=namespace, data={"ca.crt": certificate.decode()}),
-        resource(
-            f"{RBAC}/v1",
-            "Role",
-            reader,
-            namespace=namespace,
-            rules=[{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get"]}],
-        ),
-        resource(
-            f"{RBAC}/v1",
-            "RoleBinding",
-            reader,
-            namespace=namespace,
-            roleRef={"apiGroup": RBAC, "kind": "Role", "name": reader},
-            subjects=[{"apiGroup": RBAC, "kind": "Group", "name": "system:serviceaccounts"}],
-        ),
+        *grant(name, _subject("Group", "system:serviceaccounts"), rules, namespace),
     ]
 
 
@@ -150,13 +136,18 @@ def _namespaces() -> list[Object]:
     ]
 
 
+def _subject(kind: str, name: str) -> Object:
+    """Return a user or a group as the subject of a binding."""
+    return {"apiGroup": RBAC, "kind": kind, "name": name}
+
+
 def _cluster_binding(name: str, role: str, kind: str, *subjects: str) -> Object:
     return resource(
         f"{RBAC}/v1",
         "ClusterRoleBinding",
         f"nodebake:{name}",
         roleRef={"apiGroup": RBAC, "kind": "ClusterRole", "name": role},
-        subjects=[{"apiGroup": RBAC, "kind": kind, "name": subject} for subject in subjects],
+        subjects=[_subject(kind, subject) for subject in subjects],
     )
 
 
@@ -181,15 +172,12 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
 
 def _joining() -> list[Object]:
     """Return the permissions with which a worker sees that it can join, and which cluster it has joined."""
-    name = "nodebake:joining"
     namespace = "kube-system"
     rules = [rule("coordination.k8s.io", "leases", "get", resourceNames=["kube-controller-manager"])]
     identity = [rule("", "namespaces", "get", resourceNames=[namespace])]
     return [
-        resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=rules),
-        _role_binding(name, namespace, "Group", "system:bootstrappers"),
-        resource(f"{RBAC}/v1", "ClusterRole", "nodebake:cluster-identity", rules=identity),
-        _cluster_binding("cluster-identity", "nodebake:cluster-identity", "Group", "system:nodes"),
+        *grant("joining", _subject("Group", "system:bootstrappers"), rules, namespace),
+        *grant("cluster-identity", _subject("Group", "system:nodes"), identity),
     ]
 
 
@@ -198,49 +186,33 @@ def _controller() -> list[Object]:
 
     To apply objects, nodebake-controller uses a temporary certificate with more permissions (see its objects.py).
     """
-    name = "nodebake:controller"
-    namespace = "kube-system"
+    user = _subject("User", "nodebake:controller")
 
     certificates = "certificates.k8s.io"
     signers = [f"kubernetes.io/{signer}" for signer in ("kube-apiserver-client-kubelet", "kubelet-serving")]
     quota = [admission.TOO_MANY_REQUESTS, admission.TOO_MANY_EVENTS]
-    return [
-        resource(
-            f"{RBAC}/v1",
-            "ClusterRole",
-            name,
-            rules=[
-                rule(certificates, "certificatesigningrequests podcertificaterequests", "list watch"),
-                # Control planes that are not upgraded yet need "update".
-                rule(certificates, "certificatesigningrequests/approval", "patch update"),
-                rule(certificates, "signers", "approve", resourceNames=signers),
-                rule("", "nodes", "get list watch patch"),
-                rule("", "events", "list watch"),
-                rule(admission.GROUP, "validatingadmissionpolicies", "get patch", resourceNames=quota),
-            ],
-        ),
-        _cluster_binding("controller", name, "User", name),
-        resource(
-            f"{RBAC}/v1",
-            "Role",
-            name,
-            namespace=namespace,
-            rules=[
-                rule("", "secrets", "get list watch create patch delete"),
-                rule("", "configmaps", "get list watch", resourceNames=["nodebake-inventory"]),
-                rule("", "configmaps", "get", resourceNames=["nodebake-objects", "nodebake-charts"]),
-                rule("", "configmaps", "list", resourceNames=[rollout.CONFIG_MAP]),
-                rule("", "events", "create patch"),
-            ],
-        ),
-        _role_binding(name, namespace, "User", name),
+    cluster_rules = [
+        rule(certificates, "certificatesigningrequests podcertificaterequests", "list watch"),
+        # Control planes that are not upgraded yet need "update".
+        rule(certificates, "certificatesigningrequests/approval", "patch update"),
+        rule(certificates, "signers", "approve", resourceNames=signers),
+        rule("", "nodes", "get list watch patch"),
+        rule("", "events", "list watch"),
+        rule(admission.GROUP, "validatingadmissionpolicies", "get patch", resourceNames=quota),
     ]
+    namespace_rules = [
+        rule("", "secrets", "get list watch create patch delete"),
+        rule("", "configmaps", "get list watch", resourceNames=["nodebake-inventory"]),
+        rule("", "configmaps", "get", resourceNames=["nodebake-objects", "nodebake-charts"]),
+        rule("", "configmaps", "list", resourceNames=[rollout.CONFIG_MAP]),
+        rule("", "events", "create patch"),
+    ]
+    return grant("controller", user, cluster_rules) + grant("controller", user, namespace_rules, "kube-system")
 
 
 def _updates() -> list[Object]:
     """Return the permissions with which control planes lead an update."""
-    name = "nodebake:update"
-    namespace = "kube-system"
+    user = _subject("User", "nodebake:update")
     cluster_rules = [
         rule("", "nodes", "get list patch"),
         rule("", "pods", "list delete"),
@@ -255,28 +227,13 @@ def _updates() -> list[Object]:
         rule("", "configmaps", "get", resourceNames=["nodebake-inventory", "nodebake-charts"]),
         rule("", "events", "create patch"),
     ]
-    return [
-        resource(f"{RBAC}/v1", "ClusterRole", name, rules=cluster_rules),
-        _cluster_binding("update", name, "User", name),
-        resource(f"{RBAC}/v1", "Role", name, namespace=namespace, rules=namespace_rules),
-        _role_binding(name, namespace, "User", name),
-    ]
+    return grant("update", user, cluster_rules) + grant("update", user, namespace_rules, "kube-system")
 
 
 def _content_service() -> list[Object]:
     """Return the permission with which the content service reads who is an administrator."""
     rules = [rule(RBAC, "clusterrolebindings", "get", resourceNames=[ADMIN_BINDING])]
-    return [
-        resource(f"{RBAC}/v1", "ClusterRole", CONTENT_API_USER, rules=rules),
-        _cluster_binding("content", CONTENT_API_USER, "User", CONTENT_API_USER),
-    ]
-
-
-def _role_binding(name: str, namespace: str, kind: str, subject: str) -> Object:
-    """Return the binding of a user or group to the Role with this name."""
-    role = {"apiGroup": RBAC, "kind": "Role", "name": name}
-    subjects = [{"apiGroup": RBAC, "kind": kind, "name": subject}]
-    return resource(f"{RBAC}/v1", "RoleBinding", name, namespace=namespace, roleRef=role, subjects=subjects)
+    return grant("content", _subject("User", CONTENT_API_USER), rules)
 
 
 def _flannel() -> list[Object]:
@@ -285,15 +242,7 @@ def _flannel() -> list[Object]:
     flanneld also annotates the Node of its own machine. The Node authorizer allows this, because flanneld authenticates
     as that node.
     """
-    return [
-        resource(
-            f"{RBAC}/v1",
-            "ClusterRole",
-            "nodebake:flannel",
-            rules=[{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get", "list", "watch"]}],
-        ),
-        _cluster_binding("flannel", "nodebake:flannel", "Group", "system:nodes"),
-    ]
+    return grant("flannel", _subject("Group", "system:nodes"), [rule("", "nodes", "get list watch")])
 
 
 def _priority_classes() -> list[Object]:
@@ -429,24 +378,13 @@ def _coredns(cluster: Cluster, image: str) -> list[Object]:
     selector = {"k8s-app": "kube-dns"}
     replicas = min(sizing.dns_replicas(len(cluster.kubelets)), max(1, sum(map(_accepts_dns, cluster.kubelets))))
     pods = len(cluster.kubelets) * cluster.max_pods
+    rules = [
+        rule("", "services pods namespaces", "list watch"),
+        rule("discovery.k8s.io", "endpointslices", "list watch"),
+    ]
     objects = [
         resource("v1", "ServiceAccount", name, namespace=namespace, labels=selector),
-        resource(
-            f"{RBAC}/v1",
-            "ClusterRole",
-            "nodebake:coredns",
-            rules=[
-                {"apiGroups": [""], "resources": ["services", "pods", "namespaces"], "verbs": ["list", "watch"]},
-                {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]},
-            ],
-        ),
-        resource(
-            f"{RBAC}/v1",
-            "ClusterRoleBinding",
-            "nodebake:coredns",
-            roleRef={"apiGroup": RBAC, "kind": "ClusterRole", "name": "nodebake:coredns"},
-            subjects=[{"kind": "ServiceAccount", "name": name, "namespace": namespace}],
-        ),
+        *grant(name, {"kind": "ServiceAccount", "name": name, "namespace": namespace}, rules),
         resource("v1", "ConfigMap", name, namespace=namespace, labels=selector, data={"Corefile": corefile(cluster)}),
         resource(
             "apps/v1",

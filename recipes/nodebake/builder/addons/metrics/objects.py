@@ -8,7 +8,7 @@ from math import ceil
 
 from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import READ, Inputs
-from nodebake.builder.model.resources import RBAC, resource, rule
+from nodebake.builder.model.resources import RBAC, grant, resource, rule
 from nodebake.builder.util.compact_json import Object
 
 NAME = "metrics-server"
@@ -47,7 +47,7 @@ def objects(inputs: Inputs) -> list[Object]:
     return [
         parts.namespace(HOME, "privileged"),  # for the host path
         *parts.account(NAME, HOME, rules),
-        *parts.grant(NAME, subject, [client_cas], "kube-system"),
+        *grant(NAME, subject, [client_cas], "kube-system"),
         resource(f"{RBAC}/v1", "ClusterRole", "nodebake:view-metrics", labels=viewers, rules=metrics),
         resource("v1", "ConfigMap", "kubelet-ca", namespace=HOME, data={"ca.crt": inputs.kubelet_ca.decode()}),
         *_deployment(inputs),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import NODES, Inputs
-from nodebake.builder.model.resources import RBAC, rule
+from nodebake.builder.model.resources import RBAC, grant, rule
 from nodebake.builder.util.compact_json import Object
 
 HOME = "nodebake-policies"
@@ -26,6 +26,6 @@ def objects(inputs: Inputs) -> list[Object]:
     return [
         parts.namespace(HOME, "restricted"),
         *parts.account(_ACCOUNT, HOME, reading),
-        *parts.grant("policy-token", NODES, [rule("", "users", "impersonate", resourceNames=[_USER])]),
-        *parts.grant("policy-token", {"apiGroup": RBAC, "kind": "User", "name": _USER}, [request], HOME),
+        *grant("policy-token", NODES, [rule("", "users", "impersonate", resourceNames=[_USER])]),
+        *grant("policy-token", {"apiGroup": RBAC, "kind": "User", "name": _USER}, [request], HOME),
     ]
