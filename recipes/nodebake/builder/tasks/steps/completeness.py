@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts import layers
@@ -38,9 +37,6 @@ class ObjectsCheck(ClusterStep):
     def inputs(self, key: None) -> Mapping[str, object]:
         return Charts(self.build).inputs(key)
 
-    def outputs(self, key: None) -> Sequence[Path]:
-        return []
-
     def run(self, key: None) -> None:
         build = self.build
         cluster = build.cluster
@@ -71,9 +67,6 @@ class SystemCheck(ArchitectureStep):
     def inputs(self, key: Arch) -> Mapping[str, object]:
         settings = dict.fromkeys(node.system for node in self.build.cluster.nodes if node.arch == key)
         return {"settings": [system for system in settings if system and (system.kernel_modules or system.units)]}
-
-    def outputs(self, key: Arch) -> Sequence[Path]:
-        return []
 
     def run(self, key: Arch) -> None:
         build = self.build

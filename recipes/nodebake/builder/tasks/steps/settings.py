@@ -31,9 +31,6 @@ class SettingsCheck(ClusterStep):
             "overlays": inputs.digest_of_overlays("etcd", *overlays.trees_of(cluster, "control-plane")),
         }
 
-    def outputs(self, key: None) -> Sequence[Path]:
-        return []
-
     def run(self, key: None) -> None:
         host = self.build.host
         names = settings.needed_programs(self.build.cluster)
@@ -57,9 +54,6 @@ class NetplanCheck(ClusterStep):
             "forms": [form.decode() for form in netplan.samples(self.build.cluster)],
             "versions": netplan.request(self.build.cluster).entry(self.build.host).claimed(),
         }
-
-    def outputs(self, key: None) -> Sequence[Path]:
-        return []
 
     def run(self, key: None) -> None:
         netplan.check(self.build.cluster, self.build.host)

@@ -55,9 +55,9 @@ class Step(ABC, Generic[Key]):
         """
         return {}
 
-    @abstractmethod
     def outputs(self, key: Key) -> Sequence[Path]:
         """Return the files that run() writes. The first one changes whenever another one does."""
+        return []
 
     def deliverables(self, key: Key) -> Sequence[Path]:
         """Return the files of the last run() that are handed over to a site. SHA256SUMS lists them."""
