@@ -211,7 +211,8 @@ def test_only_a_confirmed_update_uninstalls_a_release_and_its_data_stays(stand: 
 
     renamed = artifact(stand, chart(stand, "new", archive))
     plan = plan_for(stand, renamed)
-    assert list(plan.announced) == ["Helm release old/app"] and "DELETE DATA: ConfigMap farewell" in plan.lines[0]
+    assert list(plan.announced) == ["Helm release old/app"]
+    assert "DELETE DATA: ConfigMap old/farewell" in plan.lines[0]
     assert plan.lines[1].endswith("kubectl delete --namespace=old persistentvolumeclaim files")
     update = store(stand, confirmed(plan))
     with controller(stand, renamed) as running:
