@@ -38,14 +38,6 @@ from tests.support.sources import RecordedProgress, messages, new_run, plant, sh
 from tests.tools.bump import build_for_pins
 
 RELEASES = "https://releases.invalid/v1.2.3"
-# A known gap, which recipes/docs/reference/dependencies.md names. To close it, run tests.tools.bump for each.
-NOT_COMPILED_FOR_ARM64 = (
-    "coredns v1.14.7",
-    "cri-tools v1.36.0",
-    "kube-network-policies v0.8.0",
-    "local-path-provisioner v0.0.37",
-    "metrics-server v0.8.1",
-)
 needs_arm64_compiler = pytest.mark.needs("aarch64-linux-gnu-gcc")
 
 
@@ -151,7 +143,6 @@ def test_every_component_has_pins_for_both_architectures(wanted: str) -> None:
                 assert sorted(files) == files_of.get(label), f"pins.yaml has wrong files for {label}"
                 pinned.add((label, arch))
     missing = {(label, wanted) for label in files_of} - pinned
-    missing -= {(label, "arm64") for label in NOT_COMPILED_FOR_ARM64}
     assert not missing, "run python -m tests.tools.bump COMPONENT VERSION for each of these: it writes pins.yaml"
 
 

@@ -85,6 +85,10 @@ go1.26.8:
       containerd: bee632c95d76cf04564dfa65b63be7ddcd619d613c79f50b0f0ee98f79d61b2e
       containerd-shim-runc-v2: 8fe6f9d49b220088b3b7c244ae371a4f61d9354eef84d000e423101d4905b456
       ctr: d4bd086a68ff57f543e1a5e98d8a9065c73781590e8fe2f77adfd1e66cd8e2f0
+    coredns v1.14.7:
+      coredns: c250356824ebde534adfbcb8da6c3a211d98007a5bada269bdb4b0319f823969
+    cri-tools v1.36.0:
+      crictl: 3b5208762dbaa2ccbaa7abfede9ff552e0dc9fdda57b2fbe63b81f481e9f3e0c
     etcd v3.7.5:
       etcd: ba0185abc3c73dd1c44d15fa1bbcfed91e4541ea33b2e28ab8ebb5b198683ab6
       etcdctl: b02f48eac51982160ebe00dd36486f587bdd7c7f336226cf2c027f3a4fba590c
@@ -93,6 +97,8 @@ go1.26.8:
       flanneld: 04b5f96ec33e5035a91cc07a84d6da69795e3b28f5834c913cf0f93be9114327
     helm v4.3.3:
       helm: e7208ebfc28d34f47e9f54806805d8c24e21b1683b71dabb249b5a5afa8a5c79
+    kube-network-policies v0.8.0:
+      netpol: 42195fccde0b257e213bbce22c525bf0db713560cc1307332def17fd09677971
     kubernetes v1.37.3:
       kube-apiserver: 741b108813ee0725f576e9c588ba13fdb4a78882701fb6e21a27ec3dd896dbe0
       kube-controller-manager: e6a8d7f96a4678480adb02e3532d9456846e45487a7bc6454612fd50b4009543
@@ -100,9 +106,13 @@ go1.26.8:
       kube-scheduler: c975835a48f9caa59dcf72eca5680c7e9b64cd0ff86317a80e7c39ebc6e78b39
       kubectl: e1aa1d0e1d6f0ec3afe364e747141226779cb03662f7b7d2b121a191abb81091
       kubelet: 52f6bada31b4f0a75565e535684be1bb1dfcfdc45db5335ce874c580be28fae4
+    local-path-provisioner v0.0.37:
+      local-path-provisioner: 9c1948cc3aef712ecbb29a82819877c1ae839d84471474b27ede0cbc29901637
     metallb v0.16.2:
       metallb-controller: 23d8e7d741e58ad6b655e3ece4ce022a0fe22b845df083c63ddb748c81b3d31b
       metallb-speaker: 913db15ab1f1a4bc81b73e0c082f176101bf4c4febb114648ac1387b85f0d411
+    metrics-server v0.8.1:
+      metrics-server: 858805016111b3fa4051d7df7e79d4f9d8016b047a5fd88cb573963655229cfa
     traefik v3.6.25:
       traefik: ecd42d5629d2d1afe900ba73e9bbefbcb7e5ba78ff0cc664be2937ffe26d6d9e
 
