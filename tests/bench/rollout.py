@@ -25,7 +25,8 @@ from pathlib import Path
 
 from nodebake.agent.content.client import Client, ContentError, client_context
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
-from nodebake.agent.update import assessment, scheduler
+from nodebake.agent.update.coordinator import scheduler
+from nodebake.agent.update.machine import assessment
 from nodebake.builder.artifacts import payload
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
@@ -59,7 +60,7 @@ _TOKEN = "the control plane's token"
 
 
 class SimulatedFollower:
-    """A machine that reports like update/follower.py, and whose activation only takes time.
+    """A machine that reports like update/machine/follower.py, and whose activation only takes time.
 
     Attributes:
         due: Monotonic time of the next report.

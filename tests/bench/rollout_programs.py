@@ -11,15 +11,17 @@ from pathlib import Path
 
 from nodebake.agent.content.client import local_client
 from nodebake.agent.host.system import System
-from nodebake.agent.update import command, follower, transitions
-from nodebake.agent.update.coordinator import Coordinator
-from nodebake.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update import service
+from nodebake.agent.update.command import main as command
+from nodebake.agent.update.coordinator import transitions
+from nodebake.agent.update.coordinator.main import Coordinator
+from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import Rollout
 
 
 def coordinate(name: str) -> None:
-    follower._repeat("coordinate cluster updates", Coordinator(System(), name, local_client(30)).reconcile)
+    service._repeat("coordinate cluster updates", Coordinator(System(), name, local_client(30)).reconcile)
 
 
 def start(fields: str) -> None:

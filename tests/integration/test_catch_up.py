@@ -85,7 +85,7 @@ def rotated(folder: Path, binaries: Path, kinds: Sequence[str]) -> Iterator[Site
 
 def call(machine: Layout, code: str) -> None:
     """Run Python code with the machine's copy of the agent."""
-    imports = "from nodebake.agent.content.client import Client; from nodebake.agent.update.catch_up import *"
+    imports = "from nodebake.agent.content.client import Client; from nodebake.agent.update.machine.catch_up import *"
     environment = {"PATH": f"{machine.path('/bin')}:{os.environ['PATH']}"}
     command = [sys.executable, "-Bc", f"{imports}; {code}"]
     result = subprocess.run(command, cwd=machine.path(overlays.CURRENT), env=environment, capture_output=True)
@@ -138,7 +138,7 @@ def finish_update(site: Site) -> Bundle:
     call(
         site.peer,
         "from nodebake.protocol import update_round;"
-        f"import nodebake.agent.content.client as content, nodebake.agent.update.catch_up as module;"
+        f"import nodebake.agent.content.client as content, nodebake.agent.update.machine.catch_up as module;"
         f"context = content.client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY);"
         f"module.local_client = lambda seconds: Client('{site.peer.node.address}', context, seconds);"
         f"record_finished(System(), {bundle.digest!r}, update_round.parse({bundle.signed_manifest!r}))",
@@ -208,7 +208,7 @@ def test_bundles_are_staged_and_shared_without_an_api_server(binaries: Path, tmp
             update.write(tmp_path / name, omitted=left_out)
 
         def stage(*names: str) -> None:
-            code = f"""from nodebake.agent.update.apply_bundle import *
+            code = f"""from nodebake.agent.update.machine.apply_bundle import *
 context = client_context(paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY)
 share_payloads.local_client = lambda: Client('{machine.node.address}', context, 60)
 with opened(System(), [Path('{tmp_path}', name) for name in {names}]) as bundles:

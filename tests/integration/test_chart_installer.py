@@ -31,8 +31,8 @@ from nodebake.agent.controller.inventory_configmap import pack, unpack
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update import commit, transitions
-from nodebake.agent.update.removal_plan import RemovalPlan
+from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.coordinator import commit, transitions
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.errors import Location

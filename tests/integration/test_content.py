@@ -28,8 +28,9 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import fetch, share_payloads
 from nodebake.agent.status import rejected_token
-from nodebake.agent.update import apply_bundle, catch_up, command, prepare
 from nodebake.agent.update.bundle import Bundle
+from nodebake.agent.update.command import main as command
+from nodebake.agent.update.machine import apply_bundle, catch_up, prepare
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.update import Update

@@ -12,7 +12,7 @@ from nodebake.agent.etcd.client import Credentials, Etcd
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import Api, ApiError
 from nodebake.agent.kube.client_certificates import Authority, Identity
-from nodebake.agent.update import key_rotation
+from nodebake.agent.update.coordinator import key_rotation
 from nodebake.builder.credentials import rotation, store
 from nodebake.builder.credentials.profiles import ETCD_PKI, PKI
 from nodebake.builder.render import objects

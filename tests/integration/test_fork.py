@@ -42,7 +42,8 @@ from unittest.mock import Mock
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head, descent_check
-from nodebake.agent.update import behind, command
+from nodebake.agent.update.machine import behind
+from nodebake.agent.update.command import main as command
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.

@@ -22,7 +22,7 @@ from nodebake.agent.content.server import ContentServer, tls_context
 from nodebake.agent.host.connections import Limits
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.update.report_clients import ReportClients
+from nodebake.agent.update.machine.report_clients import ReportClients
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.rollout import MachineReport

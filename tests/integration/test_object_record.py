@@ -24,9 +24,10 @@ from nodebake.agent.etcd.member import removal
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update import commit, removal_plan
 from nodebake.agent.update.bundle import Bundle
-from nodebake.agent.update.removal_plan import RemovalPlan
+from nodebake.agent.update.command import removal_plan
+from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.coordinator import commit
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.artifacts.update import Update
@@ -242,8 +243,10 @@ def test_a_tenants_owner_references_block_nothing_and_keep_no_permission(plane: 
 
 
 def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda system: nullcontext(plane.control_plane))
-    monkeypatch.setattr("nodebake.agent.update.removals._DELETION_S", 0)
+    monkeypatch.setattr(
+        "nodebake.agent.update.coordinator.masters.connect", lambda system: nullcontext(plane.control_plane)
+    )
+    monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr(commit, "_retire_members", Mock(return_value={}))
     group = "rbac.authorization.k8s.io"
@@ -330,9 +333,11 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     credentials = Credentials(*(plane.machine.path(str(path)) for path in astuple(API_SERVER)))
     etcd = Etcd(credentials, f"https://{node.address}:2379")
     monkeypatch.setattr("nodebake.agent.install.cluster_head.ask_etcd", lambda system: (etcd, None))
-    monkeypatch.setattr("nodebake.agent.update.masters.connect", lambda system: nullcontext(plane.control_plane))
+    monkeypatch.setattr(
+        "nodebake.agent.update.coordinator.masters.connect", lambda system: nullcontext(plane.control_plane)
+    )
     monkeypatch.setattr(commit, "catch_up", Mock())
-    monkeypatch.setattr("nodebake.agent.update.removals._DELETION_S", 0)
+    monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)
     with (tmp_path / "update.tar").open("rb") as file:
         bundle = Bundle(System(plane.machine.root), file)
         earlier = removal_plan.create(System(), bundle, bundle.manifest, node.name)

@@ -22,9 +22,10 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api, Connection
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
-from nodebake.agent.update import commit, drain, key_rotation, probe, transitions
-from nodebake.agent.update.coordinator import Coordinator
-from nodebake.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.coordinator import commit, drain, key_rotation, transitions
+from nodebake.agent.update.coordinator.main import Coordinator
+from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.machine import probe
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import (
     CONFIG_MAP,
@@ -121,8 +122,10 @@ def cluster(stand: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
     identity = Identity(stand.authority, tmp_path / "update.pem", "nodebake:update")
     api = Api(stand.server, stand.authority.certificate, identity)
     machines = dict.fromkeys(WORKERS, Mock(role="worker"))
-    monkeypatch.setattr("nodebake.agent.update.rollout_configmap.Api", Mock(return_value=api))
-    monkeypatch.setattr("nodebake.agent.update.coordinator.verify_manifest", Mock(return_value=Mock(machines=machines)))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.rollout_configmap.Api", Mock(return_value=api))
+    monkeypatch.setattr(
+        "nodebake.agent.update.coordinator.main.verify_manifest", Mock(return_value=Mock(machines=machines))
+    )
     for name in WORKERS:
         stand.admin.call("POST", NODES, {"metadata": {"name": name}})
     with closing(api):

@@ -12,7 +12,7 @@ from nodebake.agent.host import identity
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.install.artifact import Reason
-from nodebake.agent.update.follower import Follower
+from nodebake.agent.update.machine.follower import Follower
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.restarts import Impact

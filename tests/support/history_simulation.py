@@ -18,7 +18,7 @@ from typing import Any
 import pyrage
 import pytest
 
-from nodebake.agent.update import transitions
+from nodebake.agent.update.coordinator import transitions
 from nodebake.builder.commands import main
 from nodebake.builder.credentials import encryption
 from nodebake.builder.site import history

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 from nodebake.agent.controller.inventory import read_artifact
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update import removals, transitions
-from nodebake.agent.update.removal_plan import RemovalPlan
+from nodebake.agent.update.command.removal_plan import RemovalPlan
+from nodebake.agent.update.coordinator import removals, transitions
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from tests.support.plane import Stand
 

@@ -12,9 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from nodebake.agent.update import assessment, scheduler, transitions
-from nodebake.agent.update.activation import Action, Activation, ActivationPhase
-from nodebake.agent.update.assessment import LocalState
+from nodebake.agent.update.coordinator import scheduler, transitions
+from nodebake.agent.update.machine import assessment
+from nodebake.agent.update.machine.activation import Action, Activation, ActivationPhase
+from nodebake.agent.update.machine.assessment import LocalState
 from nodebake.protocol import versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
@@ -233,7 +234,7 @@ class Simulation:
             return
         self._now += 1
         digests = list(self._manifests)
-        begun = [digests.index(rollout.manifest) for rollout in self._history if transitions.is_started(rollout)]
+        begun = [digests.index(rollout.manifest) for rollout in self._history if rollout.is_started]
         rounds = tuple(digests[max(begun, default=0) :])
         percent = self._random.choice((10, 50, 100))
         self._evicted = {}

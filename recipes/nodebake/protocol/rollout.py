@@ -117,6 +117,14 @@ class Phase(StrEnum):
     LOST = "lost"  # the machine has not reported for longer than Rollout.longest_silence
 
 
+# The phases in which a machine waits for an assignment, and that assignment
+NEXT_ASSIGNMENTS = {
+    Phase.READY: Assignment.ACTIVATE,
+    Phase.EMULATING: Assignment.FINALIZE,
+    Phase.STALE: Assignment.RENEW,
+}
+
+
 class WaitingFor(StrEnum):
     """The kind of a wait, which determines its deadline."""
 
@@ -255,6 +263,11 @@ class Rollout:
     def is_rollback(self) -> bool:
         """True if machines return to their previous versions."""
         return self.state in _ROLLBACK_STATES
+
+    @property
+    def is_started(self) -> bool:
+        """True if machines follow this rollout, also those that come back later."""
+        return self.state not in (RolloutState.OFFERED, RolloutState.ABORTED)
 
     @property
     def is_active(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodebake.agent.update import transitions
+from nodebake.agent.update.coordinator import transitions
 from nodebake.protocol import consent
 from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
 

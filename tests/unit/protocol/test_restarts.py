@@ -287,11 +287,11 @@ STATELESS = (
     "install.",
     "host.identity",
     "kube.as_node",
-    "update.early_keys",
-    "update.offers",
-    "update.new_machine",
-    "update.prepare",
-    "update.activation",
+    "update.machine.early_keys",
+    "update.machine.offers",
+    "update.machine.new_machine",
+    "update.machine.prepare",
+    "update.machine.activation",
 )
 
 

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from nodebake.agent.update import preflight
+from nodebake.agent.update.command import preflight
 from nodebake.protocol import versions
 from nodebake.protocol.errors import UpdateError
 

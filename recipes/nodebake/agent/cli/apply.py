@@ -20,8 +20,8 @@ from ..host.identity import identity
 from ..host.system import System
 from ..install import generation_store, transient_unit, version_check
 from ..status import cluster_objects
-from ..update import apply_bundle, new_machine
 from ..update.bundle import Bundle
+from ..update.machine import apply_bundle, new_machine
 from .requirements import require_root
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from uuid import uuid4
 from ..content.client import ContentError
 from ..status.diagnose import DiagnosticArchive
 from ..status.send_diagnosis import TIMEOUT_S
-from ..update.scheduler import abbreviate
+from ..update.progress import abbreviate
 from . import cluster_status
 from .requirements import local_content_service
 

@@ -24,8 +24,8 @@ from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
-from ..update import machine_list
-from ..update.scheduler import abbreviate
+from ..update.command import machine_list
+from ..update.progress import abbreviate
 from .requirements import local_content_service
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,9 @@ def read_rows() -> list[MachineRow]:
 
 def _read_nodes() -> dict[str, Json] | None:
     """Return name -> Node, or None if this machine's API server does not answer."""
-    from ..update.rollout_configmap import RolloutConfigMap  # it needs `cryptography`, which only control planes have
+    from ..update.coordinator.rollout_configmap import (
+        RolloutConfigMap,  # it needs `cryptography`, which only control planes have
+    )
 
     try:
         with (

@@ -337,7 +337,7 @@ def _add_install_program(commands: _Commands) -> None:
     add("--force", action="store_true", help="in a rollback: do not compare the versions")
     add("--result", type=Path, metavar="FILE", help="write the impact or the error to this file, as JSON")
 
-    bundle = commands.add_program("install-bundle", "update.apply_bundle:main", "install an update bundle")
+    bundle = commands.add_program("install-bundle", "update.machine.apply_bundle:main", "install an update bundle")
     bundle.add_argument("files", nargs="+", type=Path, metavar="BUNDLE", help="the newest bundle, and earlier ones")
     bundle.add_argument("--check", action="store_true", help="only check that this machine can run the bundle")
 
@@ -370,11 +370,13 @@ def _add_daemon_programs(commands: _Commands) -> None:
     metrics.add_argument("--address", required=True, help="IP address to listen on")
     metrics.add_argument("--authority", type=Path, required=True, help="certificate of the API servers' CA, PEM")
 
-    commands.add_program("follow-updates", "update.follower:main", "follow the cluster's rollouts")
+    commands.add_program("follow-updates", "update.service:main", "follow the cluster's rollouts")
     commands.add_program(
-        "wait-until-current", "update.behind:wait_until_current", "wait while this machine is behind or has a fork"
+        "wait-until-current",
+        "update.machine.behind:wait_until_current",
+        "wait while this machine is behind or has a fork",
     )
-    commands.add_program("activate", "update.activation:main", "activate an update on this machine")
+    commands.add_program("activate", "update.machine.activation:main", "activate an update on this machine")
 
     start = commands.add_program("start-etcd", "etcd.member.start:main", "start this machine's etcd member")
     start.add_argument("etcd_command", nargs=argparse.REMAINDER, help="etcd's command line, each flag as --name=value")

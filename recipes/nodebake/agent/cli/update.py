@@ -35,7 +35,7 @@ def update(
     if force and argument != "resume":
         raise UsageError("only `nodebake update resume` accepts --force", "Remove --force")
     content = local_content_service()
-    from ..update import command  # needs the package cryptography, which only control planes have
+    from ..update.command import main as command  # needs the package cryptography, which only control planes have
 
     _exit_on_signals()
     if argument == "pause":
@@ -60,7 +60,7 @@ def update(
 def reboot(*, dry_run: bool, yes: bool, batch_percent: int, timeout: int, canary_time: int) -> ExitCode:
     """Restart all machines of the cluster."""
     content = local_content_service()
-    from ..update import command  # needs the package cryptography, which only control planes have
+    from ..update.command import main as command  # needs the package cryptography, which only control planes have
 
     _exit_on_signals()
     options = command.Options(

@@ -259,7 +259,7 @@ def _priority_classes() -> list[Object]:
 
 
 def _probe(image: str) -> Object:
-    """Return the DaemonSet that gives a pod to each Node which asks for one with a label (agent/update/probe.py)."""
+    """Return the DaemonSet that gives a pod to each Node which asks for one with a label (see probe.py)."""
     labels = {rollout.PROBE_LABEL: "true"}
     container = {
         "name": "probe",

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import cluster_status
-from nodebake.agent.update import machine_list
+from nodebake.agent.update.command import machine_list
 from nodebake.protocol.types import Json
 
 ROLES = {"worker-10": "worker", "worker-9": "worker", "etcd-1": "etcd", "control-1": "control-plane"}

@@ -13,7 +13,7 @@ from nodebake.agent.cli import apply
 from nodebake.agent.cli import main as cli
 from nodebake.agent.install import transient_unit
 from nodebake.agent.install.artifact import files_below
-from nodebake.agent.update import apply_bundle
+from nodebake.agent.update.machine import apply_bundle
 from nodebake.builder.formats import targz
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File

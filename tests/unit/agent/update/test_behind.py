@@ -16,9 +16,9 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head
-from nodebake.agent.update import behind, early_keys
-from nodebake.agent.update.behind import Installed, reason
-from nodebake.agent.update.catch_up import CatchUp, is_suitable
+from nodebake.agent.update.machine import behind, early_keys
+from nodebake.agent.update.machine.behind import Installed, reason
+from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
@@ -105,7 +105,7 @@ def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
     monkeypatch.setattr("ssl.create_default_context", Mock())
     monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=None if peer_serves else OSError))
     monkeypatch.setattr(Client, "call", Mock(side_effect=[peer_round] * 2))
-    monkeypatch.setattr("nodebake.agent.update.catch_up.run", Mock())
+    monkeypatch.setattr("nodebake.agent.update.machine.catch_up.run", Mock())
     monkeypatch.setattr(behind, "System", lambda: system)
     monkeypatch.setattr(behind, "time", Mock(sleep=Mock(side_effect=TimeoutError)))
     if may_serve:
@@ -132,7 +132,7 @@ def test_a_new_control_plane_may_start_alone(
     system = System(tmp_path)
     write_atomic(system.path(paths.NEW_MACHINE), "")
     peers = [Mock(call=Mock(side_effect=ContentError("no answer")))] * peer_count
-    monkeypatch.setattr("nodebake.agent.update.offers.control_planes", Mock(return_value=peers))
+    monkeypatch.setattr("nodebake.agent.update.machine.offers.control_planes", Mock(return_value=peers))
     monkeypatch.setattr("ssl.create_default_context", Mock())
     monkeypatch.setattr("socket.create_connection", Mock(side_effect=OSError))
     assert early_keys.problem(system, Keys(["first"]), cluster) == ""

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content.client import ContentError
-from nodebake.agent.update import command
+from nodebake.agent.update.command import main as command
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 
 OFFER = Rollout("digest", 7, 1.0, 10, 600)
@@ -19,7 +19,7 @@ NO_ANSWER = ContentError("the handshake has timed out")
 def wait_until_prepared(monkeypatch: pytest.MonkeyPatch, *answers: object) -> dict[str, MachineReport]:
     """Let the content service give these answers. Each look at the clock takes 10 seconds."""
     monkeypatch.setattr(command, "time", Mock(monotonic=Mock(side_effect=itertools.count(0, 10))))
-    monkeypatch.setattr("nodebake.agent.update.coordinator.fetch_reports", Mock(side_effect=answers))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main.fetch_reports", Mock(side_effect=answers))
     return command._wait_until_prepared(Mock(read=lambda: OFFER), Mock(), OFFER)
 
 
@@ -38,7 +38,7 @@ def test_a_control_plane_that_stays_silent_ends_the_preparation(monkeypatch: pyt
 def test_reports_about_an_earlier_offer_do_not_end_the_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
     """A stalled coordinator publishes the earlier rollout just before the command asks for the reports."""
     monkeypatch.setattr("time.sleep", Mock())
-    monkeypatch.setattr("nodebake.agent.update.coordinator.publish", Mock())
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main.publish", Mock())
     outdated = MachineReport(replace(OFFER, started=0.5).attempt_id, Phase.DONE)
     refused = MachineReport(OFFER.attempt_id, Phase.REFUSED)
     offline = MachineReport(phase=Phase.OFFLINE)

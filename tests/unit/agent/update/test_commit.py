@@ -8,7 +8,7 @@ import pytest
 
 from nodebake.agent.etcd.client import EtcdError
 from nodebake.agent.host.system import System
-from nodebake.agent.update import commit
+from nodebake.agent.update.coordinator import commit
 from nodebake.protocol.rollout import Rollout
 
 
@@ -16,7 +16,7 @@ def test_no_object_changes_before_the_generation_is_recorded_as_finished(monkeyp
     record_finished = Mock(side_effect=EtcdError("no majority"))
     api = Mock()
     manifest = Mock()
-    monkeypatch.setattr("nodebake.agent.update.catch_up.record_finished", record_finished)
+    monkeypatch.setattr("nodebake.agent.update.machine.catch_up.record_finished", record_finished)
     monkeypatch.setattr(commit, "masters", api)
     with pytest.raises(EtcdError):
         list(commit.run(System(), Rollout("digest", 7, 1.0, 10, 60), manifest, Mock()))

@@ -13,11 +13,13 @@ import pytest
 from nodebake.agent.content import index
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
-from nodebake.agent.update import command, plan, progress
-from nodebake.agent.update.assessment import next_action
-from nodebake.agent.update.coordinator import Coordinator
-from nodebake.agent.update.drain import NodeDrain
-from nodebake.agent.update.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update import progress
+from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command import plan
+from nodebake.agent.update.coordinator.drain import NodeDrain
+from nodebake.agent.update.coordinator.main import Coordinator
+from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.machine.assessment import next_action
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
@@ -84,11 +86,11 @@ class Cluster:
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     cluster = Cluster(tmp_path)
     package = "nodebake.agent.update"
-    monkeypatch.setattr(f"{package}.rollout_configmap.Identity", Mock())
-    monkeypatch.setattr(f"{package}.rollout_configmap.Api", Mock(return_value=cluster))
-    monkeypatch.setattr(f"{package}.coordinator.verify_manifest", Mock(return_value=MANIFEST))
-    monkeypatch.setattr(f"{package}.coordinator.events", Mock())
-    monkeypatch.setattr(f"{package}.coordinator.commit", cluster.commit)
+    monkeypatch.setattr(f"{package}.coordinator.rollout_configmap.Identity", Mock())
+    monkeypatch.setattr(f"{package}.coordinator.rollout_configmap.Api", Mock(return_value=cluster))
+    monkeypatch.setattr(f"{package}.coordinator.main.verify_manifest", Mock(return_value=MANIFEST))
+    monkeypatch.setattr(f"{package}.coordinator.main.events", Mock())
+    monkeypatch.setattr(f"{package}.coordinator.main.commit", cluster.commit)
     config_map = RolloutConfigMap(System(tmp_path), tmp_path)
     config_map.write(STARTED)
     return cluster
@@ -139,7 +141,7 @@ def test_another_control_plane_takes_over_only_after_a_while(
     before = cluster.rollout
     reconcile(cluster, 3)
     assert cluster.rollout == before
-    monkeypatch.setattr("nodebake.agent.update.coordinator._TAKEOVER_S", -1)
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main._TAKEOVER_S", -1)
     reconcile(cluster, 1)
     assert cluster.rollout.leader == "control-1"
 
@@ -169,7 +171,7 @@ def test_force_skips_neither_the_controller_nor_a_node_with_old_keys(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unapplied: str
 ) -> None:
     blocker = "old keys" if unapplied == "refused" else ""
-    monkeypatch.setattr("nodebake.agent.update.key_rotation.blocker", Mock(return_value=blocker))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.key_rotation.blocker", Mock(return_value=blocker))
     pass_deadline_of_objects(cluster, tmp_path, replace(STARTED, has_blocked_objects=True, is_forced=True), unapplied)
     assert cluster.rollout.message.endswith(blocker or unapplied)
     assert cluster.commit.revoke.called == (unapplied == "refused")
@@ -257,7 +259,7 @@ def test_an_abort_during_a_step_of_the_leader_leaves_no_node_cordoned(
     coordinator = Coordinator(cluster.system, "control-1", cluster.content)
     coordinator.reconcile()
     with monkeypatch.context() as patch:
-        patch.setattr("nodebake.agent.update.drain.NodeDrain", abort_and_drain)
+        patch.setattr("nodebake.agent.update.coordinator.drain.NodeDrain", abort_and_drain)
         patch.setattr(coordinator._config_map, "write", Mock(return_value=None))  # the abort was faster
         coordinator.reconcile()
     assert cluster.node["spec"]["unschedulable"] and not cluster.rollout.is_active
@@ -306,7 +308,7 @@ def bundle(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     overwrite(tmp_path, replace(STARTED, state=RolloutState.FINISHED))
     installed = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
     manifest = replace(MANIFEST, lineage=Lineage(Generation(8)), versions={**installed, "runc": "v1.5.2"})
-    package = "nodebake.agent.update.command"
+    package = "nodebake.agent.update.command.main"
     monkeypatch.setattr(command, "Bundle", lambda *_: Mock(manifest=manifest, rounds=lambda: {"next": manifest}))
     monkeypatch.setattr(command, "FastForward", lambda *_: Mock(id_to_type="", plan=Mock(return_value=[])))
     monkeypatch.setattr(command, "_distribute", Mock())
@@ -372,7 +374,7 @@ def test_the_plan_for_one_machine_announces_no_drain(cluster: Cluster, bundle: P
 def test_a_reboot_needs_no_bundle_and_commits_nothing(
     cluster: Cluster, bundle: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("nodebake.agent.update.machine_list.read", lambda system: MANIFEST)
+    monkeypatch.setattr("nodebake.agent.update.command.machine_list.read", lambda system: MANIFEST)
     cluster.content.send.return_value = MANIFEST.as_manifest().encode()
     cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.READY, needs_drain=True, needs_reboot=True))
     assert command.reboot(cluster.system, cluster.content, OPTIONS)
@@ -396,9 +398,9 @@ def test_a_reboot_needs_no_bundle_and_commits_nothing(
 def test_a_worker_that_was_off_gets_the_last_rollout_after_two_reboots(
     cluster: Cluster, bundle: Path, monkeypatch: pytest.MonkeyPatch, state: RolloutState, is_aborted: bool
 ) -> None:
-    monkeypatch.setattr("nodebake.agent.update.machine_list.read", lambda system: MANIFEST)
+    monkeypatch.setattr("nodebake.agent.update.command.machine_list.read", lambda system: MANIFEST)
     clock = Mock(monotonic=Mock(return_value=0))
-    monkeypatch.setattr("nodebake.agent.update.coordinator.time", clock)
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main.time", clock)
     cluster.content.send.return_value = MANIFEST.as_manifest().encode()
     cluster.reports["worker-1"] = MachineReport(phase=Phase.OFFLINE)
     overwrite(bundle.parent, replace(STARTED, state=state, counts={"done": 1, "offline": 1}))

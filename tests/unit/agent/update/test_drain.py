@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.update.drain import NodeDrain
+from nodebake.agent.update.coordinator.drain import NodeDrain
 
 
 @pytest.mark.parametrize(

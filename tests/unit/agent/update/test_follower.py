@@ -13,9 +13,10 @@ from nodebake.agent.content.client import ContentError
 from nodebake.agent.install import entry, generation_store
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.install.rollback import installed_version
-from nodebake.agent.update import activation, progress
-from nodebake.agent.update.prepare import check_descent, download
-from nodebake.agent.update.probe import HealthProblem
+from nodebake.agent.update import progress
+from nodebake.agent.update.machine import activation
+from nodebake.agent.update.machine.prepare import check_descent, download
+from nodebake.agent.update.machine.probe import HealthProblem
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import InstallError, UpdateError

@@ -11,8 +11,8 @@ from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, STARTED
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.install import accounts, cluster_head, generation_store, removed_logins
-from nodebake.agent.update import behind, catch_up, new_machine, offers
-from nodebake.agent.update.offers import Offer
+from nodebake.agent.update.machine import behind, catch_up, new_machine, offers
+from nodebake.agent.update.machine.offers import Offer
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError

@@ -18,9 +18,10 @@ from nodebake.agent.host import files, identity, slots
 from nodebake.agent.host.system import CommandResult
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.status import collect
-from nodebake.agent.update import activation, new_machine, os_trial, progress
-from nodebake.agent.update.offers import Offer
-from nodebake.agent.update.probe import HealthProblem
+from nodebake.agent.update import progress
+from nodebake.agent.update.machine import activation, new_machine, os_trial
+from nodebake.agent.update.machine.offers import Offer
+from nodebake.agent.update.machine.probe import HealthProblem
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
@@ -390,7 +391,7 @@ def test_an_old_order_to_reboot_does_not_run(server: Server) -> None:
 
 
 def begin_to_catch_up(server: Server, monkeypatch: pytest.MonkeyPatch) -> Offer:
-    monkeypatch.setattr("nodebake.agent.update.prepare.blobs.fetch_to", Mock())  # the server has the downloads
+    monkeypatch.setattr("nodebake.agent.update.machine.prepare.blobs.fetch_to", Mock())  # the server has the downloads
     monkeypatch.setattr(files, "check_space_for_update", Mock())
     server.node.write(paths.NEW_MACHINE, "")
     offer = Offer("", WITH_OS, Mock())

@@ -13,7 +13,7 @@ from nodebake.agent.content.client import ContentError, NotFoundError
 from nodebake.agent.host import files
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs
-from nodebake.agent.update import prepare
+from nodebake.agent.update.machine import prepare
 from nodebake.builder.artifacts import node
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File

@@ -11,7 +11,7 @@ import pytest
 
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import Connection
-from nodebake.agent.update import renewal
+from nodebake.agent.update.machine import renewal
 
 
 def test_the_pods_of_a_node_may_be_large(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,8 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from nodebake.agent.update import transitions
-from nodebake.agent.update.scheduler import MAX_BATCH, MAX_WORKLOADS, Observation, advance
+from nodebake.agent.update.coordinator import transitions
+from nodebake.agent.update.coordinator.scheduler import MAX_BATCH, MAX_WORKLOADS, Observation, advance
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 
 WORKERS = [f"w{number}" for number in range(6)]

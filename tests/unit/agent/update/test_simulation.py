@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodebake.agent.update import assessment, scheduler, transitions
+from nodebake.agent.update.coordinator import scheduler, transitions
+from nodebake.agent.update.machine import assessment
 from nodebake.protocol.rollout import Rollout, RolloutState
 from tests.support.rollout_simulation import Restarts, Simulation
 from tests.support.seeds import new_seeds

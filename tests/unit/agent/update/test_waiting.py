@@ -12,7 +12,8 @@ from nodebake.agent.content.index import Entry
 from nodebake.agent.content.store import Store
 from nodebake.agent.host.system import CommandResult, System
 from nodebake.agent.install import generation_store
-from nodebake.agent.update import activation, follower
+from nodebake.agent.update import service
+from nodebake.agent.update.machine import activation
 from nodebake.protocol import paths
 from tests.support.follower import ASSIGNED, Clock, Worker
 
@@ -52,8 +53,8 @@ def test_a_control_plane_polls_sooner_only_after_a_new_entry(
     folder = system.path(paths.CONTENT_STORE)
     folder.mkdir(parents=True)
     clock = Clock()
-    monkeypatch.setattr(follower, "time", Mock(wraps=clock, time=lambda: folder.stat().st_mtime + age_s))
-    follower._sleep_until_news(system, 5)
+    monkeypatch.setattr(service, "time", Mock(wraps=clock, time=lambda: folder.stat().st_mtime + age_s))
+    service._sleep_until_news(system, 5)
     assert clock.now == slept_s
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.host.system import System
-from nodebake.agent.update import machine_list
+from nodebake.agent.update.command import machine_list
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.payload import NOT_BUILT, BuiltPayload
 from nodebake.builder.credentials import store

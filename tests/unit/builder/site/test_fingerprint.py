@@ -56,7 +56,7 @@ def test_a_value_without_json_is_rejected() -> None:
         ("builder/sources/components.yaml", True),
         ("protocol/paths.py", True),
         ("agent/install/fetch.py", True),
-        ("agent/update/follower.py", False),
+        ("agent/update/machine/follower.py", False),
         ("dodo.py", False),
         ("builder/lab/container.py", False),
     ],

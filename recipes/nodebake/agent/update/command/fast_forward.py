@@ -1,0 +1,64 @@
+"""Judge an update bundle against the cluster's generation, and move that generation when the plan is confirmed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from nodebake.protocol import descent
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.update_round import UpdateRound
+
+from ...etcd import finished
+from ...host import generations
+from ...host.system import System
+from ...install import cluster_head
+from ..bundle import Bundle
+
+
+class FastForward:
+    """The move from the cluster's generation to that of a bundle. All methods raise AgentError or OSError.
+
+    The constructor refuses a fork and an ancestor.
+
+    Attributes:
+        id_to_type: The ID with which the operator has to confirm an adoption, otherwise "".
+    """
+
+    def __init__(self, system: System, bundle: Bundle) -> None:
+        self._system = system
+        self._bundle = bundle
+        self._offered = Head(bundle.manifest.lineage)
+        self._cluster = _find(self._system)
+        self.id_to_type = descent.id_to_type(self._offered, self._cluster)
+        self._check(self._cluster, self.id_to_type)
+
+    def plan(self, first_round: UpdateRound, node: str) -> list[str]:
+        """Judge the facts in the bundle's files for this control plane, and return a line for each kind of change."""
+        if head := Head.from_files(self._bundle.node_files(first_round, node).get):
+            self._offered = replace(self._offered, facts=head.facts)
+        self._check(self._cluster, self.id_to_type)
+        installed = generations.last_finished(self._system) or generations.of_node_files(self._system)
+        return descent.describe(self._offered, self._cluster, installed)
+
+    def commit(self, typed_id: str) -> None:
+        """Make the bundle's generation the cluster's. The cluster may have changed while the operator read the plan."""
+        member, _ = cluster_head.ask_etcd(self._system)
+        on_disks = _find(self._system)
+        while True:
+            recorded, revision = finished.read_head(member)
+            cluster = descent.combine([recorded, on_disks])
+            self._check(cluster, typed_id)
+            if finished.swap_head(member, cluster.merge(self._offered) if cluster else self._offered, revision):
+                break
+        cluster_head.synchronize(self._system, member)
+
+    def _check(self, cluster: Head | None, typed_id: str) -> None:
+        if error := descent.bundle_refusal(self._offered, cluster, typed_id):
+            raise UpdateError(error.problem, error.remedy)
+
+
+def _find(system: System) -> Head | None:
+    """Like cluster_head.find(), but etcd has to answer."""
+    member, _ = cluster_head.ask_etcd(system)
+    return descent.combine([cluster_head.synchronize(system, member), cluster_head.find(system)])

@@ -1,0 +1,161 @@
+"""Check whether the cluster is ready for an update, before anything changes."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime
+
+from nodebake.protocol import paths, versions
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol.types import Json
+from nodebake.protocol.update_round import UpdateRound
+
+from ...host.system import System
+from ...kube.as_node import is_ready
+from ...kube.client import Api
+from ...kube.resources import NODES, ROLE
+from ...status import certificates
+from ..coordinator.scheduler import is_drained
+from ..progress import abbreviate
+
+
+def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
+    """Check the versions and the Kubernetes objects of the cluster against an update.
+
+    Args:
+        api: Client for the API server.
+        manifest: The last round of the update.
+        has_new_keys: Whether the update rotates shared keys.
+
+    Returns:
+        Warnings for the operator.
+
+    Raises:
+        UpdateError: The update must not start.
+        ApiError: The API server has refused a request.
+        OSError: The API server does not answer.
+    """
+    installed = versions.installed(system.path(paths.VERSIONS))
+    new_version = manifest.versions["kubernetes"]
+    versions.check_change("control-plane", installed, manifest.versions)
+    warnings = _check_nodes(api, manifest, has_new_keys=has_new_keys)
+    if removed := removed_apis(api.text("/metrics"), new_version):
+        warnings.append(f"clients have used APIs that Kubernetes {new_version} no longer serves: {abbreviate(removed)}")
+    has_other_nodes = sum(target.role in ("control-plane", "worker") for target in manifest.machines.values()) > 1
+    if has_other_nodes and versions.needs_drain("worker", installed, manifest.versions):
+        warnings += _drain_warnings(api)
+    expiring = [entry for entry in certificates.check_all(system, datetime.now(UTC)) if entry.warning]
+    if expiring:
+        warnings.append(f"the certificate {expiring[0].path} {expiring[0].warning}")
+    return warnings
+
+
+def check_machines(
+    manifest: UpdateRound, reports: Mapping[str, MachineReport], action: str = "start the update"
+) -> None:
+    """Check the reports of the machines after they have prepared an update. `action` follows "cannot" in errors.
+
+    Raises:
+        UpdateError: A machine has refused its artifact, or the cluster cannot spare one more machine.
+    """
+    refused = [name for name, report in reports.items() if report.phase == Phase.REFUSED]
+    if refused:
+        name, *others = refused
+        also = f" (as have {abbreviate(others)})" if others else ""
+        raise UpdateError(f"cannot {action}: {name} has refused the bundle{also}: {reports[name].reason}")
+    essential = {name: report for name, report in reports.items() if manifest.machines[name].role != "worker"}
+    offline = [name for name, report in essential.items() if report.phase in (Phase.OFFLINE, Phase.LOST)]
+    if offline:
+        raise UpdateError(
+            f"cannot {action}: no answer from {abbreviate(offline)}, and only workers may be offline",
+            "Power on or install these machines, and run the command again",
+        )
+    unhealthy = [name for name, report in essential.items() if report.health_problem]
+    if len(unhealthy) > 1:
+        example = f"{unhealthy[0]}: {essential[unhealthy[0]].health_problem}"
+        raise UpdateError(
+            f"cannot {action}: {abbreviate(unhealthy)} are not healthy ({example})",
+            "Repair these machines first. To see the problems, run on each machine: sudo nodebake status",
+        )
+
+
+def reboot_warnings(
+    api: Api, manifest: UpdateRound, reports: Mapping[str, MachineReport], own_name: str
+) -> Iterator[str]:
+    """Yield what the operator has to know if machines restart. `own_name` is the machine that runs the command."""
+    roles = {name: target.role for name, target in manifest.machines.items()}
+    rebooting = [name for name, report in reports.items() if report.needs_reboot]
+    if any(is_drained(reports[name], roles) for name in rebooting):
+        yield from _drain_warnings(api)
+    counts = Counter(roles.values())
+    fewest_machines = {"etcd": 3, "control-plane": 2 if counts["etcd"] else 3, "load-balancer": 2}
+    if essential := [name for name in rebooting if counts[roles[name]] < fewest_machines.get(roles[name], 0)]:
+        yield f"the Kubernetes API is down during the restart of {abbreviate(essential)}"
+    if own_name in rebooting:
+        yield f"this command exits when {own_name} restarts, and the rollout continues. To follow it: nodebake update"
+
+
+def removed_apis(metrics: str, version: str) -> list[str]:
+    """Return the APIs that clients have used, and that a version of Kubernetes no longer serves.
+
+    Args:
+        metrics: The metrics of an API server, in Prometheus' text format.
+        version: The version of Kubernetes, such as "v1.37.1".
+    """
+    removed = set()
+    for label_text in re.findall(r"^apiserver_requested_deprecated_apis{(.*)}", metrics, re.MULTILINE):
+        labels = dict(re.findall(r'(\w+)="(.*?)"', label_text))
+        if labels["removed_release"] and versions.distance(labels["removed_release"], version) >= 0:
+            removed.add(f"{labels['resource']}.{labels['version']}.{labels['group']}".rstrip("."))
+    return sorted(removed)
+
+
+def _check_nodes(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
+    """Raise UpdateError if a Node prevents the update. Otherwise return warnings."""
+    new_version = manifest.versions["kubernetes"]
+    too_old = []
+    not_ready = []
+    for node in api.items(NODES):
+        name = node["metadata"]["name"]
+        kubelet_version = node["status"]["nodeInfo"]["kubeletVersion"]
+        is_control_plane = f"{ROLE}control-plane" in node["metadata"].get("labels", ())
+        if has_new_keys and is_control_plane and name not in manifest.machines and is_ready(node):
+            raise UpdateError(
+                f"cannot rotate the cluster's keys: the control plane {name} is not in the update bundle, "
+                "and would continue to sign with the old keys",
+                f"Power off {name}, and run the command again",
+            )
+        if name not in manifest.machines or not re.match(r"v\d+\.\d+\.", kubelet_version):
+            continue
+        if versions.distance(kubelet_version, new_version) > versions.KUBELET_SKEW:
+            too_old.append(name)
+        if not is_ready(node):
+            not_ready.append(name)
+    if too_old:
+        raise UpdateError(
+            f"cannot update Kubernetes to {new_version}: the kubelets of {abbreviate(too_old)} would be more than "
+            f"{versions.KUBELET_SKEW} minor versions older than the API servers",
+            "Update these machines first, or delete their Nodes: kubectl delete node NAME",
+        )
+    return [f"these Nodes are not Ready: {abbreviate(not_ready)}"] if not_ready else []
+
+
+def _drain_warnings(api: Api) -> Iterator[str]:
+    exhausted_budgets = [
+        _qualified_name(budget)
+        for budget in api.items("/apis/policy/v1/poddisruptionbudgets")
+        if budget["status"]["expectedPods"] and not budget["status"]["disruptionsAllowed"]
+    ]
+    if exhausted_budgets:
+        yield f"drains will wait for PodDisruptionBudgets that allow no disruptions: {abbreviate(exhausted_budgets)}"
+    pods = api.items("/api/v1/pods", fieldSelector="status.phase=Running")
+    unmanaged_pods = [_qualified_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]
+    if unmanaged_pods:
+        yield f"drains will delete pods that no controller will recreate: {abbreviate(unmanaged_pods)}"
+
+
+def _qualified_name(item: Json) -> str:
+    return f"{item['metadata']['namespace']}/{item['metadata']['name']}"

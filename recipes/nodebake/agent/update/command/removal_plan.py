@@ -1,0 +1,139 @@
+"""Compare the live cluster with an update, and name what the update will remove. The operator confirms this list."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
+
+from nodebake.protocol import consent, paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+from nodebake.protocol.update_round import UpdateRound
+
+from ...controller import data_objects, object_record, prune, stored_consent
+from ...controller.charts import kept_data, ledger, releases
+from ...controller.charts.stored_release import StoredRelease
+from ...controller.data_objects import DataObjects
+from ...controller.inventory import title
+from ...etcd.member import removal
+from ...host.log import printable
+from ...host.system import System
+from ...install import cluster_head
+from ...kube.client import Api
+from ..bundle import Bundle
+from ..coordinator import masters
+
+_OBJECTS_FOLDER = "/etc/nodebake/objects/"
+
+
+class RemovalPlan:
+    """The part of an update's plan that is about removals. Methods raise ApiError or OSError.
+
+    Args:
+        api: A client that may read all objects.
+
+    Attributes:
+        lines: The text for the operator.
+        announced: Title -> UID of the removals that the text announces.
+        revision: etcd's revision before the comparison.
+    """
+
+    def __init__(self, api: Api) -> None:
+        self.lines: list[str] = []
+        self.announced: dict[str, str] = {}
+        self.revision = stored_consent.revision(api)
+        self._api = api
+
+    def add_members(self, members: Mapping[str, str], staying: Collection[str]) -> None:
+        """Add the etcd members (IP address -> name) whose addresses the update does not have."""
+        for address, name in members.items():
+            if address not in staying:
+                self._announce(f"{consent.MEMBER}{address}", detail=f" ({name})" if name else "")
+
+    def add_releases(self, inventory: bytes) -> None:
+        """Add the installed releases that the update's inventory lacks or changes."""
+        wanted = releases.digests(inventory)
+        for release, outcome in ledger.get(self._api).releases.items():
+            name = f"{consent.RELEASE}{release}"
+            if not releases.has_helm(inventory):
+                self._add_line(f"kept: {name}: the update has no Helm. Write `helmCharts: []` in the cluster file")
+            elif outcome.digest != wanted.get(release):
+                try:
+                    stored = StoredRelease(self._api, release)
+                except AgentError as error:
+                    self._add_line(f"kept: {name}: {error}")
+                    continue
+                if release in wanted:
+                    self._add_upgrade(name, stored)
+                else:
+                    self._add_uninstallation(name, stored)
+
+    def add_objects(self, objects: Iterable[Json]) -> None:
+        """Add the applied objects that are not among the update's objects."""
+        entries = object_record.get(self._api).entries
+        for name in sorted(object_record.missing_from(objects, entries)):
+            entry = entries[name]
+            try:
+                metadata = prune.find(self._api, entry)
+                if not metadata:
+                    continue
+                reason = prune.reason_to_forget(self._api, name, entry, metadata)
+            except (AgentError, TimeoutError) as error:
+                reason = str(error)
+            if reason := reason or self._data.reason_to_keep(name, metadata):
+                self._keep(name, reason)
+            else:
+                self._announce(name, entry.uid)
+
+    @cached_property
+    def _data(self) -> DataObjects:
+        return DataObjects(self._api)
+
+    def _add_upgrade(self, name: str, release: StoredRelease) -> None:
+        hooks = ", ".join(kept_data.reasons(self._data, release.hooks("upgrade")))
+        detail = f". It recreates hooks, and MAY DELETE DATA: {hooks}" if hooks else ""
+        self._add_line(f"upgraded: {name}. Helm deletes what the chart no longer renders, except data{detail}")
+
+    def _add_uninstallation(self, name: str, release: StoredRelease) -> None:
+        hooks = ", ".join(map(title, release.hooks("delete")))
+        self._announce(name, detail=f". Its delete hooks run, and MAY DELETE DATA: {hooks}" if hooks else "")
+        for object_name, reason in kept_data.reasons(self._data, release.objects.values()).items():
+            self._keep(object_name, reason)
+
+    def _announce(self, name: str, uid: str = "", *, detail: str = "") -> None:
+        if len(self.announced) < consent.MAX_REMOVALS:
+            self.announced[name] = uid
+            self._add_line(f"removed at the end of the update: {name}{f' (UID {uid})' if uid else ''}{detail}")
+        else:
+            self._add_line(f"kept: {name}: the update has too many removals. Apply the bundle again afterwards")
+
+    def _keep(self, name: str, reason: str) -> None:
+        self._add_line(f"kept: {data_objects.describe_kept(name, reason)}")
+
+    def _add_line(self, line: str) -> None:
+        self.lines.append(printable(line, 2000))
+
+
+def create(system: System, bundle: Bundle, manifest: UpdateRound, node: str) -> RemovalPlan:
+    """Return all removals that are pending with an update, including those that earlier updates have left.
+
+    Args:
+        bundle: The update bundle.
+        manifest: The round that the cluster will go through first.
+        node: Name of this control plane, whose node files have the objects.
+
+    Raises:
+        AgentError: The API server or etcd has refused a request, or the node files cannot be decrypted.
+        OSError: The API server does not answer.
+    """
+    files = bundle.node_files(manifest, node)
+    inventory = files[paths.INVENTORY]
+    lists = [json.loads(content) for path, content in files.items() if path.startswith(_OBJECTS_FOLDER)]
+    etcd, _ = cluster_head.ask_etcd(system)
+    with masters.connect(system) as api:
+        plan = RemovalPlan(api)
+        plan.add_members(removal.members(etcd), removal.staying(manifest))
+        plan.add_releases(inventory)
+        plan.add_objects([item for listing in lists for item in listing["items"]])
+    return plan

@@ -1,0 +1,108 @@
+"""End a round of a rollout: check that its Kubernetes objects are applied, and then take the irreversible steps."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+
+from nodebake.protocol import consent
+from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.update_round import UpdateRound
+
+from ...controller import inventory_configmap, stored_consent
+from ...controller.apply_report import describe_refusal
+from ...controller.charts import ledger, releases
+from ...controller.inventory_configmap import InventoryRecord
+from ...etcd.member import removal
+from ...host.log import printable
+from ...host.system import System
+from ...install import cluster_head
+from ...kube.client import Api
+from ..machine import catch_up
+from ..progress import abbreviate
+from . import key_rotation, masters, removals
+
+log = logging.getLogger(__name__)
+
+NOT_TRIED = "waiting until nodebake-controller has applied the cluster's Kubernetes objects"
+
+
+def unapplied_objects(api: Api, manifest: UpdateRound) -> str:
+    """Return why the objects and Helm charts of a round's generation are not all applied, or "".
+
+    Raises:
+        ApiError: The API server has refused a request.
+        OSError: The API server does not answer.
+    """
+    record = inventory_configmap.get(api)
+    if record is None or record.generation < manifest.generation.number or not record.applied:
+        return NOT_TRIED
+    reasons = list(_unapplied(api, record).values())
+    if len(reasons) > 1:
+        return f"{reasons[0]} (and {len(reasons) - 1} more)"
+    return reasons[0] if reasons else ""
+
+
+def _unapplied(api: Api, record: InventoryRecord) -> dict[str, str]:
+    """Return title -> progress message for the refused objects and the unfinished Helm releases."""
+    messages = {
+        title: f"waiting for Kubernetes objects: {describe_refusal(title, reason)}"
+        for title, reason in record.refused.items()
+    }
+    if record.inventory is not None and (digests := releases.digests(record.inventory.document)):
+        installed = ledger.get(api)
+        for title in installed.differing(digests):
+            messages[f"{consent.RELEASE}{title}"] = f"waiting for Helm: {installed.describe_unfinished(title)}"
+    return messages
+
+
+def revoke(system: System, rollout: Rollout) -> Iterator[str]:
+    """Delete the confirmed RBAC bindings. Yield and raise like run(), which tries again and reports the failures."""
+    if bindings := {title for title in rollout.consent if title.startswith(consent.BINDINGS)}:
+        with masters.connect(system) as api:
+            yield from removals.delete_objects(api, bindings)
+
+
+def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) -> Iterator[str]:
+    """Take the irreversible steps of a round, with a short-lived administrator's certificate. All can be repeated.
+
+    Args:
+        rollout: The rollout, in the state COMMITTING.
+        manifest: The round.
+        warn: Called with a message if objects were skipped, or if announced removals have not happened.
+
+    Yields:
+        A progress message before each short part of the work. The caller may pause there.
+
+    Raises:
+        AgentError: The API server or etcd has refused a request.
+        OSError: The API server or etcd does not answer.
+    """
+    yield "recording the finished generation"
+    catch_up.record_finished(system, rollout.manifest, manifest)
+    with masters.connect(system) as api:
+        yield from key_rotation.update_objects(system, api, manifest.keys)
+        if rollout.round < len(rollout.rounds):
+            return
+        failures = yield from removals.run(api, rollout)
+        record = inventory_configmap.get(api) if rollout.skips_objects else None
+        skipped = _unapplied(api, record) if record else {}
+        yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
+        failures |= _retire_members(system, api, rollout, manifest)
+    if skipped:
+        warn(f"not applied: {abbreviate(skipped)}")
+    lines = [printable(f"{name} ({reason})", 400) for name, reason in failures.items()]
+    for line in lines:
+        log.warning("not removed: %s", line)
+    if lines:
+        warn(f"not removed: {abbreviate(lines)}")
+
+
+def _retire_members(system: System, api: Api, rollout: Rollout, manifest: UpdateRound) -> dict[str, str]:
+    """Return title -> reason for the announced members that are not retired."""
+    announced = {name: "" for name in rollout.consent if name.startswith(consent.MEMBER)}
+    allowed = stored_consent.allowed(api, announced)
+    addresses = [name.removeprefix(consent.MEMBER) for name in allowed]
+    etcd, _ = cluster_head.ask_etcd(system)
+    removal.retire(etcd, manifest.generation.number, addresses, removal.staying(manifest))
+    return {name: removals.NOT_ALLOWED for name in announced if name not in allowed}

@@ -1,0 +1,273 @@
+"""Observe the cluster, carry out the coordinator's part of the assignments, and store the scheduler's next state.
+
+Every control plane runs a coordinator, but only the leader acts. Another control plane takes over when the rollout has
+not changed for a while. The leader changes a Node only while the stored rollout names the Node, and all of its work can
+be repeated. So the next leader completes whatever is interrupted.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, replace
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
+from nodebake.protocol.update_round import UpdateRound, parse
+
+from ...content.client import Client
+from ...host.crypto import verify_manifest
+from ...host.log import printable
+from ...host.system import System
+from ...kube import events
+from . import commit, drain, key_rotation, scheduler, transitions
+from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
+from .scheduler import Observation
+
+log = logging.getLogger(__name__)
+
+_TAKEOVER_S = 30
+_SHOW_REBOOT_S = 60  # `nodebake reboot` has to see its result before the suspended rollout returns
+_STEP_S = 8  # the leader writes at least this often while a rollout is active, so that nobody takes over
+_MAX_ELAPSED_S = 60  # a longer gap between two steps is an outage of the API server, and uses up no deadline
+_SLOW_POLL_S = 2.0  # for waits that need requests to the API server, and for control planes that do not lead
+_FAST_POLL_S = 0.25
+_REPORTS_READ_PER_S = 2500
+
+
+def publish(content: Client, rollout: Rollout) -> None:
+    """Give the rollout to this control plane's content service, from which the machines get it.
+
+    Raises:
+        OSError: The content service does not answer, or lacks the update bundle.
+    """
+    content.call("PUT", "/update/rollout", asdict(replace(rollout, consent={})))  # only control planes need consent
+
+
+def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]:
+    """Publish the rollout, and return machine name -> report for all machines.
+
+    Raises:
+        OSError: The content service does not answer, or lacks the update bundle.
+    """
+    publish(content, rollout)
+    reports = {name: MachineReport.parse(fields) for name, fields in content.call("GET", "/update/reports").items()}
+    # Another process may have published an older rollout between the two requests. Offline machines name no attempt.
+    return {
+        name: report if report.attempt_id in ("", rollout.attempt_id) else MachineReport()
+        for name, report in reports.items()
+    }
+
+
+class Coordinator:
+    """The coordinator of one control plane.
+
+    Args:
+        name: Name of this control plane.
+        content: Client for this control plane's content service.
+    """
+
+    def __init__(self, system: System, name: str, content: Client) -> None:
+        self._system = system
+        self._name = name
+        self._content = content
+        self._config_map = RolloutConfigMap(system, system.path(paths.UPDATE_RUNTIME))
+        self._api = self._config_map.api
+        self._sequence = -1  # of the last rollout that was read or written
+        self._changed_at = 0.0  # monotonic time at which the sequence last changed
+        self._step_end = 0.0  # monotonic time at which the current step has to be stored
+        self._manifest: tuple[str, UpdateRound] | None = None  # with its digest
+        self._roles: dict[str, str] = {}
+        # Work in progress. It belongs to one attempt of one leader.
+        self._attempt_id = ""
+        self._zones: dict[str, str] | None = None
+        self._drains: dict[str, drain.NodeDrain] = {}
+        self._work: Iterator[str] | None = None
+        self._work_state: RolloutState | None = None
+        self._commit_warnings: list[str] = []
+
+    def reconcile(self) -> float:
+        """Pass the rollout on to the machines, and advance it by one step if this control plane leads.
+
+        Returns:
+            The seconds until the next call.
+
+        Raises:
+            ApiError: The API server has refused to read or write the rollout.
+            OSError: The API server or the content service does not answer.
+        """
+        rollout = self._config_map.read()
+        if rollout is None:
+            return poll_interval(0)
+        if rollout.sequence != self._sequence:
+            self._note_change(rollout)
+        if time.monotonic() - self._changed_at > _SHOW_REBOOT_S and (suspended := transitions.after_reboot(rollout)):
+            self._config_map.write(suspended)
+            return 0
+        if rollout.leader == self._name:
+            return self._lead(rollout)
+        self._attempt_id = ""
+        if time.monotonic() - self._changed_at > _TAKEOVER_S and self._needs_leader(rollout):
+            if self._config_map.write(replace(rollout, leader=self._name)):
+                log.info("this control plane now coordinates the rollout, in place of %s", rollout.leader)
+            return 0
+        publish(self._content, rollout)
+        return _SLOW_POLL_S if rollout.is_active else poll_interval(0)
+
+    def _note_change(self, rollout: Rollout) -> None:
+        self._sequence = rollout.sequence
+        self._changed_at = time.monotonic()
+
+    def _needs_leader(self, rollout: Rollout) -> bool:
+        if rollout.is_active:
+            return True
+        reports = self._reports(rollout)
+        return self._name in reports and scheduler.advance(rollout, Observation(self._roles, reports)) != rollout
+
+    def _lead(self, rollout: Rollout) -> float:
+        seen = self._observe(rollout)
+        elapsed = min(time.monotonic() - self._changed_at, _MAX_ELAPSED_S)
+        desired = scheduler.advance(rollout, replace(seen, elapsed=elapsed, now=time.time()))
+        has_changed = replace(desired, waited=rollout.waited) != rollout
+        is_due = has_changed or (rollout.is_active and elapsed > _STEP_S)
+        if is_due and (stored := self._config_map.write(desired)):
+            self._note_change(stored)
+            self._announce(rollout, stored)
+            if (stored.state, stored.assignments) != (rollout.state, rollout.assignments):
+                return 0
+        if not desired.is_active:
+            return poll_interval(0)
+        is_slow = desired.waiting_for in (WaitingFor.DRAIN, WaitingFor.WORKLOADS) or seen.error
+        return max(_SLOW_POLL_S if is_slow else _FAST_POLL_S, len(self._roles) / _REPORTS_READ_PER_S)
+
+    def _announce(self, before: Rollout, after: Rollout) -> None:
+        if after.message == before.message:
+            return
+        reasons = ((after.pause_reason, before.pause_reason), (after.warning, before.warning))
+        is_warning = any(new and new != old for new, old in reasons)
+        level = logging.WARNING if is_warning else logging.INFO
+        log.log(level, "rollout of the %s: %s", after.title, after.summary)
+        events.note(self._api, OBJECT_REFERENCE, "Update", after.summary, is_warning=is_warning)
+
+    def _observe(self, rollout: Rollout) -> Observation:
+        """Do the work of one step. An error becomes a wait with a deadline, like everything else."""
+        self._step_end = time.monotonic() + _STEP_S
+        if rollout.attempt_id != self._attempt_id:
+            self._attempt_id = rollout.attempt_id
+            self._zones = None
+            self._drains = {}
+            self._work = None
+            self._commit_warnings = []
+        try:
+            reports = self._reports(rollout)
+            seen = Observation(self._roles, reports)
+        except (AgentError, OSError) as error:
+            seen = Observation(
+                error=f"cannot read the update bundle and the machines' reports: {printable(error, 300)}"
+            )
+        try:
+            seen = replace(seen, released=self._release(rollout, seen))
+            return seen if seen.error else self._observe_kubernetes(rollout, seen)
+        except (AgentError, OSError) as error:
+            return replace(seen, error=f"cannot coordinate the rollout: {printable(error, 300)}")
+
+    def _reports(self, rollout: Rollout) -> dict[str, MachineReport]:
+        if self._manifest is None or self._manifest[0] != rollout.manifest:
+            blob = self._content.send("GET", f"/blobs/{rollout.manifest}")
+            manifest = parse(blob) if rollout.is_reboot else verify_manifest(self._system, blob)
+            self._manifest = rollout.manifest, manifest
+            self._roles = {name: target.role for name, target in manifest.machines.items()}
+        reports = fetch_reports(self._content, rollout)
+        if reports.keys() != self._roles.keys():
+            raise AgentError("the content service has just received another update")
+        return reports
+
+    def _within_step(self, keys: Iterable[str]) -> Iterator[str]:
+        """Yield keys until the step's time is used up. The order is random, so that no key is left out for long."""
+        shuffled = list(keys)
+        random.shuffle(shuffled)
+        for key in shuffled:
+            yield key
+            if time.monotonic() > self._step_end:
+                return
+
+    def _release(self, rollout: Rollout, seen: Observation) -> set[str]:
+        released = set()
+        names = set(rollout.assigned(Assignment.RELEASE))
+        if rollout.state == RolloutState.ABORTED:  # the last step may have cordoned Nodes after `abort` released them
+            names.update(self._drains)
+        for name in self._within_step(names):
+            outcome = str(seen.reports[name].phase) if name in seen.reports else "unknown"
+            if rollout.is_rollback and outcome == Phase.DONE:
+                outcome = "rolled back"
+            drain.release(self._api, name, f"{outcome}: {rollout.title}")
+            self._drains.pop(name, None)
+            released.add(name)
+        return released
+
+    def _observe_kubernetes(self, rollout: Rollout, seen: Observation) -> Observation:
+        draining = rollout.assigned(Assignment.DRAIN)
+        if rollout.state != RolloutState.ABORTED:
+            self._drains = {name: self._drains[name] for name in draining if name in self._drains}
+        if rollout.state != self._work_state:
+            self._work_state = rollout.state
+            self._work = None
+            self._commit_warnings = []
+        if rollout.state in (RolloutState.VERIFYING, RolloutState.COMMITTING):
+            return self._end_round(rollout, seen)
+        if rollout.state not in (RolloutState.UPDATING, RolloutState.ROLLING_BACK):
+            self._zones = None
+            return seen
+        if self._zones is None:
+            self._zones = drain.zones(self._api)
+        seen = replace(seen, zones=self._zones)
+        if draining:
+            return self._drain(rollout, seen)
+        if rollout.assignments.keys() - seen.released:
+            return seen
+        keys = self._within_step(rollout.workloads)
+        return replace(
+            seen, recovered={key for key in keys if drain.has_recovered(self._api, key, rollout.workloads[key])}
+        )
+
+    def _drain(self, rollout: Rollout, seen: Observation) -> Observation:
+        for name in self._within_step(rollout.assigned(Assignment.DRAIN) - self._drains.keys()):
+            self._drains[name] = drain.NodeDrain(self._api, name)
+        version = drain.pods_version(self._api)
+        results = {}
+        workloads: dict[str, int] = {}
+        for name in self._within_step(self._drains):
+            is_forced = rollout.is_forced and name in rollout.blocked_drains
+            results[name] = self._drains[name].step(
+                version, rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots
+            )
+            workloads = self._drains[name].workloads | workloads
+        return replace(seen, drains=results, new_workloads=workloads)
+
+    def _end_round(self, rollout: Rollout, seen: Observation) -> Observation:
+        """Continue the work of the states VERIFYING and COMMITTING, and observe what is left."""
+        if not rollout.provisional_generation or self._manifest is None:
+            return seen  # the rollout had finished before, and has only updated late machines since
+        manifest = self._manifest[1]
+        if rollout.state == RolloutState.COMMITTING:
+            pending = self._continue(
+                self._work or commit.run(self._system, rollout, manifest, self._commit_warnings.append)
+            )
+            return replace(seen, pending=pending, warning="; ".join(self._commit_warnings))
+        unapplied = commit.unapplied_objects(self._api, manifest)
+        if unapplied == commit.NOT_TRIED:
+            return replace(seen, pending=unapplied)
+        pending = self._continue(self._work or commit.revoke(self._system, rollout))
+        if unapplied and not rollout.skips_objects:
+            return replace(seen, pending=unapplied, can_skip=True)
+        return replace(seen, pending=pending or key_rotation.blocker(self._api, manifest.keys, seen.reports))
+
+    def _continue(self, work: Iterator[str]) -> str:
+        """Work until the step's time is used up. Return what is left, or ""."""
+        self._work = None  # after an error, the work has to begin again
+        remaining = next((message for message in work if time.monotonic() > self._step_end), "")
+        self._work = work
+        return remaining

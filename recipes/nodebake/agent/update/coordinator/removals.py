@@ -1,0 +1,106 @@
+"""Carry out the confirmed removals of objects and Helm releases, and find those that did not happen."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Generator, Iterator
+from contextlib import suppress
+
+from nodebake.protocol import consent
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import Rollout
+
+from ...controller import data_objects, inventory_configmap, object_record, prune, stored_consent
+from ...controller.charts import ledger, releases
+from ...controller.charts.records import ReleaseRecords
+from ...controller.data_objects import DataObjects
+from ...kube.client import Api
+
+NOT_ALLOWED = "etcd was restored, or the cluster has changed, since the plan was confirmed"
+_DELETION_S = 30  # for finalizers, and for errors that pass
+_POLL_S = 1
+
+
+def run(api: Api, rollout: Rollout) -> Generator[str, None, dict[str, str]]:
+    """Remove what the rollout's consent names. A removal that fails stays pending, and affects no other removal.
+
+    Yields:
+        A progress message before each short part of the work.
+
+    Returns:
+        Title -> reason, for what the plan has announced and the cluster still has.
+
+    Raises:
+        ApiError: The API server refuses a request that does not concern a single object.
+        OSError: The API server does not answer.
+    """
+    record = inventory_configmap.get(api)
+    wanted = releases.digests(record.inventory.document) if record and record.inventory else {}
+    failures = yield from delete_objects(api, rollout.consent)
+    yield from _forget_objects(api)
+    failures |= yield from _wait_for_helm(api, rollout, wanted)
+    return failures
+
+
+def delete_objects(api: Api, titles: Collection[str]) -> Generator[str, None, dict[str, str]]:
+    """Delete the objects with these titles if the stored rollout allows that. Yield, return and raise like run()."""
+    failures = {name: NOT_ALLOWED for name in object_record.get(api).entries if name in titles}
+    deadline = time.monotonic() + _DELETION_S
+    while True:
+        record = object_record.get(api)
+        pending = {name: record.entries[name].uid for name in reversed(record.removed) if name in failures}
+        names = stored_consent.allowed(api, pending)
+        if not names:
+            return failures
+        is_last_attempt = time.monotonic() >= deadline
+        data = DataObjects(api)
+        # Without their pods, webhooks and APIServices would block the deletion of other objects.
+        for name in sorted(names, key=lambda name: data_objects.api_group(name) not in data_objects.EXTENSIONS):
+            yield f"deleting {name}"
+            try:
+                failures[name] = prune.delete(api, name, record.entries[name], data)
+            except (AgentError, TimeoutError) as error:
+                failures[name] = str(error)
+        failures = {name: reason for name, reason in failures.items() if reason}
+        if is_last_attempt or not failures:
+            return failures
+        time.sleep(_POLL_S)
+
+
+def _wait_for_helm(api: Api, rollout: Rollout, wanted: Collection[str]) -> Generator[str, None, dict[str, str]]:
+    """Wait for nodebake-controller, which reads the same consent."""
+    names = {name: name.removeprefix(consent.RELEASE) for name in rollout.consent if name.startswith(consent.RELEASE)}
+    if not names:
+        return {}
+    deadline = time.monotonic() + rollout.timeout
+    while True:
+        installed = ledger.get(api).releases
+        failures = {name: NOT_ALLOWED for name, release in names.items() if release in installed}
+        waiting = stored_consent.allowed(api, {name: "" for name in failures if names[name] not in wanted})
+        failures |= {name: installed[names[name]].error or "Helm has not finished" for name in waiting}
+        if not waiting or time.monotonic() > deadline:
+            break
+        yield f"uninstalling the {waiting[0]}: {failures[waiting[0]]}"
+        time.sleep(_POLL_S)
+    for title, release in names.items():
+        if ReleaseRecords(api, *release.split("/")).has_untrusted():
+            failures[title] = "it has records that a user of the namespace may have written"
+    yield from _forget_objects(api)
+    for name, entry in object_record.get(api).entries.items():
+        if entry.revision in names:
+            failures[name] = "Helm left it behind"
+    return failures
+
+
+def _forget_objects(api: Api) -> Iterator[str]:
+    """Take the removed objects out of the record if they are gone, or if no update will delete them."""
+    record = object_record.get(api)
+    settled = {}
+    for name in record.removed:
+        yield "updating the record of applied objects"
+        entry = record.entries[name]
+        with suppress(AgentError, TimeoutError):
+            metadata = prune.find(api, entry)
+            if not metadata or prune.reason_to_forget(api, name, entry, metadata):
+                settled[name] = entry
+    object_record.modify(api, lambda stored: stored.without(settled))

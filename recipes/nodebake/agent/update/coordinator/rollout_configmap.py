@@ -1,0 +1,114 @@
+"""Store the rollout in the ConfigMap kube-system/nodebake-update.
+
+A write replaces only the version that was read, so two control planes never give assignments at the same time. The
+admission policy own-objects.yaml lets only control planes write the ConfigMap.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from dataclasses import asdict, replace
+from http import HTTPStatus
+from pathlib import Path
+
+from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
+from nodebake.protocol.types import Json
+
+from ...host.system import System
+from ...kube.client import Api, ApiError, get_object
+from ...kube.client_certificates import Identity, kubernetes_ca
+from ...kube.resources import CONFIG_MAPS
+from .. import progress
+from . import transitions
+
+log = logging.getLogger(__name__)
+
+_SEQUENCES_PER_GENERATION = 10**10  # more than the seconds since 1970
+OBJECT_REFERENCE = {
+    "apiVersion": "v1",
+    "kind": "ConfigMap",
+    "namespace": "kube-system",
+    "name": CONFIG_MAP,
+}  # for Events
+
+
+class RolloutConfigMap:
+    """The ConfigMap, for one thread. Methods raise ApiError or OSError.
+
+    Args:
+        folder: A folder in memory, for a short-lived client certificate.
+
+    Attributes:
+        api: Client for this control plane's API server, with the rights that a rollout needs.
+    """
+
+    def __init__(self, system: System, folder: Path) -> None:
+        self._system = system
+        authority = kubernetes_ca(system)
+        identity = Identity(authority, folder / "client.pem", "nodebake:update")
+        self.api = Api(f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)
+        self._metadata: Json = {}  # of the last read, with the resourceVersion
+        self._highest_sequence = 0
+
+    def read(self) -> Rollout | None:
+        """Return the stored rollout, or None if there is none. An old copy of a rollout is aborted first."""
+        while True:
+            # The sequence is read before the ConfigMap, so a lower one in the ConfigMap cannot be a race.
+            self._highest_sequence = max(self._highest_sequence, progress.highest_sequence(self._system))
+            lost = _lost_rollout(self._system)
+            stored = self._read_stored() or lost
+            if stored is None:
+                return None
+            rollout = transitions.reject_if_outdated(stored, self._highest_sequence)
+            if rollout is stored:
+                self._highest_sequence = stored.sequence
+                return stored
+            if self.write(rollout):
+                log.warning("the ConfigMap %s had an old state of the rollout; that rollout is aborted", CONFIG_MAP)
+
+    def write(self, rollout: Rollout) -> Rollout | None:
+        """Store a rollout, and return it with its sequence. Return None if the ConfigMap has changed since read()."""
+        # The generation keeps the order if all control planes have lost their disks, but the workers have not.
+        # Within a generation, the start time does. The current time would make a restored rollout's orders look new.
+        lowest = rollout.generation * _SEQUENCES_PER_GENERATION + int(rollout.started)
+        sequence = max(self._highest_sequence + 1, lowest)
+        rollout = replace(rollout, sequence=sequence)
+        text = json.dumps(asdict(rollout))
+        config_map = {
+            "metadata": {**self._metadata, "name": CONFIG_MAP},
+            "data": {"message": rollout.summary, "rollout": text},
+        }
+        try:
+            if self._metadata:
+                self.api.call("PUT", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map)
+            else:
+                self.api.call("POST", CONFIG_MAPS, config_map)
+        except ApiError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
+            log.debug("cannot write the ConfigMap %s: another writer has changed it since the last read", CONFIG_MAP)
+            return None
+        self._highest_sequence = sequence
+        return rollout
+
+    def _read_stored(self) -> Rollout | None:
+        config_map = get_object(self.api, f"{CONFIG_MAPS}/{CONFIG_MAP}")
+        self._metadata = config_map.get("metadata", {})
+        text = config_map.get("data", {}).get("rollout")
+        if text is None:
+            return None
+        try:
+            return Rollout.parse(json.loads(text))
+        except (ValueError, TypeError, AttributeError) as error:
+            log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
+            return None
+
+
+def _lost_rollout(system: System) -> Rollout | None:
+    """Return an outdated copy of the rollout that the machines still follow, although etcd does not have it."""
+    received = progress.last_rollout(system)
+    if received is None or not (received.is_active or received.state in PAUSED_STATES):
+        return None
+    return replace(received, sequence=-1)

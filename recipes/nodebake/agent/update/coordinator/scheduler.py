@@ -1,0 +1,412 @@
+"""Decide the next step of a rollout, from its stored state and from what the coordinator has observed. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import NamedTuple
+
+from nodebake.protocol.rollout import (
+    NEXT_ASSIGNMENTS,
+    WORKING_STATES,
+    Assignment,
+    MachineReport,
+    Phase,
+    Rollout,
+    RolloutState,
+    Trigger,
+    WaitingFor,
+)
+
+from ..progress import abbreviate, describe_phase
+from . import transitions
+from .transitions import move
+
+# These limits keep the rollout below the 1 MiB of a ConfigMap.
+MAX_BATCH = 500
+MAX_WORKLOADS = 2000
+MAX_CANARIES = 20
+# (role, phase) of the machines that get assignments, in this order. The emulation ends last: that cannot be undone.
+_STAGES = (
+    ("etcd", Phase.READY),
+    ("load-balancer", Phase.READY),
+    ("control-plane", Phase.READY),
+    ("control-plane", Phase.STALE),
+    ("worker", Phase.READY),
+    ("worker", Phase.STALE),
+    ("control-plane", Phase.EMULATING),
+)
+_BUSY_PHASES = {Phase.PREPARING: WaitingFor.PREPARATION, Phase.ACTIVATING: WaitingFor.ACTIVATION}
+_ACTIVITIES = {
+    Assignment.DRAIN: "draining",
+    Assignment.ACTIVATE: "activating the update on",
+    Assignment.FINALIZE: "ending the emulation of the previous Kubernetes version on",
+    Assignment.RENEW: "renewing certificates and tokens on",
+}
+_LEFT_OUT = {  # the machines that a finished rollout has not updated
+    "offline, will be updated when they come back": (Phase.OFFLINE, Phase.LOST),
+    "skipped, because they were installed or changed by hand after the rollout began": (Phase.SKIPPED,),
+    "not updated because of an error": (Phase.REFUSED, Phase.FAILED),
+}
+_NOT_REBOOTED = {
+    "offline, not restarted": (Phase.OFFLINE, Phase.LOST),
+    "not restarted because of an error": (Phase.REFUSED, Phase.FAILED),
+}
+_FORCE_REMEDY = "regardless of disruption budgets and grace periods: sudo nodebake update resume --force"
+_SKIP_REMEDY = (
+    "To continue without the unapplied objects, and still run the removals: sudo nodebake update resume --force"
+)
+_MAX_WARNINGS = 1000  # characters
+
+
+@dataclass(frozen=True)
+class Observation:
+    """The cluster, as the leader sees it in one step.
+
+    Attributes:
+        roles: Machine name -> role, for all machines of the update. Empty if the manifest is not available.
+        reports: Machine name -> report, for the same machines.
+        zones: Machine name -> zone, for the Nodes that have one.
+        drains: Machine name -> what its drain waits for, or "" if the drain is complete. Machines may be missing.
+        released: The machines for which the coordinator has carried out Assignment.RELEASE.
+        new_workloads: The workloads that drains are about to evict, like Rollout.workloads.
+        recovered: The keys of Rollout.workloads that have their replicas again.
+        pending: What is left of the work in the states VERIFYING and COMMITTING, or "".
+        can_skip: Whether `pending` is about refused objects or unfinished Helm releases.
+        warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
+        error: Why the coordinator cannot observe the cluster, or "".
+        elapsed: Seconds since the stored rollout was written.
+        now: Seconds since 1970. Only the start of a round is marked with it.
+    """
+
+    roles: Mapping[str, str] = field(default_factory=dict)
+    reports: Mapping[str, MachineReport] = field(default_factory=dict)
+    zones: Mapping[str, str] = field(default_factory=dict)
+    drains: Mapping[str, str] = field(default_factory=dict)
+    released: Collection[str] = ()
+    new_workloads: Mapping[str, int] = field(default_factory=dict)
+    recovered: Collection[str] = ()
+    pending: str = ""
+    can_skip: bool = False
+    warning: str = ""
+    error: str = ""
+    elapsed: float = 0
+    now: float = 0
+
+
+class _Wait(NamedTuple):
+    kind: WaitingFor
+    message: str
+
+
+def advance(rollout: Rollout, seen: Observation) -> Rollout:
+    """Return the rollout after one step. It has made progress, or it waits with a message and a deadline."""
+    assignments = {name: step for name, step in rollout.assignments.items() if name not in seen.released}
+    current = replace(rollout, assignments=assignments)
+    if seen.error:
+        message = seen.error if current.state in WORKING_STATES else current.message
+        # A shorter deadline may have passed already, and then one failed request would end a long wait.
+        kind = current.waiting_for if current.deadline > current.timeout else WaitingFor.HEALTH
+        result = _wait(current, _Wait(kind, message))
+    else:
+        result = _step(_count_phases(current, seen), seen)
+    if not result.is_active:
+        return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
+    if (result.state, result.assignments) != (rollout.state, rollout.assignments):
+        return replace(result, waited=0)
+    result = replace(result, waited=round(rollout.waited + seen.elapsed, 1))
+    return _pass_deadline(result, seen) if result.waited > result.deadline else result
+
+
+def is_drained(report: MachineReport, roles: Mapping[str, str]) -> bool:
+    """Return whether a machine is drained before its activation. The only Node is not: its pods have nowhere to go."""
+    if report.phase != Phase.READY or not report.needs_drain:
+        return False
+    nodes = (name for name, role in roles.items() if role in ("control-plane", "worker"))
+    return len(list(islice(nodes, 2))) > 1
+
+
+def _count_phases(rollout: Rollout, seen: Observation) -> Rollout:
+    if rollout.state == RolloutState.ABORTED:
+        return rollout
+    phases = Counter(Phase.OFFLINE if report.phase == Phase.LOST else report.phase for report in seen.reports.values())
+    return replace(rollout, counts={phase.value: count for phase, count in sorted(phases.items())})
+
+
+def _step(rollout: Rollout, seen: Observation) -> Rollout:
+    if rollout.assignments:
+        return _continue_batch(rollout, seen)
+    match rollout.state:
+        case RolloutState.OFFERED:
+            return replace(rollout, waiting_for=WaitingFor.CONFIRMATION)
+        case RolloutState.UPDATING | RolloutState.ROLLING_BACK:
+            return _begin_batch(rollout, seen)
+        case RolloutState.VERIFYING | RolloutState.FINISHED | RolloutState.ROLLED_BACK if _candidates(rollout, seen):
+            return move(rollout, Trigger.LATE_MACHINE, f"continuing with {abbreviate(_candidates(rollout, seen))}")
+        case RolloutState.VERIFYING if seen.pending:
+            return _wait(rollout, _Wait(WaitingFor.OBJECTS, seen.pending))
+        case RolloutState.VERIFYING:
+            return move(rollout, Trigger.DONE, "removing what the cluster no longer needs")
+        case RolloutState.COMMITTING if seen.pending:
+            return _wait(rollout, _Wait(WaitingFor.COMMIT, seen.pending))
+        case RolloutState.COMMITTING:
+            return _end_round(rollout, seen)
+        case RolloutState.FINISHED | RolloutState.ROLLED_BACK:
+            return rollout
+        case _:
+            return replace(rollout, message=rollout.pause_reason or rollout.message)
+
+
+def _wait(rollout: Rollout, wait: _Wait) -> Rollout:
+    return replace(rollout, waiting_for=wait.kind, message=wait.message)
+
+
+def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
+    """End the current wait, which has lasted too long."""
+    if rollout.state == RolloutState.OFFERED:
+        return move(rollout, Trigger.PROBLEM, f"aborted: the update was not started within {rollout.deadline} s")
+    if rollout.waiting_for == WaitingFor.WORKLOADS:  # otherwise any tenant could stop all updates
+        names = abbreviate(rollout.workloads)
+        warning = f"evicted workloads were not available again after {rollout.deadline} s: {names}"
+        message = f"continuing, although {warning}"
+        return replace(rollout, workloads={}, waited=0, warning=_add_warning(rollout, warning), message=message)
+    reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"
+    if rollout.waiting_for == WaitingFor.DRAIN:
+        blocked = tuple(name for name in rollout.assigned(Assignment.DRAIN) if seen.drains.get(name) != "")
+        rollout = replace(rollout, blocked_drains=blocked, has_blocked_objects=False, is_forced=False)
+        remedy = f"To delete the remaining pods of {abbreviate(blocked)} {_FORCE_REMEDY}"
+        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
+    if seen.can_skip:
+        rollout = replace(rollout, blocked_drains=(), has_blocked_objects=True, is_forced=False)
+        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_SKIP_REMEDY}")
+    given_up = rollout.assigned(Assignment.RELEASE)
+    remaining = [name for name in rollout.assignments if name not in given_up]
+    if rollout.state in WORKING_STATES:
+        rollout = transitions.pause(rollout, Trigger.PROBLEM, reason)
+    if given_up:  # no later step releases these Nodes
+        rollout = _warn(rollout, f"{abbreviate(given_up)} may still be cordoned. Run: kubectl uncordon NAME")
+    return replace(rollout, assignments=dict.fromkeys(remaining, Assignment.RELEASE), waited=0)
+
+
+def _warn(rollout: Rollout, warning: str) -> Rollout:
+    """Add a warning to the message, also for the rest of a pause."""
+    message = f"{rollout.message}; warning: {warning}"
+    pause_reason = message if rollout.pause_reason else ""
+    return replace(rollout, warning=_add_warning(rollout, warning), message=message, pause_reason=pause_reason)
+
+
+def _add_warning(rollout: Rollout, warning: str) -> str:
+    """Return all warnings of the rollout. If they become too long, the first ones stay: later ones often follow."""
+    if warning in rollout.warning or len(rollout.warning) > _MAX_WARNINGS:
+        return rollout.warning
+    return f"{rollout.warning}; {warning}" if rollout.warning else warning
+
+
+def _continue_batch(rollout: Rollout, seen: Observation) -> Rollout:
+    """Move each machine of the batch to its next step. Pause if one of the machines has failed."""
+    new_workloads = [item for item in seen.new_workloads.items() if item[0] not in rollout.workloads]
+    workloads = {**rollout.workloads, **dict(new_workloads[: MAX_WORKLOADS - len(rollout.workloads)])}
+    blocker = _unavailable_server(rollout.assignments, rollout, seen) if rollout.assigned(Assignment.DRAIN) else None
+    assignments = dict(rollout.assignments)
+    failure = ""
+    for name, assignment in rollout.assignments.items():
+        if assignment == Assignment.RELEASE:
+            continue
+        report = seen.reports[name]
+        if report.phase in (Phase.FAILED, Phase.REFUSED, Phase.LOST):
+            failure = f"paused at {name}: {report.reason or 'the machine has stopped answering during its update'}"
+            assignments[name] = Assignment.RELEASE
+        elif _has_completed(assignment, report):
+            assignments[name] = Assignment.RELEASE
+        elif assignment == Assignment.DRAIN and seen.drains.get(name) == "" and blocker is None:
+            assignments[name] = Assignment.ACTIVATE
+    if failure:  # no further machine may begin
+        assignments |= dict.fromkeys(rollout.assigned(Assignment.DRAIN), Assignment.RELEASE)
+    rollout = replace(rollout, assignments=assignments, workloads=workloads)
+    if failure and rollout.state in WORKING_STATES:
+        rollout = transitions.pause(rollout, Trigger.PROBLEM, failure)
+    elif failure:
+        rollout = replace(rollout, pause_reason=failure)
+    return _wait(rollout, _batch_wait(rollout, seen, blocker))
+
+
+def _has_completed(assignment: Assignment, report: MachineReport) -> bool:
+    if report.phase in NEXT_ASSIGNMENTS:  # the machine waits, perhaps for a later assignment
+        return NEXT_ASSIGNMENTS[report.phase] != (Assignment.ACTIVATE if assignment == Assignment.DRAIN else assignment)
+    return report.phase in (Phase.DONE, Phase.SKIPPED)
+
+
+def _batch_wait(rollout: Rollout, seen: Observation, blocker: _Wait | None) -> _Wait:
+    draining = rollout.assigned(Assignment.DRAIN)
+    for name in draining:
+        if seen.drains.get(name):
+            return _Wait(WaitingFor.DRAIN, f"draining {name}: {seen.drains[name]}")
+    if draining and blocker:
+        return blocker
+    parts = [rollout.pause_reason] if rollout.pause_reason else []
+    for assignment in _ACTIVITIES:
+        if names := rollout.assigned(assignment):
+            parts.append(f"{_activity(rollout, assignment)} {abbreviate(names)}")
+    return _Wait(WaitingFor.DRAIN if draining else WaitingFor.ACTIVATION, "; ".join(parts) or rollout.message)
+
+
+def _activity(rollout: Rollout, assignment: Assignment) -> str:
+    if assignment == Assignment.ACTIVATE and rollout.is_rollback:
+        return "rolling back"
+    if assignment == Assignment.ACTIVATE and rollout.is_reboot:
+        return "restarting"
+    return _ACTIVITIES[assignment]
+
+
+def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
+    """Give assignments to the next machines, if nothing speaks against it. Without such machines, end the state."""
+    if problem := _failed_server(seen):
+        return transitions.pause(rollout, Trigger.PROBLEM, problem)
+    workloads = {key: count for key, count in rollout.workloads.items() if key not in seen.recovered}
+    rollout = replace(rollout, workloads=workloads)
+    candidates = _candidates(rollout, seen)
+    batch = _choose_batch(candidates, rollout, seen)
+    if wait := _unavailable_server(batch, rollout, seen) or _busy_worker(batch, rollout, seen):
+        return _wait(rollout, wait)
+    if not batch:
+        if rollout.is_rollback:
+            return _conclude(rollout, seen, "finished rolling back")
+        if rollout.is_reboot:
+            return _conclude(rollout, seen, "finished", Trigger.REBOOTED)
+        return move(rollout, Trigger.DONE, "waiting until the cluster's Kubernetes objects are applied")
+    assignments = {name: _first_assignment(name, seen) for name in batch}
+    if workloads and Assignment.DRAIN in assignments.values():
+        message = f"waiting until evicted workloads are available again: {abbreviate(workloads)}"
+        return _wait(rollout, _Wait(WaitingFor.WORKLOADS, message))
+    batch_reboots = any(seen.reports[name].needs_reboot for name in batch)
+    rollout = replace(rollout, assignments=assignments, batch_reboots=batch_reboots)
+    if _needs_canary(batch[0], rollout, seen):
+        rollout = replace(
+            rollout, canary=batch[0], tried_impacts=(*rollout.tried_impacts, seen.reports[batch[0]].impact)
+        )
+    waiting = [name for name in _in_phase(seen, "worker", Phase.READY, Phase.STALE) if name not in assignments]
+    rollout = replace(rollout, upcoming=tuple(_choose_batch(waiting, rollout, seen)))
+    return _wait(rollout, _batch_wait(rollout, seen, None))
+
+
+def _in_phase(seen: Observation, role: str, *phases: Phase) -> list[str]:
+    return [name for name in seen.roles if seen.roles[name] == role and seen.reports[name].phase in phases]
+
+
+def _candidates(rollout: Rollout, seen: Observation) -> list[str]:
+    """Return the machines of the first stage that is not complete."""
+    stages = reversed(_STAGES) if rollout.is_rollback else _STAGES
+    return next(filter(None, (_in_phase(seen, role, phase) for role, phase in stages)), [])
+
+
+def _needs_canary(name: str, rollout: Rollout, seen: Observation) -> bool:
+    """Return whether no canary has tried a worker's change. A canary proves nothing about another pool's files."""
+    report = seen.reports[name]
+    if seen.roles[name] != "worker" or report.restarts_nothing or len(rollout.tried_impacts) >= MAX_CANARIES:
+        return False
+    return not rollout.canary or report.impact not in ("", *rollout.tried_impacts)
+
+
+def _choose_batch(candidates: Sequence[str], rollout: Rollout, seen: Observation) -> list[str]:
+    if not candidates:
+        return []
+    first = candidates[0]
+    if seen.roles[first] != "worker":
+        # An unhealthy machine goes first: the cluster does not depend on it, and the update may repair it.
+        unhealthy = [name for name in candidates if seen.reports[name].health_problem]
+        undisturbed = [name for name in candidates if seen.reports[name].restarts_nothing]
+        return unhealthy[:1] or undisturbed or [first]
+    if untried := [name for name in candidates if _needs_canary(name, rollout, seen)]:
+        # A worker with its own Linux would not test another operating system.
+        return [next((name for name in untried if seen.reports[name].needs_reboot), untried[0])]
+
+    def group(name: str) -> tuple[str, bool]:
+        return seen.zones.get(name, ""), seen.reports[name].restarts_nothing
+
+    percent = 100 if seen.reports[first].restarts_nothing else rollout.batch_percent
+    size = list(seen.roles.values()).count("worker") * percent // 100
+    first_group = group(first)
+    return [name for name in candidates if group(name) == first_group][: min(max(size, 1), MAX_BATCH)]
+
+
+def _first_assignment(name: str, seen: Observation) -> Assignment:
+    report = seen.reports[name]
+    return Assignment.DRAIN if is_drained(report, seen.roles) else NEXT_ASSIGNMENTS[report.phase]
+
+
+def _servers(seen: Observation) -> dict[str, MachineReport]:
+    """Return the reports of the machines that the whole cluster depends on: all but the workers."""
+    return {name: seen.reports[name] for name, role in seen.roles.items() if role != "worker"}
+
+
+def _failed_server(seen: Observation) -> str:
+    for name, report in _servers(seen).items():
+        if report.phase in (Phase.FAILED, Phase.REFUSED):
+            return f"paused at {name}: {report.reason}"
+        # A skipped machine may be older than the next kubelet. An unhealthy one may be catching up, and is waited for.
+        if report.phase == Phase.SKIPPED and not report.health_problem:
+            problem = "the machine was installed or changed by hand after the rollout began"
+            return f"paused at {name}: {problem}. Apply the newest update bundle"
+    return ""
+
+
+def _unavailable_server(batch: Collection[str], rollout: Rollout, seen: Observation) -> _Wait | None:
+    """Return the wait for a machine outside of the batch that the cluster depends on."""
+    for name, report in _servers(seen).items():
+        if name in batch:
+            continue
+        if report.health_problem:
+            return _Wait(WaitingFor.HEALTH, f"waiting for {name} to become healthy: {report.health_problem}")
+        if report.phase != Phase.DONE and report.phase not in NEXT_ASSIGNMENTS:
+            kind = _BUSY_PHASES.get(report.phase, WaitingFor.HEALTH)
+            return _Wait(kind, f"waiting for {name}: the machine {describe_phase(rollout, report.phase)}")
+    return None
+
+
+def _busy_worker(batch: Sequence[str], rollout: Rollout, seen: Observation) -> _Wait | None:
+    """Return the wait for workers that may still need an assignment, if the batch must come after all workers."""
+    if batch:
+        is_server_rollback = rollout.is_rollback and seen.roles[batch[0]] != "worker"
+        if not is_server_rollback and seen.reports[batch[0]].phase != Phase.EMULATING:
+            return None
+    busy = _in_phase(seen, "worker", *_BUSY_PHASES)
+    if not busy:
+        return None
+    report = seen.reports[busy[0]]
+    reason = report.reason or f"{busy[0]} {describe_phase(rollout, report.phase)}"
+    return _Wait(_BUSY_PHASES[report.phase], f"waiting for {abbreviate(busy)}: {reason}")
+
+
+def _end_round(rollout: Rollout, seen: Observation) -> Rollout:
+    warning = "; ".join(filter(None, (rollout.warning, seen.warning)))
+    rollout = replace(rollout, keys_finished=rollout.keys_begun, warning=warning)
+    if rollout.round >= len(rollout.rounds):
+        return replace(_conclude(rollout, seen, "finished"), provisional_generation=0)
+    return replace(
+        move(rollout, Trigger.NEXT_ROUND, "starting the next step of the key rotation"),
+        manifest=rollout.rounds[rollout.round],
+        keys_begun=rollout.keys_begun + 1,
+        started=seen.now,
+        canary="",
+        tried_impacts=(),
+        has_blocked_objects=False,
+        is_forced=False,
+        counts={},
+    )
+
+
+def _conclude(rollout: Rollout, seen: Observation, outcome: str, trigger: Trigger = Trigger.DONE) -> Rollout:
+    parts = [outcome]
+    for label, phases in (_NOT_REBOOTED if rollout.is_reboot else _LEFT_OUT).items():
+        names = [name for name, report in seen.reports.items() if report.phase in phases]
+        if names:
+            reason = seen.reports[names[0]].reason
+            parts.append(f"{label}: {abbreviate(names)}" + (f" ({reason})" if reason else ""))
+    if names := [name for name, report in seen.reports.items() if report.phase == Phase.DONE and report.reason]:
+        parts.append(f"warning from {abbreviate(names)}: {seen.reports[names[0]].reason}")
+    if rollout.warning:
+        parts.append(f"warning: {rollout.warning}")
+    concluded = move(rollout, trigger, "; ".join(parts))
+    return replace(concluded, workloads={}, blocked_drains=(), has_blocked_objects=False, is_forced=False, warning="")

@@ -1,0 +1,1 @@
+"""One machine's part of an update: decide what it lacks, prepare and activate that, and report."""

@@ -1,0 +1,152 @@
+"""Decide whether this control plane is behind the cluster or has a fork, and keep its API server from starting.
+
+Such an API server would accept retired keys and denied machines, and would encrypt Secrets with a retired key.
+
+The check needs only a majority of etcd, which the API server needs too. And a generation is finished only after it
+is on the disks of the control planes. So the check cannot block a cluster that returns from a power cut.
+
+A newly installed worker holds back its kubelet in the same way, so that no pod starts on outdated software.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from nodebake.protocol import descent, paths, rotation
+from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rotation import Keys
+
+from ...etcd import client as etcd
+from ...etcd.finished import Finished
+from ...host import files, generations, identity
+from ...host.system import System
+from ...install import cluster_head
+from ...kube.backoff import Backoff, RetryLoop
+from . import early_keys
+
+log = logging.getLogger(__name__)
+
+ADVICE = f"See {paths.RUNBOOK}/bring-a-machine-up-to-date.md"
+_REFUSED_S = 10  # the longest time between two questions of a waiting worker
+_MAX_RETRY_S = 0.5  # the API server of a new cluster must start soon after etcd
+
+
+class Installed(NamedTuple):
+    """The state on the disk of a control plane.
+
+    Attributes:
+        highest: The highest generation that the machine has had. After a rollback, the machine runs a lower one.
+        keys: The state of the shared keys in its node files.
+    """
+
+    highest: Head
+    keys: Keys
+
+
+def installed(system: System) -> Installed:
+    """Read the state of this control plane."""
+    highest = generations.highest(system) or Head(Lineage(Generation(0)))
+    return Installed(highest, rotation.read(system.path(paths.KEY_STATE)))
+
+
+def reason(local: Installed, cluster: Finished | None) -> str:
+    """Return why a control plane must not serve the API, or "".
+
+    A control plane that an operator has rolled back may serve, but never with retired keys.
+    """
+    if cluster is None:
+        return ""
+    if isinstance(local.keys.refusal(cluster.keys), rotation.OutdatedKeysError):
+        return f"this control plane has keys that the cluster has replaced, and needs {cluster.generation}"
+    if local.highest.generation.number < cluster.generation.number:
+        return f"this control plane has {local.highest.generation}, but the cluster has finished {cluster.generation}"
+    return ""
+
+
+def refusal(system: System, cluster: Head | None) -> str:
+    """Return why the cluster refuses this machine's generation, with the remedy, or ""."""
+    highest = generations.highest(system)
+    error = descent.refusal(highest, cluster) if highest else None
+    return f"this machine is out of service: {error}. {descent.REPAIR}" if error else ""
+
+
+def catching_up(generation: Generation) -> str:
+    """Return the problem of a new machine that is behind."""
+    return f"this machine is installing the cluster's {generation}, and may restart once"
+
+
+def report(system: System, problem: str) -> None:
+    """Pass a problem to the machine's health check. "" ends the problem."""
+    if not problem:
+        system.path(paths.BEHIND).unlink(missing_ok=True)
+    elif problem != system.text(paths.BEHIND):
+        log.error("%s", problem)
+        files.write_atomic(system.path(paths.BEHIND), problem)
+
+
+def wait_until_current() -> None:
+    """Wait until this control plane may serve, or this worker may join: nodebake wait-until-current
+
+    Raises:
+        UpdateError: The node files were replaced during the wait. systemd then starts the unit again, which replaces
+            the unit's copies of the keys.
+    """
+    system = System()
+    if identity.identity(system).role == "worker":
+        _wait_until_accepted(system)
+        return
+    local = installed(system)
+    retries = RetryLoop("start the API server", maximum=_MAX_RETRY_S)
+    while installed(system) == local:
+        try:
+            member, cluster = cluster_head.ask_etcd(system)
+            problem = refusal(system, cluster_head.synchronize(system, member)) or reason(local, cluster)
+            problem = problem or early_keys.problem(system, local.keys, cluster)
+        except (etcd.EtcdError, OSError) as error:
+            time.sleep(retries.failed(error))
+            continue
+        if not problem:
+            return
+        time.sleep(1 + retries.failed(UpdateError(problem, "To see the machine's state, run: sudo nodebake status")))
+    raise UpdateError("cannot start the API server yet: this machine has new keys or settings", "systemd will retry")
+
+
+def _wait_until_accepted(system: System) -> None:
+    """Hold back the kubelet of a new worker. The reported problem makes catch_up.py install what the worker lacks."""
+    from . import (
+        new_machine,
+        offers,  # a starting API server must not wait for these imports
+    )
+
+    machine = identity.identity(system)
+    generation = generations.running(system)
+    delays = Backoff(maximum=_REFUSED_S)
+    last_problem = ""
+    while system.exists(paths.NEW_MACHINE):
+        with ThreadPoolExecutor(1) as pool:  # each of the two questions waits for control planes that are off
+            head = pool.submit(cluster_head.find, system)
+            available = offers.find(system, machine)
+        if refused := refusal(system, head.result()):
+            problem = refused
+        elif available is None:
+            problem = f"cannot check for newer files: no control plane answers on port {CONTENT_PORT}. {ADVICE}"
+        elif offer := new_machine.choose(system, machine.node, available):
+            problem = catching_up(offer.manifest.generation)
+        elif new_machine.is_changing(system):
+            problem = ""
+        else:
+            new_machine.finish(system)
+            break
+        if problem != last_problem or not system.exists(paths.BEHIND):  # a failure from catch_up.py has to stay
+            report(system, problem)
+        last_problem = problem
+        time.sleep(delays.next_delay())
+    report(system, "")
+    if generations.running(system) != generation:  # the next start imports the new container images first
+        raise UpdateError("cannot start the kubelet yet: this machine has new files", "systemd will retry")

@@ -1,0 +1,261 @@
+"""Bring a machine that is behind to the last finished generation, with a bundle from the control planes.
+
+A control plane compares itself with etcd's record all the time. Other machines catch up only while they are new.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from nodebake.protocol import paths, rotation, versions
+from nodebake.protocol.descent import Head, Relation, relation
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.update_round import UpdateRound
+
+from ...content.client import ContentError, client_context, local_client
+from ...content.index import FINISHED, STARTED
+from ...etcd import client as etcd
+from ...etcd import finished
+from ...etcd.finished import Finished
+from ...host import files, generations
+from ...host.identity import Machine
+from ...host.system import System, run
+from ...install import accounts, cluster_head, generation_store, removed_logins
+from ...install.artifact import Reason
+from ...install.entry import activate
+from ...kube import api_servers
+from . import activation, behind, early_keys, new_machine, offers, prepare
+from .offers import Offer
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 10
+_RETRY_S = 60  # after a failure, because an attempt may copy a payload
+_INSTALL_S = 600  # afterwards first boot continues the installation
+_API_SERVER = "kube-apiserver.service"
+_UNKNOWN_AUTHORITY = "CERTIFICATE_VERIFY_FAILED"  # in OpenSSL's message
+
+
+def record_finished(system: System, manifest_digest: str, manifest: UpdateRound) -> None:
+    """Record that all control planes have a round of an update, and keep its files for those that come later.
+
+    Raises:
+        EtcdError: etcd has no majority.
+        OSError: The content service does not answer.
+    """
+    content = local_client(60)
+    blobs = sorted(manifest.digests & content.stored_blobs())
+    content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
+    member, _ = cluster_head.ask_etcd(system)
+    finished.record(member, Finished(manifest.generation, manifest.keys, manifest.versions))
+
+
+def is_suitable(
+    entry: str, manifest: UpdateRound, local: behind.Installed, cluster: Finished | None, head: Head | None
+) -> bool:
+    """Return whether a control plane may install a bundle outside of a rollout.
+
+    Args:
+        entry: The bundle's entry in another control plane's content store.
+        manifest: The bundle's verified manifest.
+        local: What the control plane has.
+        cluster: The last finished generation, or None if etcd does not answer the control plane.
+        head: The cluster's generation, or None in the same case.
+    """
+    if cluster is None or head is None:  # the API server still starts only after etcd has confirmed the generation
+        descends = relation(manifest.lineage, local.highest.lineage) in (Relation.SAME, Relation.DESCENDANT)
+        return entry == FINISHED and descends and manifest.generation.number > local.highest.generation.number
+    if manifest.generation == cluster.generation:
+        return True
+    # No bundle has a generation that was applied by hand. A running update then repairs the machine, unless the update
+    # changes keys or versions, which have to change in order.
+    is_later = manifest.generation.number > cluster.generation.number
+    is_alike = manifest.keys.number == cluster.keys.number and manifest.versions == cluster.versions
+    return entry == STARTED and is_later and is_alike and head.includes(manifest.lineage)
+
+
+def check_etcd_machine(system: System) -> float:
+    """Compare an etcd machine with the cluster's generation, and return the seconds until the next call.
+
+    A member with a fork keeps running, because the cluster may need its vote.
+    """
+    with suppress(etcd.EtcdError):  # nodebake-heal.service reports a missing majority
+        refusal = behind.refusal(system, cluster_head.synchronize(system, etcd.Etcd(etcd.CLIENT)))
+        if refusal or not system.exists(paths.NEW_MACHINE):  # CatchUp reports for a new machine
+            behind.report(system, refusal)
+    return _INTERVAL_S
+
+
+class CatchUp:
+    """Compares a machine with the last finished generation, and installs that generation if necessary.
+
+    Args:
+        before_install: Called before the prepared generation is replaced.
+
+    Attributes:
+        problem: Why the machine is out of service, with the remedy. Empty if it is not known to be behind.
+    """
+
+    def __init__(self, system: System, machine: Machine, before_install: Callable[[], None]) -> None:
+        self._machine = machine
+        self._system = system
+        self._before_install = before_install
+        self._due = 0.0  # monotonic time of the next check
+        self._last_checked: behind.Installed | None = None
+        self.problem = ""
+
+    def reconcile(self) -> None:
+        """Check the machine if a check is due. An installation blocks the caller until it ends."""
+        try:
+            local = behind.installed(self._system) if self._machine.role == "control-plane" else None
+            is_due = time.monotonic() >= self._due or local != self._last_checked
+            if is_due and not activation.load(self._system).is_running:
+                self._due = time.monotonic() + _INTERVAL_S
+                self._last_checked = local
+                self._check_accounts()
+                if local:
+                    self._check_control_plane(local)
+                else:
+                    self._check_new_machine()
+        except (AgentError, OSError, ValueError) as error:  # the caller goes on, because an update may repair the files
+            log.debug("cannot compare this machine with the finished generation: %s", error)
+
+    def _check_accounts(self) -> None:
+        """Repeat first boot's check while the machine is kept waiting, which can take days."""
+        is_waiting = self._system.exists(paths.TOKEN_REJECTED) or self._system.exists(paths.BEHIND)
+        if is_waiting and not new_machine.is_changing(self._system) and removed_logins.refresh(self._system):
+            accounts.apply(self._system)
+
+    def _check_new_machine(self) -> None:
+        if not self._system.exists(paths.NEW_MACHINE):
+            if self.problem:
+                self._report("")
+            return
+        # behind.py judges a worker at the moment when it may join, which can be days after its first boot.
+        is_worker = self._machine.role == "worker"
+        if is_worker and not self._system.exists(paths.BEHIND):
+            return
+        available = offers.find(self._system, self._machine)
+        if available is None:
+            return
+        if offer := new_machine.choose(self._system, self._machine.node, available):
+            try:
+                self._install(offer)
+            except (AgentError, OSError) as error:
+                self._due = time.monotonic() + _RETRY_S
+                remedy = f"If this persists, install the machine from a newer ISO. {behind.ADVICE}"
+                self._report(f"this machine cannot catch up with {offer.manifest.generation}: {error}. {remedy}")
+        elif not is_worker:
+            self._report("")
+            new_machine.finish(self._system)
+
+    def _check_control_plane(self, local: behind.Installed) -> None:
+        try:
+            member, cluster = cluster_head.ask_etcd(self._system)
+            head = cluster_head.synchronize(self._system, member)
+        except etcd.EtcdError as error:
+            self._continue_without_etcd(local, error)
+            return
+        if refusal := behind.refusal(self._system, head) or early_keys.problem(self._system, local.keys, cluster):
+            self._stop_serving()
+            self._report(refusal)
+            return
+        if reason := behind.reason(local, cluster):
+            self._stop_serving()
+            self._catch_up(local, cluster, head, reason)
+            return
+        self._report("")
+        new_machine.finish(self._system)
+        self._maintain_record(member, cluster)
+
+    def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
+        """Ask the other control planes during an installation: etcd may refuse the certificates of an old ISO."""
+        log.debug("cannot read the finished generation: %s", error)
+        if generation_store.installed_digest(self._system):
+            self._report("")
+            return
+        reason = ""
+        if _UNKNOWN_AUTHORITY in str(error) or self._has_unknown_peer():
+            reason = "this control plane does not trust the cluster, probably because the CAs were replaced"
+        self._catch_up(local, None, None, reason)
+
+    def _catch_up(self, local: behind.Installed, cluster: Finished | None, head: Head | None, reason: str) -> None:
+        """Install a suitable bundle. Without one, report the reason why the machine is out of service, if any."""
+        obstacle = "No other control plane has newer files for this machine"
+        try:
+            available = offers.find(self._system, self._machine) or []
+            suitable = [offer for offer in available if is_suitable(offer.entry, offer.manifest, local, cluster, head)]
+            if suitable:
+                self._install(max(suitable, key=lambda offer: offer.manifest.generation.number))
+                return
+        except (AgentError, OSError) as error:
+            self._due = time.monotonic() + _RETRY_S
+            reason = reason or "the cluster has finished a later generation than this control plane has"
+            obstacle = f"The machine has failed to catch up ({error})"
+        remedy = (
+            "Copy the newest update bundle to this machine, and run: sudo nodebake apply BUNDLE."
+            " If the machine was removed from the cluster or denied, power it off"
+        )
+        self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
+
+    def _install(self, offer: Offer) -> None:
+        name = self._machine.node
+        manifest = offer.manifest
+        log.warning("this machine is behind; installing %s from the control planes", manifest.generation)
+        peers = offers.control_planes(self._system, self._machine)
+        self._before_install()
+        if self._system.exists(paths.NEW_MACHINE):
+            self._report(behind.catching_up(manifest.generation))
+            new_machine.update_os(self._system, name, offer, peers)  # first, because the files may need its modules
+            if not new_machine.lacks_files(self._system, name, offer):
+                return
+        prepare.stage(self._system, manifest, name, offers.node_files(self._system, self._machine, offer), peers)
+        self._report("")  # the installation waits until the machine has no problem
+        activate(self._system, Reason.UPDATE, f"Installing {manifest.generation}", seconds=_INSTALL_S)
+
+    def _maintain_record(self, member: etcd.Etcd, cluster: Finished | None) -> None:
+        """Raise the record in etcd if no rollout will: after an installation by hand, and after a restore of etcd."""
+        running = generations.running(self._system)
+        digest = generation_store.installed_digest(self._system)
+        if running is None or not digest:
+            return
+        keys = rotation.read(self._system.path(paths.KEY_STATE))
+        local = Finished(running, keys, versions.installed(self._system.path(paths.VERSIONS)))
+        marker = generations.last_finished(self._system)
+        was_finished = marker is not None and marker.generation == running
+        if cluster is not None and cluster.generation.number >= running.number:
+            if (staged := generation_store.prepared(self._system)) and staged.digest == digest and was_finished:
+                generation_store.discard_prepared(self._system)  # no rollout deletes the keys that _install() staged
+            if cluster.generation == running and not was_finished and (head := generations.of_node_files(self._system)):
+                files.write_atomic(self._system.path(paths.FINISHED_GENERATION), head.to_json())
+        elif was_finished:
+            finished.record(member, local)
+        elif digest != activation.load(self._system).target_node_files_digest:
+            finished.record_installation(
+                member, self._machine.node, local, [server.name for server in _control_planes(self._system)]
+            )
+
+    def _stop_serving(self) -> None:
+        """Restart an API server that was cut off during an update. Its unit then waits in wait_until_current()."""
+        if run(["systemctl", "is-active", "--quiet", _API_SERVER]).code == 0:
+            run(["systemctl", "--no-block", "restart", _API_SERVER])
+
+    def _has_unknown_peer(self) -> bool:
+        for peer in offers.control_planes(self._system, self._machine, client_context()):
+            try:
+                peer.send("GET", "/healthz")
+            except ContentError as error:
+                if _UNKNOWN_AUTHORITY in str(error):
+                    return True
+        return False
+
+    def _report(self, problem: str) -> None:
+        behind.report(self._system, problem)
+        self.problem = problem
+
+
+def _control_planes(system: System) -> Sequence[api_servers.ApiServer]:
+    return api_servers.listed(system.path(paths.API_SERVERS).read_text())
