@@ -213,7 +213,7 @@ def _upload_manifest(stand: plane.Stand) -> str:
         token_digest = "" if node.role == "worker" else hashlib.sha256(_TOKEN.encode()).hexdigest()
         address = str(node.address)
         machines[node.name] = Target(node.role, node.arch, address, digest, 9999, 99999, 0, 9999, token_digest)
-    manifest = UpdateRound(Lineage(Generation(1, "0" * 64)), payload.versions(stand.cluster), Keys(), machines)
+    manifest = UpdateRound(Lineage(Generation(1)), payload.versions(stand.cluster), Keys(), machines)
     signed = store.sign_manifest(stand.secrets, manifest.as_manifest())
     digest = hashlib.sha256(signed).hexdigest()
     root = _client(stand, [stand.machine.path(f"{PKI}/content.{kind}") for kind in ("crt", "key")])

@@ -12,7 +12,8 @@ from pathlib import Path
 from nodebake.agent.content.client import local_client
 from nodebake.agent.host.system import System
 from nodebake.agent.update import service
-from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command.control import modify
+from nodebake.agent.update.command.offer import require_offer, wait_until_prepared
 from nodebake.agent.update.coordinator import transitions
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
@@ -28,9 +29,9 @@ def start(fields: str) -> None:
     """Offer a rollout and start it, as `nodebake update` does. Print the peak memory of this process, in bytes."""
     config_map = RolloutConfigMap(System(), Path(paths.UPDATE_RUNTIME))
     offer = Rollout(started=time.time(), **json.loads(fields))
-    command._modify(config_map, lambda stored: offer)
-    command._wait_until_prepared(config_map, local_client(), offer)
-    command._modify(config_map, lambda stored: transitions.start(command._require_offer(stored, offer), 0))
+    modify(config_map, lambda stored: offer)
+    wait_until_prepared(config_map, local_client(), offer)
+    modify(config_map, lambda stored: transitions.start(require_offer(stored, offer), 0))
     [kibibytes] = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())  # ru_maxrss counts the parent's
     print(int(kibibytes) * 1024)
 

@@ -16,11 +16,12 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.content.client import ContentError
-from nodebake.agent.content.index import FINISHED, OFFERED, ROLLED_BACK, parse_entries
+from nodebake.agent.content.index import FINISHED, OFFERED, parse_entries
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
 from nodebake.builder.artifacts import node as nodes
+from nodebake.builder.artifacts import payload
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import store, tokens
 from nodebake.builder.model.files import File
@@ -54,7 +55,7 @@ def install(machine: Layout, secrets: store.Secrets, lineage: Lineage) -> None:
         paths.GENERATION: lineage.to_json(),
         paths.KEY_STATE: json.dumps(secrets.keys._asdict()),
         paths.SIGNING_PUBLIC_KEY: secrets.signing.public_pem.decode(),
-        paths.VERSIONS: "{}",
+        paths.VERSIONS: json.dumps(payload.versions(machine.cluster)),
         "/bin/mount": "#!/bin/sh\n",
         "/bin/sync": "#!/bin/sh\n",
         "/bin/systemctl": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
@@ -269,7 +270,3 @@ def test_only_a_valid_token_gets_a_workers_files_before_its_kubelet_starts(binar
             for name in ("worker-2", "control-1"):
                 with pytest.raises(ContentError, match="no such worker"):
                     client(plane.machine, *credentials).send("GET", f"/update/finished/{name}")
-
-        digest = client(plane.machine, "", token).call("GET", "/update/finished")[FINISHED]
-        client(plane.machine).call("PUT", f"/entries/{ROLLED_BACK}{digest}", [digest])
-        assert client(plane.machine, "", token).call("GET", "/update/finished") == {}

@@ -29,7 +29,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.install import fetch, share_payloads
 from nodebake.agent.status import rejected_token
 from nodebake.agent.update.bundle import Bundle
-from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command import stored_bundles
 from nodebake.agent.update.machine import apply_bundle, catch_up, prepare
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
@@ -164,10 +164,10 @@ def test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_po
     anybody = client(planes[0], "")
     assert anybody.send("GET", f"/payloads/{layer.digest}") == layer.name.encode()
     assert [prepare.lacks(anybody, part) for part in (layer, image, unlisted, common)] == [False, True, True, False]
-    assert not list(command._thin_media_warnings(update, anybody))
+    assert not list(stored_bundles.thin_media_warnings(update, anybody))
     write_atomic(planes[0].path(f"{paths.BLOBS}/{common.digest}"), common.name.upper())
     assert prepare.lacks(anybody, common), "a damaged copy counts as none"
-    [warning] = command._thin_media_warnings(update_round.parse(manifest), anybody)
+    [warning] = stored_bundles.thin_media_warnings(update_round.parse(manifest), anybody)
     assert "lack images/common." in warning and warning.endswith("doit update include=all")
 
 
@@ -397,7 +397,7 @@ def test_a_lost_payload_does_not_block_an_update_that_does_not_bring_it(
             root.send("PUT", f"/blobs/{digest}", blob)
         root.call("PUT", "/entries/update/started", [kept, lost])
         stored_file(plane, lost).unlink()
-        offered = command._blobs(Mock(digests=set(blobs), included=[]), root)
+        offered = stored_bundles._blobs(Mock(digests=set(blobs), included=[]), root)
         root.call("PUT", "/entries/update/offered", offered)
         monkeypatch.setattr(catch_up, "local_client", lambda seconds: root)
         monkeypatch.setattr(catch_up, "cluster_head", Mock(ask_etcd=lambda system: (None, None)))
@@ -590,7 +590,7 @@ def test_a_blob_that_was_cut_out_of_a_bundle_is_named_before_any_upload(file: Pa
     bundle = Bundle(System(file.parent), io.BytesIO(content[: removed.offset] + content[following.offset :]))
     service = Mock()
     with pytest.raises(InstallError, match=f"{removed.name}: it is missing.*Copy the file"):
-        command._distribute(bundle, service)
+        stored_bundles.distribute(bundle, service, has_peers=True)
     assert not service.mock_calls
 
 

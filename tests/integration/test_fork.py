@@ -38,21 +38,20 @@ STATE_FILES = (paths.GENERATION, paths.FACTS, paths.VERSIONS, paths.KEY_STATE, p
 PRELUDE = """
 import sys
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head, descent_check
-from nodebake.agent.update.machine import behind
+from nodebake.agent.update.machine import behind, target_record
 from nodebake.agent.update.command import main as command
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.
 UPDATE = """
-for name in "preflight removal_plan plan progress _distribute _wait_until_prepared _begin_rollout".split():
-    setattr(command, name, Mock())
-command.preflight.check_cluster.return_value = command.preflight.reboot_warnings.return_value = []
-command.plan.describe.return_value = command.removal_plan.create().lines = []
-command._begin_rollout = lambda system, config_map, content, offer, *arguments: offer
+for name in "preflight removal_plan plan progress stored_bundles wait_until_prepared backups".split():
+    setattr(command, name, MagicMock())
+command.removal_plan.create.return_value = MagicMock(returning=[], announced=dict(), revision=0)
+command.progress.follow = lambda system, rollout: print("started the", rollout.title)
 command.start(System(), Path({file!r}), None, command.Options({dry_run}, True, 10, 60, 0))
 """
 
@@ -172,6 +171,7 @@ def site(binaries: Path, module_path: Path) -> Iterator[Site]:
             newest.write(plane.machine)
             plane.applied(3)
             assert synchronize(plane.machine) == str(NEWEST.generation)
+            assert not run(plane.machine, "target_record.synchronize(System(), cluster_head.ask_etcd(System())[0])")
             yield Site(plane, first, newest, build(FORK, plane.secrets, "alice mallory", first))
 
 
@@ -234,7 +234,7 @@ def test_an_adoption_needs_new_credentials_and_the_typed_id(site: Site) -> None:
     assert "added users: mallory\nreplaced credentials: admin.conf, worker-1" in plan
     assert "nobody has typed that ID" in adoption.update(machine, "y")
     assert synchronize(machine) == str(NEWEST.generation)
-    assert adoption.update(machine, typed_id).endswith("doit update since=10\n")
+    assert adoption.update(machine, typed_id).endswith("started the update to generation 10\n")
     adoption.write(machine)
     site.plane.applied(10)
     assert is_admin(site.plane, adoption) and not is_admin(site.plane, site.first)

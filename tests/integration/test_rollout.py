@@ -227,8 +227,8 @@ def test_zones_come_from_the_labels_of_the_nodes(cluster: Cluster) -> None:
 
 def test_the_rollout_sees_whether_its_objects_are_applied(cluster: Cluster) -> None:
     api = cluster.config_map.api
-    assert not commit.unapplied_objects(api, Mock(generation=Generation(1, "")))
-    assert commit.unapplied_objects(api, Mock(generation=Generation(2, ""))).startswith("waiting until")
+    assert not commit.unapplied_objects(api, STARTED, Mock(generation=Generation(1, "")))
+    assert commit.unapplied_objects(api, STARTED, Mock(generation=Generation(2, ""))).startswith("waiting until")
 
 
 def test_a_key_rotation_skips_an_immutable_token_but_waits_for_an_operators_policy(stand: Stand) -> None:

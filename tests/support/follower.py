@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -18,13 +17,16 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import Target, UpdateRound
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
 TARGET = Target("worker", "amd64", "10.0.0.2", "new-files")
 MANIFEST = UpdateRound(Lineage(Generation(7)), VERSIONS, Keys(), {"worker-1": TARGET})
-WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING)
+UPDATE = ClusterTarget.first(Build(Generation(6))).moved_to(Build(Generation(7, "new"), "digest"), 1000)
+WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING, target=UPDATE)
 ASSIGNED = replace(WAITING, assignments={"worker-1": Assignment.ACTIVATE})
+ROLLBACK = replace(ASSIGNED, started=2000.0, is_rollback=True, target=UPDATE.moved_to(Build(Generation(6)), 2000))
 
 
 class Worker:
@@ -49,7 +51,6 @@ class Worker:
         self.probe = Mock(check=Mock(return_value=None))
         self.installations: list[Reason] = []
         self.set_installed("old")
-        os.utime(self.system.path(paths.INSTALLED), (0, 0))
 
     def act(self, rollout: Rollout, manifest: UpdateRound = MANIFEST) -> MachineReport:
         return self.follower.act(rollout, manifest, [])
@@ -62,10 +63,14 @@ class Worker:
         self.write(paths.NODE_JSON, json.dumps({"release": self.new_release if build == "new" else build}))
         self.write(paths.SETTINGS, f"{build}-settings\n")
         self.write(paths.INSTALLED, f"{build}-files\n")
+        self.write(paths.GENERATION, Lineage(Generation(7 if build == "new" else 6)).to_json())
+        self.system.path(paths.CREDENTIALS_SOURCE).unlink(missing_ok=True)
 
     def install(self, system: System, reason: Reason, title: str, *, seconds: int) -> None:
         self.installations.append(reason)
         self.set_installed("new" if reason == Reason.UPDATE else "old")
+        if reason == Reason.ROLLBACK:
+            self.write(paths.CREDENTIALS_SOURCE, json.dumps(MANIFEST.lineage.document() | {"digest": "new-files"}))
 
     def health_problems(self, *arguments: object) -> list[str]:
         return ["the kubelet is down"] if identity.release(self.system) == self.unhealthy_release else []

@@ -1,7 +1,7 @@
 """Decide what may be removed from a cluster: only what the confirmed plan of the current update has named. No I/O.
 
 Rollout.consent maps the title of each removal to the object's UID. Helm releases and etcd members have the UID "".
-transitions.py stores the consent when an update starts, and discards it when the update ends or rolls back.
+transitions.py stores the consent when an update starts, and discards it when the update ends.
 """
 
 from __future__ import annotations

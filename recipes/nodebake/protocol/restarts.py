@@ -40,6 +40,7 @@ READ_AT_EACH_USE = (
     paths.CONTENT_USERS,
     paths.ETCD_ROSTER,
     paths.GENERATION,
+    paths.CREDENTIALS_SOURCE,
     paths.FACTS,
     paths.NODE_JSON,
     paths.KEY_STATE,

@@ -7,9 +7,10 @@ rollouts and reports as JSON, so unknown fields are ignored.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 
+from .target import ClusterTarget
 from .types import Json
 from .update_round import title
 
@@ -20,6 +21,7 @@ MAX_PROBLEM_LENGTH = 400  # characters of the field "problems", which a machine 
 _MAX_TEXT = 500  # characters of each text in a report
 _REPORTS_PER_S = 100
 _RESTART_S = 900  # from a request to restart until the kernel runs. The firmware of a server may need ten minutes
+_OBJECTS_FIRST_S = 120  # a hook may be unable to run until the machines have gone back
 _TRANSFER_S = 3600  # additional time for work that grows with the size of the update or of the cluster
 
 
@@ -32,9 +34,6 @@ class RolloutState(StrEnum):
     COMMITTING = "committing"  # the confirmed removals are carried out
     FINISHED = "finished"
     PAUSED = "paused"
-    ROLLING_BACK = "rolling-back"
-    ROLLBACK_PAUSED = "rollback-paused"
-    ROLLED_BACK = "rolled-back"
     ABORTED = "aborted"
 
 
@@ -45,7 +44,6 @@ class Trigger(StrEnum):
     START = "start"
     PAUSE = "pause"
     RESUME = "resume"
-    ROLLBACK = "rollback"
     ABORT = "abort"
     # Decisions of the coordinator
     PROBLEM = "problem"  # a machine has failed, or a deadline has passed
@@ -62,12 +60,10 @@ TRANSITIONS: Mapping[tuple[RolloutState, Trigger], RolloutState] = {
     (RolloutState.UPDATING, Trigger.REBOOTED): RolloutState.FINISHED,
     (RolloutState.UPDATING, Trigger.PAUSE): RolloutState.PAUSED,
     (RolloutState.UPDATING, Trigger.PROBLEM): RolloutState.PAUSED,
-    (RolloutState.UPDATING, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
     (RolloutState.VERIFYING, Trigger.DONE): RolloutState.COMMITTING,
     (RolloutState.VERIFYING, Trigger.LATE_MACHINE): RolloutState.UPDATING,
     (RolloutState.VERIFYING, Trigger.PAUSE): RolloutState.PAUSED,
     (RolloutState.VERIFYING, Trigger.PROBLEM): RolloutState.PAUSED,
-    (RolloutState.VERIFYING, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
     (RolloutState.COMMITTING, Trigger.DONE): RolloutState.FINISHED,
     (RolloutState.COMMITTING, Trigger.NEXT_ROUND): RolloutState.UPDATING,
     (RolloutState.COMMITTING, Trigger.PAUSE): RolloutState.PAUSED,
@@ -75,27 +71,26 @@ TRANSITIONS: Mapping[tuple[RolloutState, Trigger], RolloutState] = {
     (RolloutState.FINISHED, Trigger.LATE_MACHINE): RolloutState.UPDATING,
     (RolloutState.FINISHED, Trigger.PAUSE): RolloutState.PAUSED,
     (RolloutState.FINISHED, Trigger.RESUME): RolloutState.UPDATING,
-    (RolloutState.FINISHED, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
     (RolloutState.PAUSED, Trigger.RESUME): RolloutState.UPDATING,
-    (RolloutState.PAUSED, Trigger.ROLLBACK): RolloutState.ROLLING_BACK,
-    (RolloutState.ROLLING_BACK, Trigger.DONE): RolloutState.ROLLED_BACK,
-    (RolloutState.ROLLING_BACK, Trigger.PAUSE): RolloutState.ROLLBACK_PAUSED,
-    (RolloutState.ROLLING_BACK, Trigger.PROBLEM): RolloutState.ROLLBACK_PAUSED,
-    (RolloutState.ROLLBACK_PAUSED, Trigger.RESUME): RolloutState.ROLLING_BACK,
-    (RolloutState.ROLLED_BACK, Trigger.LATE_MACHINE): RolloutState.ROLLING_BACK,
     **{(state, Trigger.ABORT): RolloutState.ABORTED for state in RolloutState},
 }
 # The states that the coordinator leaves without a command of the operator, at the latest after a deadline
 WORKING_STATES = frozenset(state for state, trigger in TRANSITIONS if trigger == Trigger.PROBLEM)
-PAUSED_STATES = frozenset({RolloutState.PAUSED, RolloutState.ROLLBACK_PAUSED})
-_ROLLBACK_STATES = frozenset({RolloutState.ROLLING_BACK, RolloutState.ROLLBACK_PAUSED, RolloutState.ROLLED_BACK})
+# The states of a rollback have their own names in JSON and metrics. Otherwise Nodebake 0.2 would install the manifest.
+ROLLBACK_NAMES = {
+    RolloutState.UPDATING: "rolling-back",
+    RolloutState.VERIFYING: "rolling-back",
+    RolloutState.COMMITTING: "rolling-back",
+    RolloutState.PAUSED: "rollback-paused",
+    RolloutState.FINISHED: "rolled-back",
+}
 
 
 class Assignment(StrEnum):
     """The step that one machine of the current batch is in."""
 
     DRAIN = "drain"  # the coordinator evicts the machine's pods
-    ACTIVATE = "activate"  # the machine installs the prepared artifact, or its previous version in a rollback
+    ACTIVATE = "activate"  # the machine installs the prepared artifact
     FINALIZE = "finalize"  # the machine stops emulating the previous Kubernetes version
     RENEW = "renew"  # the machine renews the credentials of the kubelet and the pods
     RELEASE = "release"  # the coordinator uncordons the machine's Node, and annotates the Node with the result
@@ -112,7 +107,7 @@ class Phase(StrEnum):
     STALE = "stale"  # the kubelet and the pods have credentials from the keys that are being replaced
     DONE = "done"
     FAILED = "failed"  # the machine did not become healthy
-    SKIPPED = "skipped"  # the machine was installed or changed by hand after the rollout began
+    SKIPPED = "skipped"  # the machine takes no turn, for example because it was changed by hand
     OFFLINE = "offline"  # the machine does not report
     LOST = "lost"  # the machine has not reported for longer than Rollout.longest_silence
 
@@ -149,7 +144,7 @@ class Rollout:
     """The state of an update of the whole cluster. The coordinator writes it, and all machines follow it.
 
     Attributes:
-        manifest: SHA-256 of the current round's manifest, in hex.
+        manifest: SHA-256 of the current round's manifest, in hex. In a rollback, that of the withdrawn update.
         generation: Number of the last round's generation.
         started: When the current round began, in seconds since 1970.
         batch_percent: Percentage of the workers that activate the update at the same time.
@@ -162,7 +157,7 @@ class Rollout:
         provisional_generation: `generation` from the start of an update until it has finished once, otherwise 0.
         consent: Title -> UID of the removals that the confirmed plan has named. See consent.py.
         consent_revision: etcd's revision when that plan was made.
-        attempt: Increases with `resume` and `rollback`, after which machines that failed try again.
+        attempt: Increases with `resume`, after which machines that failed try again.
         assignments: Machine name -> step, for the current batch.
         upcoming: The workers that will probably be the next batch. They poll more often.
         canary: The last worker that has had its assignment alone, or "".
@@ -179,9 +174,13 @@ class Rollout:
         counts: Phase -> number of machines.
         leader: Name of the control plane that coordinates.
         sequence: Increases with each change, also from one rollout to the next.
-        is_reboot: Whether machines only restart. `manifest` then names a list of the machines, without a signature.
+        is_reboot: Whether machines only restart.
         batch_reboots: Whether machines of the last batch restart.
-        suspended: The rollout that some machines still need, and that returns after this restart of all machines.
+        target: What the plan proposes or has confirmed. None in a restart, and if Nodebake 0.2 wrote the rollout.
+        is_rollback: Whether the target is older than the manifest.
+        restores_objects: Whether a rollback still waits for its objects and releases, which go back first.
+        absent: The machines other than workers that the operator has allowed to be offline.
+        is_outdated: Whether the rollout was aborted because etcd had an old copy.
     """
 
     manifest: str
@@ -216,7 +215,15 @@ class Rollout:
     sequence: int = 0
     is_reboot: bool = False
     batch_reboots: bool = False
-    suspended: Rollout | None = None
+    target: ClusterTarget | None = None
+    is_rollback: bool = False
+    restores_objects: bool = False
+    absent: Sequence[str] = ()
+    is_outdated: bool = False
+
+    def document(self) -> Json:
+        """Return the JSON object for parse()."""
+        return asdict(self) | {"state": self.state_name, "step": self.state}
 
     @classmethod
     def parse(cls, fields: Json) -> Rollout:
@@ -226,16 +233,19 @@ class Rollout:
             ValueError: A value of an enum is unknown.
         """
         rollout = cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
+        rollback_state = next((state for state, name in ROLLBACK_NAMES.items() if name == rollout.state), None)
         return replace(
             rollout,
-            state=RolloutState(rollout.state),
+            state=RolloutState(fields.get("step", rollback_state) if rollback_state else rollout.state),
+            is_rollback=rollout.is_rollback or rollback_state is not None,
             rounds=tuple(rollout.rounds),
             assignments={name: Assignment(value) for name, value in rollout.assignments.items()},
             tried_impacts=tuple(rollout.tried_impacts),
             upcoming=tuple(rollout.upcoming),
             blocked_drains=tuple(rollout.blocked_drains),
             waiting_for=WaitingFor(rollout.waiting_for),
-            suspended=cls.parse(fields["suspended"]) if rollout.suspended else None,
+            target=ClusterTarget.parse(fields.get("target")),
+            absent=tuple(rollout.absent),
         )
 
     @property
@@ -246,6 +256,8 @@ class Rollout:
     @property
     def title(self) -> str:
         """The name of the rollout for operators."""
+        if self.is_rollback and self.target:
+            return f"rollback to generation {self.target.build.number}"
         return "restart of all machines" if self.is_reboot else title(self.generation)
 
     @property
@@ -256,13 +268,23 @@ class Rollout:
     @property
     def summary(self) -> str:
         """The message, with the round if there are several."""
-        has_rounds = len(self.rounds) > 1 and (self.is_running or self.state in PAUSED_STATES)
+        has_rounds = len(self.rounds) > 1 and (self.is_running or self.state == RolloutState.PAUSED)
         return f"round {self.round} of {len(self.rounds)}: {self.message}" if has_rounds else self.message
 
     @property
-    def is_rollback(self) -> bool:
-        """True if machines return to their previous versions."""
-        return self.state in _ROLLBACK_STATES
+    def state_name(self) -> str:
+        """The state in JSON and metrics."""
+        return ROLLBACK_NAMES.get(self.state, self.state) if self.is_rollback else self.state
+
+    @property
+    def has_bundle(self) -> bool:
+        """False if `manifest` names only a list of the machines, without a signature."""
+        return not self.is_reboot and (self.target is None or bool(self.target.confirmed.bundle))
+
+    @property
+    def rotates_keys(self) -> bool:
+        """True until a round of a key rotation has finished."""
+        return self.has_bundle and self.keys_begun > self.keys_finished
 
     @property
     def is_started(self) -> bool:
@@ -291,7 +313,7 @@ class Rollout:
             return self.timeout + _TRANSFER_S
         if self.waiting_for == WaitingFor.ACTIVATION:  # the machine may need the timeout for each of its own steps
             return 4 * self.timeout + self.longest_silence + self.canary_time
-        return self.timeout
+        return min(self.timeout, _OBJECTS_FIRST_S) if self.restores_objects else self.timeout
 
     @property
     def longest_silence(self) -> int:
@@ -299,6 +321,15 @@ class Rollout:
         if self.batch_reboots:  # a new operating system may hang until its watchdog restarts the machine again
             return 2 * (_RESTART_S + self.timeout) + self.canary_time
         return self.timeout
+
+    def deploys(self, target: ClusterTarget) -> bool:
+        """Return whether this rollout is carrying out a target now, so that objects and Helm releases may change."""
+        if self.target:
+            is_same = self.target.sequence == target.sequence
+        else:
+            is_same = self.generation == target.build.number and not self.is_rollback
+        is_working = self.is_started and self.state in WORKING_STATES and bool(self.provisional_generation)
+        return is_same and is_working and not (target.is_restored or target.keeps_objects)
 
     def assigned(self, assignment: Assignment) -> list[str]:
         """Return the machines that have this assignment."""
@@ -319,7 +350,6 @@ class Rollout:
             workloads={},
             blocked_drains=(),
             tried_impacts=(),
-            suspended=None,
         )
 
 
@@ -333,10 +363,11 @@ class MachineReport:
         reason: Why the machine has refused or failed, or what it waits for. In Phase.DONE, a warning.
         health_problem: Why the machine is not healthy. Workers leave it empty.
         needs_drain: Whether the machine's pods have to be evicted before the activation.
-        is_irreversible: Whether the machine may have stored data that its previous versions cannot read.
+        is_irreversible: Always false. Control planes with Nodebake 0.2 require the field.
         impact: The effect of the activation on the machine's services, such as "restarts kubelet", or "".
         restarts_nothing: Whether the activation only replaces files, and none with settings of the host.
         needs_reboot: Whether the activation restarts the whole machine.
+        is_optional: Whether the activation only brings the credentials of a withdrawn update.
     """
 
     attempt_id: str = ""
@@ -348,6 +379,7 @@ class MachineReport:
     impact: str = ""
     restarts_nothing: bool = False
     needs_reboot: bool = False
+    is_optional: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
@@ -368,10 +400,10 @@ class MachineReport:
             reason=_printable(fields["reason"]),
             health_problem=_printable(fields["health_problem"]),
             needs_drain=bool(fields["needs_drain"]),
-            is_irreversible=bool(fields["is_irreversible"]),
             impact=_printable(fields["impact"]),
             restarts_nothing=bool(fields["restarts_nothing"]),
             needs_reboot=bool(fields["needs_reboot"]),
+            is_optional=bool(fields.get("is_optional")),
         )
 
 

@@ -35,9 +35,9 @@ def test_bindings_are_removed_as_soon_as_any_round_is_verified() -> None:
     assert not consent.allowed(replace(first, consent={}), 101, named)
 
 
-def test_rollback_abort_restore_and_the_end_withdraw_consent_but_a_pause_does_not() -> None:
+def test_abort_restore_and_the_end_withdraw_consent_but_a_pause_does_not() -> None:
     for state, trigger in TRANSITIONS:
-        if trigger in (Trigger.ROLLBACK, Trigger.ABORT):
+        if trigger == Trigger.ABORT:
             assert not transitions.move(replace(STARTED, state=state), trigger, "").consent
     assert not transitions.move(COMMITTING, Trigger.DONE, "").consent
     assert not consent.allowed(COMMITTING, 101 + consent.RESTORE_STEP, NAMED)

@@ -53,15 +53,16 @@ def test_a_rollout_survives_json_with_fields_of_a_later_version() -> None:
         2.5,
         10,
         60,
-        state=RolloutState.ROLLING_BACK,
+        state=RolloutState.VERIFYING,
+        is_rollback=True,
         rounds=("a", "b"),
         assignments={"worker-1": Assignment.DRAIN},
     )
-    assert Rollout.parse(json.loads(json.dumps(asdict(rollout))) | {"later": 1}) == rollout
+    assert Rollout.parse(json.loads(json.dumps(rollout.document())) | {"later": 1}) == rollout
 
 
 def test_a_report_survives_json_with_fields_of_a_later_version() -> None:
-    report = MachineReport("2.5/0", Phase.FAILED, "reason", "problem", needs_drain=True, is_irreversible=True)
+    report = MachineReport("2.5/0", Phase.FAILED, "reason", "problem", needs_drain=True, is_optional=True)
     assert MachineReport.parse(json.loads(json.dumps(asdict(report))) | {"later": 1}) == report
 
 

@@ -6,15 +6,17 @@ import logging
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import descent, paths
 from nodebake.protocol.daemons import FIRST_BOOT_UNIT
-from nodebake.protocol.errors import UsageError
+from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from nodebake.protocol.media import TARBALL
 
+from ..host import generations
 from ..host.files import write_atomic
 from ..host.identity import identity
 from ..host.system import System
@@ -96,7 +98,7 @@ def rollback(*, force: bool) -> ExitCode:
 
 
 def _change(program: Sequence[str], title: str) -> ExitCode:
-    """Run an installation in a systemd unit. Then wait until the controller has applied the cluster's objects."""
+    """Run an installation in a systemd unit. Then wait for the controller's report about the cluster's objects."""
     system = System()
     code = transient_unit.run_in_unit(system, program, title)
     return _report_objects(system) if code == ExitCode.OK else _exit_code(code)
@@ -110,7 +112,25 @@ def _report_objects(system: System) -> ExitCode:
         log.error("%s", problem)
     for warning in applied.warnings:
         log.warning("%s", warning)
-    return ExitCode.FAILURE if applied.problems else ExitCode.OK
+    return ExitCode.FAILURE if applied.problems else _offer_plan(system)
+
+
+def _offer_plan(system: System) -> ExitCode:
+    """Show the plan that makes this control plane's generation the target, once all control planes have it."""
+    target = generations.target(system)
+    running = generations.running(system)
+    if not (target and running and running.number > target.confirmed.number and system.exists(paths.INVENTORY)):
+        return ExitCode.OK
+    from ..update.command.main import unconfirmed_build  # needs `cryptography`, which only control planes have
+
+    print(
+        f"The objects and Helm releases of {running} wait for a plan."
+        " Once all control planes have this generation, run: sudo nodebake update reapply"
+    )
+    with suppress(AgentError, OSError):
+        if sys.stdin.isatty() and unconfirmed_build(system):
+            subprocess.run([paths.NODEBAKE, "update", "reapply"])  # the machine has its files, whatever the answer is
+    return ExitCode.OK
 
 
 def _exit_code(code: int) -> ExitCode:

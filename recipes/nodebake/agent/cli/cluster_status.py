@@ -12,18 +12,21 @@ import re
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
+from nodebake.protocol.target import Position
 from nodebake.protocol.types import Json
 
+from ..host import generations
 from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
+from ..status.target import next_bundle_advice
 from ..update.command import machine_list
 from ..update.progress import abbreviate
 from .requirements import local_content_service
@@ -54,10 +57,13 @@ class MachineRow:
     problem: str
     node: list[str]
     kubelet: str | None
+    position: Position = Position.UNKNOWN
+    reason: str = ""
 
     @property
     def needs_attention(self) -> bool:
-        return self.health != ReportedHealth.HEALTHY or not {"Ready", _CORDONED}.issuperset(self.node)
+        is_healthy = self.health == ReportedHealth.HEALTHY and {"Ready", _CORDONED}.issuperset(self.node)
+        return not is_healthy or self.position == Position.BEHIND
 
 
 def show(*, as_json: bool) -> ExitCode:
@@ -71,16 +77,22 @@ def show(*, as_json: bool) -> ExitCode:
     if as_json:
         print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
     else:
-        print(text(rows))
+        print(text(rows), *next_bundle_advice(generations.target(System())), sep="\n")
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 
 def read_rows() -> list[MachineRow]:
     """Return all machines, sorted by role and name."""
-    problems = local_content_service(_TIMEOUT_S).call("GET", "/health")
+    content = local_content_service(_TIMEOUT_S)
+    problems = content.call("GET", "/health")
+    positions = content.call("GET", "/positions")
     roles = {name: target.role for name, target in machine_list.read(System()).machines.items()}
     nodes = _read_nodes()
     rows = [_row(name, roles.get(name), problems.get(name), nodes) for name in {*roles, *(nodes or ())}]
+    for index, row in enumerate(rows):
+        if row.name in problems and row.name in positions:
+            position, reason = positions[row.name]
+            rows[index] = replace(row, position=Position(position), reason=reason)
     rows.sort(key=lambda row: (row.role or "", re.sub(r"\d+", lambda digits: digits[0].zfill(9), row.name)))
     return rows
 
@@ -127,12 +139,20 @@ def _node_states(node: Json) -> list[str]:
 
 def text(rows: Sequence[MachineRow]) -> str:
     """Return the table, followed by the machines' problems."""
-    cells = [(row.name, row.role or "-", row.health, ", ".join(row.node) or "-", row.kubelet or "-") for row in rows]
-    paragraphs = [table([("MACHINE", "ROLE", "HEALTH", "NODE", "KUBELET"), *cells])]
+    cells = [
+        (row.name, row.role or "-", row.health, ", ".join(row.node) or "-", row.kubelet or "-", row.position)
+        for row in rows
+    ]
+    paragraphs = [table([("MACHINE", "ROLE", "HEALTH", "NODE", "KUBELET", "POSITION"), *cells])]
     if problems := [(row.name, row.problem) for row in rows if row.problem]:
         paragraphs.append(f"problems\n{table(problems, indent=2)}")
+    reasons: dict[str, list[str]] = {}
+    for row in rows:
+        reasons.setdefault(row.reason, []).append(row.name)
+    if deviations := [(abbreviate(names), reason) for reason, names in reasons.items() if reason]:
+        paragraphs.append(f"not at the target\n{table(deviations, indent=2)}")
     if names := [row.name for row in rows if row.needs_attention]:
         paragraphs.append(f"Run sudo nodebake status on: {abbreviate(names)}")
     else:
-        paragraphs.append("All machines are healthy.")
+        paragraphs.append(f"All machines are healthy{', but not all run the target' if deviations else ''}.")
     return "\n\n".join(paragraphs)

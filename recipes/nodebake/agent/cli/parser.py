@@ -182,10 +182,11 @@ def _add_update_command(commands: _Commands) -> None:
     add(
         "argument",
         nargs="?",
-        metavar="BUNDLE|pause|resume|rollback|abort",
-        help="file or device with the bundle from `doit update`, or a command for the current rollout",
+        metavar="BUNDLE|rollback|reapply|pause|resume|abort",
+        help="file or device with the bundle from `doit update`; undo the last update; repeat it without its bundle;"
+        " or a command for the current rollout",
     )
-    add("--dry-run", action="store_true", help="distribute and check the bundle, but do not update any machine")
+    add("--dry-run", action="store_true", help="show the plan, but do not update any machine")
     add("--force", action="store_true", help="with resume: delete a blocked drain's pods, or skip failed objects")
     _add_rollout_options(update, "updated")
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
@@ -206,6 +207,14 @@ def _add_reboot_command(commands: _Commands) -> None:
 def _add_rollout_options(parser: argparse.ArgumentParser, participle: str) -> None:
     add = parser.add_argument
     add("--yes", action="store_true", help="start without asking")
+    add(
+        "--without",
+        dest="absent",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="go on although this control plane, etcd machine or load balancer is offline",
+    )
     add(
         "--batch",
         dest="batch_percent",

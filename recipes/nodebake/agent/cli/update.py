@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from nodebake.protocol.errors import InstallError, UpdateError, UsageError
@@ -24,48 +25,53 @@ def update(
     batch_percent: int,
     timeout: int,
     canary_time: int,
+    absent: Sequence[str],
     as_json: bool,
 ) -> ExitCode:
-    """Start, pause, resume, roll back or abort a rollout. Without an argument, print the progress."""
+    """Update, roll back or reapply the cluster, or control the rollout. Without an argument, print the progress."""
     if argument is None:
         _print_progress(as_json=as_json)
         return ExitCode.OK
-    if dry_run and argument in ("pause", "resume", "rollback", "abort"):
+    if dry_run and argument in ("pause", "resume", "abort"):
         raise UsageError(f"`nodebake update {argument}` has no dry run", "Remove --dry-run")
     if force and argument != "resume":
         raise UsageError("only `nodebake update resume` accepts --force", "Remove --force")
     content = local_content_service()
-    from ..update.command import main as command  # needs the package cryptography, which only control planes have
+    from ..update.command import control  # needs the package cryptography, which only control planes have
+    from ..update.command import main as command
 
     _exit_on_signals()
-    if argument == "pause":
-        command.pause(System())
-    elif argument == "resume":
-        command.resume(System(), force=force)
-    elif argument == "rollback":
-        command.roll_back(System(), content)
-    elif argument == "abort":
-        command.abort(System())
-    else:
-        options = command.Options(
-            dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout, canary_time=canary_time
-        )
-        try:
-            return ExitCode.OK if command.start(System(), Path(argument), content, options) else ExitCode.FAILURE
-        except InstallError as error:  # the exit codes of first boot are not those of this command
-            raise UpdateError(error.problem, error.remedy) from error
-    return ExitCode.OK
+    system = System()
+    options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent)
+    has_succeeded = True
+    try:
+        match argument:
+            case "pause":
+                control.pause(system)
+            case "resume":
+                control.resume(system, force=force)
+            case "abort":
+                control.abort(system)
+            case "rollback":
+                has_succeeded = command.roll_back(system, content, options)
+            case "reapply":
+                has_succeeded = command.reapply(system, content, options)
+            case _:
+                has_succeeded = command.start(system, Path(argument), content, options)
+    except InstallError as error:  # the exit codes of first boot are not those of this command
+        raise UpdateError(error.problem, error.remedy) from error
+    return ExitCode.OK if has_succeeded else ExitCode.FAILURE
 
 
-def reboot(*, dry_run: bool, yes: bool, batch_percent: int, timeout: int, canary_time: int) -> ExitCode:
+def reboot(
+    *, dry_run: bool, yes: bool, batch_percent: int, timeout: int, canary_time: int, absent: Sequence[str]
+) -> ExitCode:
     """Restart all machines of the cluster."""
     content = local_content_service()
     from ..update.command import main as command  # needs the package cryptography, which only control planes have
 
     _exit_on_signals()
-    options = command.Options(
-        dry_run=dry_run, yes=yes, batch_percent=batch_percent, timeout=timeout, canary_time=canary_time
-    )
+    options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent)
     return ExitCode.OK if command.reboot(System(), content, options) else ExitCode.FAILURE
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
@@ -31,9 +32,15 @@ class BundleList:
 
     def _get_bundles(self, request: Request, token_digest: str) -> None:
         digests = bundles_for_catch_up(self._store.entries)
-        request.answer_json(
-            {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
+        send_bundles(
+            request, {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
         )
+
+
+def send_bundles(request: Request, digests: Mapping[str, str]) -> None:
+    """Send entry -> digest of a manifest. The target shows whether a bundle is withdrawn; Nodebake 0.2 ignores it."""
+    target = generations.target(System()) if digests else None
+    request.answer_json({**digests, "target": target.to_json()} if target else digests)
 
 
 def send_generation(request: Request) -> None:

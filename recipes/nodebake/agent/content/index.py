@@ -22,8 +22,9 @@ LOSS_MARKER = "entries.lost"  # exists from the loss of both copies until the op
 OFFERED = "update/offered"  # the last bundle that an operator has brought
 STARTED = "update/started"  # the last bundle whose rollout has started
 FINISHED = "update/finished"  # the last round that all control planes have had
-ROLLED_BACK = "update/rolled-back/"  # followed by the digest of a manifest, which is the only blob
-REBOOT = "update/reboot"  # not a bundle: the machines of the last `nodebake reboot`
+PREVIOUS = "update/previous"  # the bundle of ClusterTarget.way_back
+BUNDLES = (FINISHED, STARTED, OFFERED, PREVIOUS)
+MACHINE_LIST = "update/reboot"  # the machines of the last rollout that had no bundle
 
 
 class Entry(NamedTuple):
@@ -46,14 +47,8 @@ def parse_entries(text: bytes) -> dict[str, Entry]:
 
 
 def bundles_for_catch_up(entries: Mapping[str, Entry]) -> dict[str, str]:
-    """Return name of the entry -> digest of the manifest. A rollback withdraws a bundle until it is stored again."""
-    bundles = {}
-    for name in (OFFERED, STARTED, FINISHED):
-        if entry := entries.get(name):
-            rollback = entries.get(ROLLED_BACK + entry.top)
-            if rollback is None or rollback.time < entry.time:
-                bundles[name] = entry.top
-    return bundles
+    """Return name of the entry -> digest of the manifest."""
+    return {name: entries[name].top for name in BUNDLES if name in entries}
 
 
 class Index:

@@ -20,8 +20,9 @@ from nodebake.protocol import paths, update_round
 from nodebake.protocol.daemons import API_PORT
 
 from ..kube.client import ApiError, Connection
-from .index import FINISHED, bundles_for_catch_up
-from .relay import bearer_token, read_node_files
+from .bundles import send_bundles
+from .index import FINISHED, PREVIOUS, bundles_for_catch_up
+from .relay import bearer_token, read_node_files, requested_node_files
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
 
@@ -50,10 +51,11 @@ class NewWorkers:
         ]
 
     def _get_entry(self, request: Request) -> None:
-        digest = bundles_for_catch_up(self._store.entries).get(FINISHED)
-        if digest:
+        stored = bundles_for_catch_up(self._store.entries)
+        digests = {name: stored[name] for name in (FINISHED, PREVIOUS) if name in stored and FINISHED in stored}
+        if digests:
             self._authenticate(request)
-        request.answer_json({FINISHED: digest} if digest else {})
+        send_bundles(request, digests)
 
     def _get_files(self, request: Request, name: str) -> None:
         self._authenticate(request)
@@ -62,6 +64,8 @@ class NewWorkers:
         if manifest and (target := manifest.machines.get(name)) and target.role == "worker":
             node_files = read_node_files(self._store, manifest, target, self._workers_key)
             if request.peer.user == f"system:node:{name}" or _has_token(node_files, bearer_token(request)):
+                if "bundle" in request.query:
+                    node_files = requested_node_files(self._store, request, name, self._workers_key, [PREVIOUS])
                 request.answer(HTTPStatus.OK, node_files)
                 return
         problem = f"cannot send the node files of {name}: the last update has no such worker with this bootstrap token"

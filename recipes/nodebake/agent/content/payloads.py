@@ -16,7 +16,7 @@ from nodebake.protocol import update_round
 from nodebake.protocol.image_archive import Span
 
 from ..host.connections import ConcurrencyLimit
-from .index import FINISHED, OFFERED, STARTED
+from .index import bundles_for_catch_up
 from .request import AccessLevel, Request, Route
 from .store import IMAGE, RequestError, Store
 
@@ -77,8 +77,7 @@ class PayloadDownloads:
 
     def _is_shared(self, digest: str) -> bool:
         """Return whether a stored update lists a blob as a layer or for all workers, and not only for some pools."""
-        entries = self._store.entries
-        manifests = [entries[name].top for name in (OFFERED, STARTED, FINISHED) if name in entries]
+        manifests = bundles_for_catch_up(self._store.entries).values()
         return any(digest in _shared_parts(self._store.path(manifest)) for manifest in manifests)
 
 

@@ -9,7 +9,9 @@ import hashlib
 import json
 import logging
 import time
-from dataclasses import asdict, replace
+from collections.abc import Sequence
+from dataclasses import asdict
+from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
@@ -17,11 +19,15 @@ from typing import NamedTuple
 from nodebake.protocol import update_round
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
+from nodebake.protocol.target import Position
 from nodebake.protocol.update_round import Target, UpdateRound
 
+from ..host import generations
 from ..host.crypto import decrypt
 from ..host.log import printable
+from ..host.system import System
 from .diagnoses import Diagnoses
+from .index import BUNDLES
 from .node_users import NodeUsers
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
@@ -63,6 +69,29 @@ def read_node_files(store: Store, manifest: UpdateRound, target: Target, workers
         raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
 
 
+def requested_node_files(store: Store, request: Request, name: str, workers_key: Path, entries: Sequence[str]) -> bytes:
+    """Return an authenticated machine's node files for a rollback: from the query's bundle, if an entry has it."""
+    digest = request.query["bundle"]
+    is_stored = any(entry in store.entries and store.entries[entry].top == digest for entry in entries)
+    manifest = _parse_stored(store, digest) if is_stored else None
+    if manifest is None or name not in manifest.machines:
+        raise RequestError(HTTPStatus.NOT_FOUND, f"this control plane does not have the earlier node files of {name}")
+    return read_node_files(store, manifest, manifest.machines[name], workers_key)
+
+
+@lru_cache(maxsize=1)  # each of 5,000 workers asks for the same manifest
+def _parse_stored(store: Store, digest: str) -> UpdateRound:
+    return update_round.parse(b"".join(store.read(digest)))
+
+
+@lru_cache(maxsize=1)
+def _records(_second: int) -> dict[str, object]:
+    """Return the number of the cluster's generation, and the target. They are read once in a second."""
+    head = generations.of_cluster(System())
+    target = generations.target(System())
+    return {"generation": head.generation.number if head else 0, "target": asdict(target) if target else None}
+
+
 class Relay:
     """The routes between the coordinator of a rollout and the machines.
 
@@ -83,9 +112,11 @@ class Relay:
         self._last_received = -float(_FRESH_S)
         self._reports: dict[str, tuple[float, MachineReport]] = {}  # machine -> (monotonic time, its last report)
         self._health: dict[str, tuple[float, str]] = {}  # machine -> (monotonic time, its problems or "")
+        self._positions: dict[str, tuple[Position, str]] = {}  # machine -> (its last position, the reason)
         self._diagnoses = Diagnoses(self._is_from)
         self.routes = [
             Route("GET /health", AccessLevel.CONTROL_PLANE, self._get_health),
+            Route("GET /positions", AccessLevel.CONTROL_PLANE, self._get_positions),
             Route("PUT /update/rollout", AccessLevel.CONTROL_PLANE, self._put_rollout),
             Route("GET /update/reports", AccessLevel.CONTROL_PLANE, self._get_reports),
             Route(r"POST /update/reports/([\w.-]+)", AccessLevel.ANYBODY, self._post_report),
@@ -100,6 +131,9 @@ class Relay:
         oldest = time.monotonic() - _MISSED_REPORTS * longest_interval - _GRACE_S
         health = self._health.copy()  # other threads add machines
         request.answer_json({name: problems for name, (received, problems) in health.items() if received > oldest})
+
+    def _get_positions(self, request: Request) -> None:
+        request.answer_json(self._positions.copy())
 
     def _put_rollout(self, request: Request) -> None:
         rollout = Rollout.parse(json.loads(request.content()))
@@ -156,14 +190,22 @@ class Relay:
         is_authentic = self._is_from(request, name)
         if is_authentic and "problems" in fields:
             self._health[name] = time.monotonic(), printable(fields["problems"], MAX_PROBLEM_LENGTH)
+        if is_authentic:
+            position, reason = fields.get(
+                "position", (Position.BEHIND, "it runs Nodebake 0.2, and needs an update or a new ISO")
+            )
+            self._positions[name] = Position(position), printable(reason, MAX_PROBLEM_LENGTH)
         rollout = None
         target = self._authenticate(request, name)
         if self._current and target:
-            report = replace(report, is_irreversible=report.is_irreversible and target.role != "worker")
+            if "position" not in fields and self._current.rollout.is_rollback and not self._current.rollout.is_started:
+                report = MachineReport(report.attempt_id, Phase.DONE)  # Nodebake 0.2 takes the offer for an update
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
-                rollout = asdict(self._current.rollout.for_machine(name))
+                rollout = self._current.rollout.for_machine(name).document()
         answer: dict[str, object] = {"interval": self._next_poll(name, target, report), "rollout": rollout}
+        if is_authentic:
+            answer |= _records(int(time.monotonic()))
         if is_authentic and (run_id := self._diagnoses.take_request(name)):
             answer["diagnose"] = run_id
         request.answer_json(answer)
@@ -188,7 +230,11 @@ class Relay:
                 f"cannot send the certificates and settings (node files) of {name}:"
                 f" only {name} may read them, and only during an update",
             )
-        request.answer(HTTPStatus.OK, read_node_files(self._store, self._current.manifest, target, self._workers_key))
+        if "bundle" in request.query:
+            node_files = requested_node_files(self._store, request, name, self._workers_key, BUNDLES)
+        else:
+            node_files = read_node_files(self._store, self._current.manifest, target, self._workers_key)
+        request.answer(HTTPStatus.OK, node_files)
 
     def _next_poll(self, name: str, target: Target | None, report: MachineReport) -> float:
         """Return the seconds until a machine's next report. The machines that a rollout waits for report sooner."""

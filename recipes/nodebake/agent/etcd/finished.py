@@ -1,4 +1,4 @@
-"""The cluster's generation and the last finished one, which etcd records outside of Kubernetes' keys.
+"""The cluster's generation, the last finished one and the target, which etcd records outside of Kubernetes' keys.
 
 A control plane reads the records before its API server starts, so they cannot be Kubernetes objects.
 All functions raise EtcdError if etcd does not answer, or has no majority.
@@ -15,12 +15,14 @@ from typing import Any, NamedTuple
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rotation import Keys, RotationStep
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.versions import Versions
 
 from .client import Etcd, EtcdError, encode
 
 _HEAD = "/nodebake/generation"  # compressed, because the facts of 5,000 machines approach etcd's limit for a value
 _FINISHED = "/nodebake/finished"
+_TARGET = "/nodebake/target"
 _INSTALLED_BY_HAND = "/nodebake/installed-by-hand/"  # followed by the name of a control plane
 _TIMEOUT_S = 3.0
 
@@ -89,6 +91,19 @@ def read_head(etcd: Etcd) -> tuple[Head | None, str]:
 def swap_head(etcd: Etcd, head: Head, revision: str) -> bool:
     """Store the cluster's generation. Return False if another machine has written since read_head()."""
     return _swap(etcd, _HEAD, zlib.compress(head.to_json().encode()), revision)
+
+
+def read_target(etcd: Etcd) -> tuple[ClusterTarget | None, str, str]:
+    """Return the target or None, the revision for swap_target(), and the ID of the etcd cluster."""
+    answer = etcd.call("kv/range", {"key": encode(_TARGET)}, seconds=_TIMEOUT_S)
+    [entry] = answer.get("kvs", [{}])
+    target = ClusterTarget.parse(base64.b64decode(entry.get("value", "")))
+    return target, entry.get("mod_revision", "0"), answer["header"]["cluster_id"]
+
+
+def swap_target(etcd: Etcd, target: ClusterTarget, revision: str) -> bool:
+    """Store the target. Return False if another machine has written since read_target()."""
+    return _swap(etcd, _TARGET, target.to_json().encode(), revision)
 
 
 def _swap(etcd: Etcd, key: str, value: bytes, revision: str) -> bool:

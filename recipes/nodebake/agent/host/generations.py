@@ -1,4 +1,4 @@
-"""The generations on this machine's disk: the running one, the highest that it has had, and the cluster's.
+"""The generations on this machine's disk: the running one, the highest that it has had, the cluster's and the target.
 
 A rollback lowers only the first. So nobody can replay an older update afterwards. An installation does not change
 the copy of the cluster's generation, because a machine that is cut off cannot know whether it installs a fork.
@@ -6,9 +6,12 @@ the copy of the cluster's generation, because a machine that is cut off cannot k
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from nodebake.protocol import paths
 from nodebake.protocol.descent import MAX_BYTES, Head
 from nodebake.protocol.generation import Generation
+from nodebake.protocol.target import ClusterTarget, latest
 
 from .files import write_atomic
 from .system import System
@@ -21,15 +24,17 @@ def running(system: System) -> Generation | None:
 
 
 def of_node_files(system: System) -> Head | None:
-    """Return the running generation with its ancestors and facts."""
-    return Head.from_files(lambda path: system.read(path, MAX_BYTES))
+    """Return the generation of the credentials, with its ancestors and facts. It runs unless it was rolled back."""
+    head = Head.from_files(lambda path: system.read(path, MAX_BYTES))
+    source = Head.parse(system.read(paths.CREDENTIALS_SOURCE))
+    return replace(head, lineage=source.lineage) if head and source else head
 
 
 def highest(system: System) -> Head | None:
     """Return the generation of the last installation that was not a rollback."""
     stored = Head.parse(system.read(paths.HIGHEST_GENERATION, MAX_BYTES))
-    current = running(system)
-    if stored is None or (current is not None and current.number > stored.generation.number):
+    current = Head.parse(system.read(paths.CREDENTIALS_SOURCE) or system.read(paths.GENERATION))
+    if stored is None or (current is not None and current.generation.number > stored.generation.number):
         return of_node_files(system)  # the installation has not called remember_highest() yet
     return stored
 
@@ -62,3 +67,27 @@ def remember_cluster(system: System, head: Head) -> None:
     """Replace the copy of the cluster's generation."""
     if head != of_cluster(system):
         write_atomic(system.path(paths.CLUSTER_GENERATION), head.to_json(), mode=0o644)
+
+
+def target(system: System) -> ClusterTarget | None:
+    """Return this machine's copy of the target, or None if the machine has not reached the cluster yet."""
+    return ClusterTarget.parse(system.read(paths.TARGET))
+
+
+def remember_target(system: System, received: ClusterTarget) -> None:
+    """Replace the copy of the target, unless that copy is of a later plan."""
+    stored = target(system)
+    if (merged := latest([received, stored])) and merged != stored:
+        write_atomic(system.path(paths.TARGET), merged.to_json(), mode=0o644)
+
+
+def hold(system: System) -> None:
+    """Keep rollouts from undoing an operator's change of this machine, until the next plan."""
+    current = target(system)
+    write_atomic(system.path(paths.CHANGED_BY_HAND), str(current.sequence if current else 0))
+
+
+def held_under(system: System) -> int | None:
+    """Return the target's sequence at the last hold(), if any."""
+    text = system.text(paths.CHANGED_BY_HAND) or ""
+    return int(text) if text.isdecimal() else None

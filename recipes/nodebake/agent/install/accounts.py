@@ -60,6 +60,14 @@ def apply(system: System) -> None:
     _switch_sshd(system, has_accounts=bool(wanted))
 
 
+def take_from(system: System, node_files: System) -> None:
+    """Install only the accounts of a confirmed update. Raise like apply()."""
+    if not files.is_same(node_files.path(paths.ACCOUNTS), system.path(paths.ACCOUNTS)):
+        source = node_files.path(paths.ACCOUNTS)
+        files.write_atomic(system.path(paths.ACCOUNTS), source.read_bytes(), mode=source.stat().st_mode & 0o777)
+        apply(system)
+
+
 def _wanted(system: System) -> dict[str, Any]:
     """Return the contents of paths.ACCOUNTS, without what the cluster has removed since."""
     removed = removed_logins.read(system)

@@ -29,7 +29,7 @@ class Reason(StrEnum):
 
     @property
     def goes_back(self) -> bool:
-        """True if the machine has run the manifest before."""
+        """True if the machine returns to earlier software, which no check may prevent."""
         return self in (Reason.ROLLBACK, Reason.REVERT)
 
 

@@ -26,7 +26,7 @@ _RESULT = f"{paths.UPDATE_RUNTIME}/result.json"
 
 def check(system: System, artifact: Artifact) -> Impact:
     """Let the agent of a prepared update check this machine and compute the impact, or raise InstallError."""
-    process = run([*_command(system, artifact, Reason.UPDATE), "--check"], seconds=1800, errors=True)
+    process = run([*_command(system, artifact, artifact, Reason.UPDATE), "--check"], seconds=1800, errors=True)
     if process.code != 0:
         raise _failure(system, process.error or process.text.strip()[-200:], "nodebake-update")
     impact = json.loads(system.path(_RESULT).read_text())["impact"]
@@ -41,22 +41,22 @@ def activate(system: System, reason: Reason, title: str, *, seconds: int) -> Non
         InstallError: The activation has failed, or has not finished in time.
     """
     held = generation_store.linked(system, paths.HELD_ARTIFACT)
-    artifact = held if reason.goes_back else generation_store.prepared(system)
-    if artifact is None:
+    artifact = held if reason == Reason.REVERT else generation_store.prepared(system)
+    agent = held if reason.goes_back else artifact
+    if artifact is None or agent is None:
         raise transient_unit.NotStartedError(f"cannot start the {reason}: its files are no longer on the machine")
-    if code := transient_unit.run_in_unit(system, _command(system, artifact, reason), title, seconds=seconds):
+    if code := transient_unit.run_in_unit(system, _command(system, agent, artifact, reason), title, seconds=seconds):
         raise _failure(system, "; ".join(health.find_problems(system)) or f"exit code {code}", "nodebake-apply")
 
 
-def _command(system: System, artifact: Artifact, reason: Reason) -> list[str]:
+def _command(system: System, agent: Artifact, artifact: Artifact, reason: Reason) -> list[str]:
     if reason == Reason.UPDATE and (damaged := blobs.missing(system, artifact.payload.layers[:2])):
         remedy = "Download it again: sudo nodebake update resume"
         raise BadPartError(damaged[0].name, "its copy on the machine is missing or damaged", remedy)
-    layers.mount(system, artifact.payload.layers[:2])
+    layers.mount(system, agent.payload.layers[:2])
     system.path(_RESULT).unlink(missing_ok=True)
     options = [f"--result={system.path(_RESULT)}", f"--reason={reason}"]
-    folder = [] if reason == Reason.ROLLBACK else [str(artifact.folder)]
-    return [*artifact.payload.entry.split(), "install", *options, *folder]
+    return [*agent.payload.entry.split(), "install", *options, str(artifact.folder)]
 
 
 def _failure(system: System, symptom: str, unit: str) -> InstallError:

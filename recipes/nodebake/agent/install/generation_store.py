@@ -26,7 +26,7 @@ from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import FILE_NAME, Manifest, Part
 from nodebake.protocol.payload import NODE_FILES, mount_point
 
-from ..host import files
+from ..host import files, generations
 from ..host.system import System, run
 from . import blobs, layers, rollback
 from .artifact import Artifact, Reason, files_below, installed_files
@@ -65,6 +65,11 @@ def previous(generation: Artifact | None) -> Artifact | None:
     return generation and linked(generation.system, f"{location(generation)}/previous")
 
 
+def earlier(system: System) -> list[Artifact]:
+    """Return the generations to which a rollback of the cluster can return without a bundle."""
+    return list(filter(None, (linked(system, paths.WAY_BACK_ARTIFACT), previous(newest(system)))))
+
+
 def reason_of(generation: Artifact) -> Reason:
     """Return the reason for which a generation was activated."""
     return Reason((generation.folder / "reason").read_text())
@@ -100,6 +105,8 @@ def commit(system: System, artifact: Artifact, reason: Reason, *, may_return: bo
         relatives["previous"] = healthy
     if reason.goes_back:
         relatives["accepted"] = _accepted(last) or last
+    elif healthy and may_return and _leaves_a_target(healthy, artifact):
+        set_link(paths.WAY_BACK_ARTIFACT, healthy)
     number = max((int(folder.name) for folder in _folders(system)), default=0) + 1
     generation = artifact.copy_to(system.path(f"{paths.GENERATIONS}/{number}"))
     (generation.folder / "reason").write_text(reason)
@@ -144,6 +151,15 @@ def prepared(system: System) -> Artifact | None:
     with suppress(OSError, ValueError, LookupError):
         return Artifact.read(system, system.path(paths.PREPARED_ARTIFACT))
     return None
+
+
+def has_activated_prepared(system: System) -> bool:
+    """Return whether the staged update is only a second copy of the newest generation."""
+    staged = prepared(system)
+    last = newest(system)
+    if staged is None or last is None or staged.digest != last.digest:
+        return False
+    return rollback.credentials_digest(staged.node_files) == rollback.credentials_digest(last.node_files)
 
 
 @contextmanager
@@ -208,7 +224,9 @@ def collect(system: System) -> None:
     live = [generation for link in links if (generation := linked(system, link))]
     if current(system) is None:  # a new or damaged machine needs its blobs for the next attempt
         return
-    retired = [old for old in (*map(previous, live), *map(_accepted, live)) if old and old not in live]
+    retired = [
+        old for old in (*map(previous, live), *map(_accepted, live), *earlier(system)) if old and old not in live
+    ]
     kept = [*retired, *live]
     for folder in _folders(system) - {generation.folder for generation in kept}:
         _remove(folder)
@@ -238,6 +256,18 @@ def _collect_unless_busy(system: System) -> bool:
         collect(system)
         return True
     return False
+
+
+def _leaves_a_target(healthy: Artifact, artifact: Artifact) -> bool:
+    """Return whether an activation takes the machine beyond the target or the previous target."""
+    target = generations.target(healthy.system)
+    old = generations.running(healthy.node_files)
+    new = generations.running(artifact.node_files)
+    if old is None or new is None:
+        return False
+    if target is None:  # the machine comes from Nodebake 0.2, or has never reached the cluster
+        return old.number < new.number
+    return any(build and old.number <= build.number < new.number for build in (target.build, target.previous))
 
 
 def _accepted(generation: Artifact | None) -> Artifact | None:

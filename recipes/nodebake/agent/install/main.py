@@ -54,7 +54,7 @@ def main(folder: Path | None, reason: str | None, *, check: bool, force: bool, r
     """Run the entry point that entry.py describes.
 
     Args:
-        folder: The verified artifact. A rollback needs none.
+        folder: The verified artifact. Without one, a rollback returns to the machine's previous generation.
         reason: A Reason, or None to continue an interrupted activation.
         check: Only check the machine.
         force: Roll back even if the previous versions may be unable to read the cluster's data.
@@ -69,7 +69,7 @@ def main(folder: Path | None, reason: str | None, *, check: bool, force: bool, r
     with _reporting_errors(result), nullcontext() if has_lock else generation_store.lock(system, wait=not check):
         try:
             if reason == Reason.ROLLBACK:
-                _roll_back(system, force=force)
+                _roll_back(system, folder, force=force)
             elif folder is None or reason is None:
                 _resume(system)
             elif check:
@@ -109,6 +109,8 @@ def activate(system: System, artifact: Artifact, reason: Reason) -> None:
     write_files.check_disk_space(system, artifact)
     _change_network(system, artifact, reason)  # before the commit, so that a failure leaves the machine as it was
     files.write_atomic(system.path(paths.FIRST_BOOT_COPY), artifact.files()[paths.FIRST_BOOT].read_text())
+    if reason == Reason.APPLY:
+        generations.hold(system)
     _finish(system, generation_store.commit(system, artifact, reason, may_return=may_return))
 
 
@@ -126,23 +128,32 @@ def _dry_run(system: System, artifact: Artifact, reason: Reason, result: Path | 
 def _resume(system: System) -> None:
     pending = generation_store.linked(system, paths.PENDING_ARTIFACT)
     if pending is None:
-        raise _nothing_to_activate("cannot continue: this machine has no intact unfinished installation")
+        raise InstallError(
+            ExitCode.NO_MEDIA,
+            "cannot continue: this machine has no intact unfinished installation",
+            "copy the node.tar of the version that you want to a directory on this machine, and run:"
+            " sudo nodebake apply DIR",
+        )
     if not generation_store.reason_of(pending).goes_back:
         media.obtain(system, pending, blobs.missing(system, pending.payload.parts))
     layers.mount(system, pending.payload.layers)
     _finish(system, pending)
 
 
-def _roll_back(system: System, *, force: bool) -> None:
+def _roll_back(system: System, folder: Path | None, *, force: bool) -> None:
     log.info("rolling back this machine to its previous payload (Kubernetes software)")
     pending = generation_store.linked(system, paths.PENDING_ARTIFACT)
     if pending and generation_store.reason_of(pending) == Reason.ROLLBACK:
         _resume(system)  # a second rollback would return to the newer payload
         return
     newest = generation_store.newest(system)
-    previous = generation_store.previous(newest)
+    previous = Artifact.read(system, folder) if folder else generation_store.previous(newest)
     if newest is None or previous is None:
-        raise _nothing_to_activate("cannot roll back: this machine has no previous payload (Kubernetes software)")
+        raise InstallError(
+            ExitCode.NO_MEDIA,
+            "cannot roll back: this machine has no previous payload (Kubernetes software)",
+            "to take it from the cluster, run on a control plane: sudo nodebake update rollback",
+        )
     if pending is None:
         with suppress(InstallError):  # a damaged layer may be the reason for the rollback
             generation_store.refresh(newest)
@@ -151,12 +162,9 @@ def _roll_back(system: System, *, force: bool) -> None:
     disks.check_rollback(system, artifact.node_files)
     if not force:
         version_check.check(system, artifact)
+    if folder is None:
+        generations.hold(system)
     activate(system, artifact, Reason.ROLLBACK)
-
-
-def _nothing_to_activate(problem: str) -> InstallError:
-    remedy = "copy the node.tar of the version that you want to a directory on this machine, and run:"
-    return InstallError(ExitCode.NO_MEDIA, problem, f"{remedy} sudo nodebake apply DIR")
 
 
 def _load(system: System, artifact: Artifact, reason: Reason) -> None:

@@ -1,6 +1,6 @@
-"""Learn which SSH keys and passwords of an old ISO the cluster has removed, before the machine may join the cluster.
+"""Learn which of this machine's SSH keys and passwords the cluster has removed. That needs no turn in a rollout.
 
-The control planes are not verified, because the ISO may have retired CAs. An answer can only take access away.
+A new machine does not verify the control planes, because its ISO may have retired CAs. An answer only removes access.
 Without an answer the ISO's accounts work, so that operators can log in to a new or a lost cluster.
 """
 
@@ -23,42 +23,70 @@ from ..kube.client import loopback_context as unverified_context
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 5
+_REMOVED_BY = "removed by"  # the key with the number of the generation that lacks the logins
 
 
 def read(system: System) -> set[str]:
     """Return the IDs of the removed logins in the installed node files. A later generation may grant them again."""
-    installed = generations.highest(system)
+    installed = generations.of_node_files(system)
     stored = json.loads(system.text(paths.REMOVED_LOGINS) or "{}")
-    return set(stored.get(installed.generation.digest, ())) if installed else set()
+    if installed is None:
+        return set()
+    if installed.generation.number < stored.pop(_REMOVED_BY, 0):  # also after a generation in between was installed
+        return set().union(*stored.values())
+    return set(stored.get(installed.generation.digest, ()))
 
 
 def refresh(system: System) -> bool:
-    """Ask the control planes if this machine is new. Return whether they have removed further logins."""
-    installed = generations.highest(system)
-    if installed is None or not system.exists(paths.NEW_MACHINE):
+    """Ask all control planes if this machine is new. Return whether they have removed further logins."""
+    if not system.exists(paths.NEW_MACHINE):
         return False
-    logins: set[str] = set()
-    for name, account in json.loads(system.text(paths.ACCOUNTS) or "{}").items():
-        logins.update(login_ids(name, account["keys"], account["passwordHash"]))
-    if not logins:
-        return False
-    digest = installed.generation.digest
     hosts = [server.host for server in api_servers.listed(system.text(paths.API_SERVERS) or "")]
-    already_removed = read(system)
     with ThreadPoolExecutor(16) as pool:
-        removed = already_removed.union(*pool.map(partial(_ask, digest, logins), hosts))
-    if removed == already_removed:
+        return _add(system, set().union(*pool.map(partial(_ask_unverified, system), hosts)))
+
+
+def learn_from(system: System, control_plane: Client, generation: int, *, keeps_one: bool) -> bool:
+    """Like refresh(), for a machine in service. Raise OSError if the control plane does not answer.
+
+    Args:
+        generation: Number of the cluster's newest generation.
+        keeps_one: Remove nothing if no login would remain, because then nobody could install the new logins.
+    """
+    removed = _ask(system, control_plane)
+    return not (keeps_one and removed == _logins(system)) and _add(system, removed, generation)
+
+
+def _logins(system: System) -> set[str]:
+    accounts = json.loads(system.text(paths.ACCOUNTS) or "{}")
+    return {
+        login for name, entry in accounts.items() for login in login_ids(name, entry["keys"], entry["passwordHash"])
+    }
+
+
+def _add(system: System, removed: set[str], generation: int = 0) -> bool:
+    installed = generations.of_node_files(system)
+    if installed is None or removed <= read(system):
         return False
-    log.warning("the cluster has removed %d of this ISO's SSH keys and passwords", len(removed))
-    files.write_atomic(system.path(paths.REMOVED_LOGINS), json.dumps({digest: sorted(removed)}))
+    log.warning("the cluster has removed %d of this machine's SSH keys and passwords", len(removed))
+    document = {installed.generation.digest: sorted(removed | read(system)), _REMOVED_BY: generation}
+    files.write_atomic(system.path(paths.REMOVED_LOGINS), json.dumps(document))
     return True
 
 
-def _ask(generation_id: str, logins: set[str], host: str) -> set[str]:
+def _ask(system: System, control_plane: Client) -> set[str]:
     """Return the logins that a control plane no longer has."""
+    installed = generations.of_node_files(system)
+    logins = _logins(system)
+    if installed is None or not logins:
+        return set()
+    current = json.loads(control_plane.send("GET", f"/logins/{installed.generation.digest}"))
+    return set() if current is None else logins.difference(current)
+
+
+def _ask_unverified(system: System, host: str) -> set[str]:
     try:
-        current = json.loads(Client(host, unverified_context(), _TIMEOUT_S).send("GET", f"/logins/{generation_id}"))
-        return set() if current is None else logins.difference(current)
+        return _ask(system, Client(host, unverified_context(), _TIMEOUT_S))
     except (OSError, ValueError, TypeError) as error:
         log.debug("cannot ask the control plane %s for the current logins: %s", host, error)
         return set()

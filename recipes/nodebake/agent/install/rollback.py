@@ -1,11 +1,12 @@
 """Decide what a rollback restores: payload and configuration from before the last change of payload or settings.
 
-Certificates, keys, tokens, accounts, denials and the network stay the newest.
+Certificates, keys, tokens, accounts, denials, members and the network stay the newest.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import shutil
 from collections.abc import Collection, Iterable
@@ -16,15 +17,16 @@ from nodebake.protocol import paths, restarts
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
-from ..host import files, identity
+from ..host import files, generations, identity
 from ..host.system import System
 from .artifact import Artifact, files_below
 
 # Node files that are rolled back, except for the lines with these prefixes.
 _PRESERVED_LINES = {
-    paths.NODE_ENV: ("APISERVER_AUTHORIZATION=",),  # denies machines
+    paths.NODE_ENV: ("APISERVER_AUTHORIZATION=", "APISERVER_ETCD_SERVERS="),  # denials and members
     paths.BOOTSTRAP_KUBECONFIG: ("    token:", "    certificate-authority-data:"),
 }
+_MEMBER_LISTS = (paths.API_SERVERS, "/etc/nodebake/haproxy.cfg")  # settings that stay the newest
 _UPLOAD_UNIT = "/etc/systemd/system/nodebake-upload.service"
 _LISTINGS = (paths.SETTINGS, paths.MACHINE_SETTINGS)
 # Patterns of the node files that are rolled back, besides those that the listings name.
@@ -91,11 +93,22 @@ def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
         settings.discard(paths.BACKUP_TARGET)  # the previous file counted as a credential, so the newest file stays
     for path, source in files_below(newest.node_files.root).items():
         target = artifact.node_files.path(path)
-        if not _is_configuration(path, settings):
+        if path in _MEMBER_LISTS or not _is_configuration(path, settings):
             files.copy(source, target)
         elif path in _PRESERVED_LINES and target.exists():
             target.write_text(_replace_lines(target.read_text(), source.read_text(), _PRESERVED_LINES[path]))
+    if head := generations.of_node_files(newest.node_files):
+        origin = head.lineage.document() | {"digest": credentials_digest(newest.node_files) or newest.digest}
+        files.write_atomic(artifact.node_files.path(paths.CREDENTIALS_SOURCE), json.dumps(origin), mode=0o644)
     return artifact
+
+
+def credentials_digest(node_files: System) -> str:
+    """Return the digest of the node files from which stage() has taken the credentials, or "" for a plain build."""
+    try:
+        return str(json.loads(node_files.text(paths.CREDENTIALS_SOURCE) or "")["digest"])
+    except (ValueError, LookupError, TypeError):
+        return ""
 
 
 def _replace_lines(old_text: str, new_text: str, prefixes: Iterable[str]) -> str:

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import METRICS
 from nodebake.protocol.descent import combine
-from nodebake.protocol.rollout import Rollout, RolloutState
+from nodebake.protocol.rollout import ROLLBACK_NAMES, Rollout, RolloutState
 
 from ..etcd import backup_target, backups
 from ..etcd import client as etcd
@@ -68,8 +68,8 @@ class Snapshot:
             yield Sample(Gauge.HIGHEST_GENERATION, highest.generation.number)
         with suppress(ValueError, TypeError):  # the machine has received no rollout since it booted
             rollout = Rollout.parse(json.loads(system.text(paths.LAST_ROLLOUT) or ""))
-            for state in RolloutState:
-                yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state, {"state": state})
+            for state in dict.fromkeys((*RolloutState, *ROLLBACK_NAMES.values())):
+                yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state_name, {"state": state})
         if backups.TIMER in units and (last_backup := backups.last_time(system)):
             yield Sample(Gauge.LAST_BACKUP_TIMESTAMP_SECONDS, last_backup.timestamp())
         if backup_target.TIMER in units and (last_upload := backup_target.last_time(system)):

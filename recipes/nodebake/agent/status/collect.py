@@ -22,7 +22,7 @@ from ..host.slots import RunningOs
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
-from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health
+from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health, target
 from .addons import Addon
 from .certificates import Certificate
 from .endpoints import Endpoint
@@ -43,6 +43,7 @@ class Status:
         endpoints: The result for each health endpoint, and for the machine's Node.
         certificates: All certificates on the machine.
         problems: Why the machine is not healthy or not installed, one line each.
+        target: The cluster's target and this machine's position, in one line, or "".
         warnings: What may become a problem, one line each.
         not_checked: What could not be checked, and why, one line each.
         etcd_disk_latency_ms: Duration of a synchronous write to etcd's disk at the installation.
@@ -62,6 +63,7 @@ class Status:
     endpoints: list[Endpoint] = field(default_factory=list)
     certificates: list[Certificate] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+    target: str = ""
     warnings: list[str] = field(default_factory=list)
     not_checked: list[str] = field(default_factory=list)
     etcd_disk_latency_ms: float | None = None
@@ -102,6 +104,8 @@ def gather(system: System, now: datetime | None = None) -> Status:
         status.warnings += data_disks.warnings(system)
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
+    status.target, deviations = target.state(system)
+    status.warnings += deviations
     _check_addons(system, status)
     if backups.TIMER in unit_names:
         status.backups, overdue = backups.state(system, now)

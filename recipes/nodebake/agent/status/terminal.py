@@ -67,6 +67,8 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
     page.add_list("chosen on this machine", status.choices)
     if not summarize:
         _add_installation(page, status, now)
+    if status.target and (status.healthy or not summarize):  # a deviation is also a warning
+        page.add_list("target", [status.target])
     if status.cluster_objects:
         page.add_list("cluster objects", [status.cluster_objects])
     if status.backups:

@@ -6,14 +6,15 @@ import json
 import logging
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import asdict
 
 from nodebake.protocol import paths
-from nodebake.protocol.rollout import PAUSED_STATES, Phase, Rollout, RolloutState
+from nodebake.protocol.rollout import Phase, Rollout, RolloutState
 from nodebake.protocol.types import Json
 
+from ..host import generations
 from ..host.files import write_atomic
 from ..host.system import System
+from ..status.target import next_bundle_advice
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +28,7 @@ _PHASE_DESCRIPTIONS: Mapping[Phase, str] = {
     Phase.STALE: "has the new keys, but has not yet renewed its kubelet's certificates and its pods' tokens",
     Phase.DONE: "has nothing left to do in this rollout",
     Phase.FAILED: "has failed to install the update",
-    Phase.SKIPPED: "is skipped, because it was changed by hand after the rollout began, or the rollout was aborted",
+    Phase.SKIPPED: "takes no turn in this rollout",
     Phase.OFFLINE: "is offline",
     Phase.LOST: "is offline",
 }
@@ -45,7 +46,8 @@ _OUTDATED_S = 120
 _PAUSE_REMEDY = (
     "The rollout is paused for the reason above; no more machines will be changed. On a control plane, continue with "
     "`sudo nodebake update resume`, undo the update with `sudo nodebake update rollback`, end the rollout with "
-    "`sudo nodebake update abort`, or apply a corrected update bundle."
+    "`sudo nodebake update abort`, or apply a corrected update bundle. "
+    f"See {paths.RUNBOOK}/the-update-went-wrong.md"
 )
 _REBOOT_PAUSE_REMEDY = (
     "No more machines restart. On a control plane, continue with `sudo nodebake update resume`, or end the rollout "
@@ -78,7 +80,7 @@ def store(system: System, rollout: Rollout) -> None:
     Raises:
         OSError: The machine's memory for files is full.
     """
-    write_atomic(system.path(paths.LAST_ROLLOUT), json.dumps(asdict(rollout)))
+    write_atomic(system.path(paths.LAST_ROLLOUT), json.dumps(rollout.document()))
     if rollout.sequence > highest_sequence(system):
         try:
             write_atomic(system.path(paths.ROLLOUT_SEQUENCE), f"{rollout.sequence}\n")
@@ -91,7 +93,7 @@ def as_json(system: System, rollout: Rollout | None) -> Json:
     if rollout is None:
         return {"state": "none"}
     return {
-        "state": rollout.state,
+        "state": rollout.state_name,
         "generation": rollout.generation,
         "reboot": rollout.is_reboot,
         "running": rollout.is_running,
@@ -116,8 +118,9 @@ def as_lines(system: System, rollout: Rollout | None) -> list[str]:
         lines.append("machines: " + ", ".join(f"{count} {phase}" for phase, count in rollout.counts.items()))
     if rollout.is_active:
         lines.append(f"no progress for {rollout.waited:.0f} s; timing out after {rollout.deadline} s")
-    if rollout.state in PAUSED_STATES:
+    if rollout.state == RolloutState.PAUSED:
         lines.append(_REBOOT_PAUSE_REMEDY if rollout.is_reboot else _PAUSE_REMEDY)
+    lines += next_bundle_advice(rollout.target or generations.target(system))
     age = _age_seconds(system)
     if age > _OUTDATED_S:
         lines.append(

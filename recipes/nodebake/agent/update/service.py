@@ -15,7 +15,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import poll_interval
 
 from ..content.client import local_client
-from ..content.index import OFFERED, REBOOT
+from ..content.index import MACHINE_LIST, OFFERED
 from ..helpers.cluster_guard import guard_for
 from ..host import firmware, identity, slots
 from ..host.system import System
@@ -99,5 +99,7 @@ class _LazyCoordinator:
         return Coordinator(self._system, self._name, local_client(30))
 
     def reconcile(self) -> float:
-        self._is_needed = self._is_needed or not {OFFERED, REBOOT}.isdisjoint(local_client(30).call("GET", "/entries"))
+        self._is_needed = self._is_needed or not {OFFERED, MACHINE_LIST}.isdisjoint(
+            local_client(30).call("GET", "/entries")
+        )
         return self._coordinator.reconcile() if self._is_needed else poll_interval(0)

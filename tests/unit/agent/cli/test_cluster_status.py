@@ -22,12 +22,13 @@ def node(*conditions: str, cordoned: bool = False) -> Json:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """A healthy cluster, whose `problems` and `nodes` a test can change."""
+    """A healthy cluster, whose `problems`, `positions` and `nodes` a test can change."""
     nodes = {"control-1": node("Ready"), "worker-9": node("Ready", cordoned=True), "worker-10": node("Ready")}
-    cluster = Mock(problems=dict.fromkeys(ROLES, ""), nodes=nodes)
+    cluster = Mock(problems=dict.fromkeys(ROLES, ""), positions=dict.fromkeys(ROLES, ("at target", "")), nodes=nodes)
+    content = Mock(call=lambda method, path: {"/health": cluster.problems, "/positions": cluster.positions}[path])
     machines = {name: Mock(role=role) for name, role in ROLES.items()}
     monkeypatch.setattr(machine_list, "read", lambda _: Mock(machines=machines))
-    monkeypatch.setattr(cluster_status, "local_content_service", lambda _: Mock(call=lambda *_: cluster.problems))
+    monkeypatch.setattr(cluster_status, "local_content_service", lambda _: content)
     monkeypatch.setattr(cluster_status, "_read_nodes", lambda: cluster.nodes)
     return cluster
 
@@ -38,12 +39,12 @@ def test_each_machine_has_a_row(cluster: Mock, capsys: pytest.CaptureFixture[str
     cluster.nodes["old"] = node()
     assert cluster_status.show(as_json=False) == 1
     assert capsys.readouterr().out.splitlines() == [
-        "MACHINE    ROLE           HEALTH       NODE             KUBELET",
-        "old        -              no report    NotReady         v1.37.1",
-        "control-1  control-plane  healthy      Ready            v1.37.1",
-        "etcd-1     etcd           not healthy  -                -",
-        "worker-9   worker         healthy      Ready, cordoned  v1.37.1",
-        "worker-10  worker         no report    missing          -",
+        "MACHINE    ROLE           HEALTH       NODE             KUBELET  POSITION",
+        "old        -              no report    NotReady         v1.37.1  unknown",
+        "control-1  control-plane  healthy      Ready            v1.37.1  at target",
+        "etcd-1     etcd           not healthy  -                -        at target",
+        "worker-9   worker         healthy      Ready, cordoned  v1.37.1  at target",
+        "worker-10  worker         no report    missing          -        unknown",
         "",
         "problems",
         "  etcd-1  etcd is not running",

@@ -1,4 +1,4 @@
-"""Provide a worker whose files are in a temporary folder."""
+"""Provide a worker and a control plane whose files are in a temporary folder."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.follower import Worker
+from nodebake.agent.host.system import System
+from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.machine.convergence import Software
+from tests.support.coordinator import MANIFEST, STARTED, Cluster
+from tests.support.follower import VERSIONS, Worker
 
 
 @pytest.fixture
@@ -22,4 +26,19 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     monkeypatch.setattr(f"{package}.machine.activation.health.find_problems", worker.health_problems)
     monkeypatch.setattr(f"{package}.machine.activation.Probe", lambda system: worker.probe)
     monkeypatch.setattr(f"{package}.machine.activation.time", worker.clock)
+    monkeypatch.setattr(f"{package}.machine.local_state._kept", lambda system: [Software("old-files", 6, VERSIONS)])
     return worker
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    cluster = Cluster(tmp_path)
+    package = "nodebake.agent.update"
+    monkeypatch.setattr(f"{package}.coordinator.rollout_configmap.Identity", Mock())
+    monkeypatch.setattr(f"{package}.coordinator.rollout_configmap.Api", Mock(return_value=cluster))
+    monkeypatch.setattr(f"{package}.coordinator.main.verify_manifest", Mock(return_value=MANIFEST))
+    monkeypatch.setattr(f"{package}.coordinator.main.events", Mock())
+    monkeypatch.setattr(f"{package}.coordinator.main.commit", cluster.commit)
+    config_map = RolloutConfigMap(System(tmp_path), tmp_path)
+    config_map.write(STARTED)
+    return cluster

@@ -16,13 +16,14 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head
-from nodebake.agent.update.machine import behind, early_keys
+from nodebake.agent.update.machine import behind, early_keys, target_record
 from nodebake.agent.update.machine.behind import Installed, reason
 from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
@@ -102,6 +103,7 @@ def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
         write_atomic(system.path(paths.NEW_MACHINE), "")
     monkeypatch.setattr(cluster_head, "ask_etcd", lambda system: (None, Finished(Generation(0), Keys(["first"]), {})))
     monkeypatch.setattr(cluster_head, "synchronize", Mock(return_value=None))
+    monkeypatch.setattr(target_record, "synchronize", Mock(return_value=ClusterTarget.first(Build(Generation(0)))))
     monkeypatch.setattr("ssl.create_default_context", Mock())
     monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=None if peer_serves else OSError))
     monkeypatch.setattr(Client, "call", Mock(side_effect=[peer_round] * 2))

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content.client import ContentError
-from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command import offer
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 
 OFFER = Rollout("digest", 7, 1.0, 10, 600)
@@ -18,9 +18,9 @@ NO_ANSWER = ContentError("the handshake has timed out")
 
 def wait_until_prepared(monkeypatch: pytest.MonkeyPatch, *answers: object) -> dict[str, MachineReport]:
     """Let the content service give these answers. Each look at the clock takes 10 seconds."""
-    monkeypatch.setattr(command, "time", Mock(monotonic=Mock(side_effect=itertools.count(0, 10))))
+    monkeypatch.setattr(offer, "time", Mock(monotonic=Mock(side_effect=itertools.count(0, 10))))
     monkeypatch.setattr("nodebake.agent.update.coordinator.main.fetch_reports", Mock(side_effect=answers))
-    return command._wait_until_prepared(Mock(read=lambda: OFFER), Mock(), OFFER)
+    return offer.wait_until_prepared(Mock(read=lambda: OFFER), Mock(), OFFER)
 
 
 def test_a_busy_control_plane_does_not_end_the_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,5 +43,5 @@ def test_reports_about_an_earlier_offer_do_not_end_the_preparation(monkeypatch: 
     refused = MachineReport(OFFER.attempt_id, Phase.REFUSED)
     offline = MachineReport(phase=Phase.OFFLINE)
     answers = [{"worker-1": asdict(report), "worker-2": asdict(offline)} for report in (outdated, refused)]
-    reports = command._wait_until_prepared(Mock(read=lambda: OFFER), Mock(call=Mock(side_effect=answers)), OFFER)
+    reports = offer.wait_until_prepared(Mock(read=lambda: OFFER), Mock(call=Mock(side_effect=answers)), OFFER)
     assert reports == {"worker-1": refused, "worker-2": offline}

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content.client import ContentError
+from nodebake.agent.host import generations
 from nodebake.agent.install import entry, generation_store
 from nodebake.agent.install.artifact import Reason
-from nodebake.agent.install.rollback import installed_version
 from nodebake.agent.update import progress
 from nodebake.agent.update.machine import activation
 from nodebake.agent.update.machine.prepare import check_descent, download
@@ -25,7 +25,8 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
-from tests.support.follower import ASSIGNED, MANIFEST, VERSIONS, WAITING, Worker
+from nodebake.protocol.target import Build
+from tests.support.follower import ASSIGNED, MANIFEST, ROLLBACK, UPDATE, VERSIONS, WAITING, Worker
 from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, child
 
 
@@ -38,16 +39,13 @@ def test_a_prepared_machine_waits_for_its_assignment(worker: Worker, rollout: Ro
 @pytest.mark.parametrize("release", ["new", "old"], ids=["payload", "settings"])
 def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker, release: str) -> None:
     worker.new_release = release
-    old_version = installed_version(worker.system)
     assert worker.act(ASSIGNED).phase == Phase.ACTIVATING
-    stored = activation.load(worker.system)
-    assert (stored.target_node_files_digest, stored.previous_version) == ("new-files", old_version)
+    assert activation.load(worker.system).target_node_files_digest == "new-files"
     activation.carry_out(worker.system)
     assert worker.act(ASSIGNED).phase == Phase.DONE
-    rollback = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1)
-    assert worker.act(rollback).phase == Phase.ACTIVATING
+    assert worker.act(ROLLBACK).phase == Phase.ACTIVATING
     activation.carry_out(worker.system)
-    assert worker.act(rollback).phase == Phase.DONE
+    assert worker.act(ROLLBACK).phase == Phase.DONE
     assert worker.installations == [Reason.UPDATE, Reason.ROLLBACK]
 
 
@@ -56,7 +54,8 @@ def test_a_rollback_undoes_no_earlier_update(worker: Worker, generation: int, ph
     """Generation 7 was applied a second time, or generation 8 has changed only the control planes."""
     worker.act(ASSIGNED)
     activation.carry_out(worker.system)
-    rollback = replace(ASSIGNED, generation=generation, started=2000.0, state=RolloutState.ROLLING_BACK, attempt=1)
+    target = replace(UPDATE, build=Build(Generation(generation - 1)), confirmed=Build(Generation(generation), "digest"))
+    rollback = replace(ROLLBACK, generation=generation, target=replace(target, sequence=2000))
     assert worker.act(rollback, replace(MANIFEST, lineage=Lineage(Generation(generation)))).phase == phase
 
 
@@ -101,26 +100,24 @@ def test_the_old_keys_stay_for_as_long_as_a_power_failure_would_repeat_the_rollb
     assert phases == [activation.ActivationPhase.FAILED]
 
 
-def test_a_machine_that_was_installed_after_the_start_is_skipped(worker: Worker) -> None:
-    worker.set_installed("other")
-    assert worker.act(ASSIGNED).phase == Phase.SKIPPED
+def test_a_change_by_hand_stands_until_the_next_plan(worker: Worker) -> None:
+    worker.act(WAITING)
+    generations.hold(worker.system)
+    assert worker.act(ASSIGNED).phase == worker.act(replace(ASSIGNED, attempt=1)).phase == Phase.SKIPPED
+    assert worker.act(replace(ASSIGNED, target=UPDATE.moved_to(UPDATE.build, 0))).phase == Phase.ACTIVATING
 
 
 @pytest.mark.parametrize(
-    ("running", "highest", "phase"),
+    ("iso", "phase"),
     [
-        pytest.param(FIRST, FIRST, Phase.ACTIVATING, id="old ISO"),
-        pytest.param(FORK, FORK, Phase.ACTIVATING, id="fork"),
-        pytest.param(FIRST, REKEYED, Phase.SKIPPED, id="rolled back by hand"),
-        pytest.param(child(NEWEST, 4), child(NEWEST, 4), Phase.SKIPPED, id="later ISO"),
+        pytest.param(FIRST, Phase.ACTIVATING, id="old"),
+        pytest.param(FORK, Phase.ACTIVATING, id="fork"),
+        pytest.param(child(NEWEST, 8), Phase.DONE, id="later"),
     ],
 )
-def test_a_machine_is_skipped_only_if_it_may_have_had_the_update(
-    worker: Worker, running: Head, highest: Head, phase: Phase
-) -> None:
+def test_only_a_machine_from_a_later_iso_runs_as_it_was_installed(worker: Worker, iso: Head, phase: Phase) -> None:
     worker.set_installed("other")
-    worker.write(paths.GENERATION, running.to_json())
-    worker.write(paths.HIGHEST_GENERATION, highest.to_json())
+    worker.write(paths.GENERATION, iso.to_json())
     assert worker.act(ASSIGNED, replace(MANIFEST, lineage=NEWEST.lineage)).phase == phase
 
 
@@ -162,7 +159,7 @@ def test_a_rollback_of_settings_that_first_boot_has_completed_is_not_repeated(wo
     worker.new_release = "old"
     worker.act(ASSIGNED)
     activation.carry_out(worker.system)
-    worker.act(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1))
+    worker.act(ROLLBACK)
     worker.set_installed("old")
     activation.carry_out(worker.system)
     assert worker.installations == [Reason.UPDATE]
@@ -204,8 +201,8 @@ def test_the_canary_has_to_stay_healthy_for_longer(worker: Worker, canary: str, 
 
 
 def test_an_old_order_to_roll_back_does_not_run_after_a_reboot(worker: Worker) -> None:
-    old_order = replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1, sequence=5)
-    later = replace(ASSIGNED, started=2000.0, sequence=9)
+    old_order = replace(ROLLBACK, sequence=5)
+    later = replace(ASSIGNED, sequence=9)
     progress.store(worker.system, later)
     worker.act(later)
     activation.carry_out(worker.system)

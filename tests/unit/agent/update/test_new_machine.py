@@ -30,7 +30,7 @@ def installed(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> Mock:
     worker.write(paths.NEW_MACHINE, "")
     worker.write(paths.GENERATION, FIRST.lineage.to_json())
     worker.write(paths.NODE_JSON, '{"node": "worker-1", "role": "worker"}')
-    directory = Mock(digest="old-files")
+    directory = Mock(digest="old-files", node_files=worker.system)
     monkeypatch.setattr(generation_store, "linked", lambda system, link: directory)
     monkeypatch.setattr(cluster_head, "find", lambda system: None)
     return directory
@@ -57,8 +57,8 @@ def test_only_a_finished_descendant_is_chosen(
 ) -> None:
     worker.write(paths.GENERATION, iso.lineage.to_json())
     monkeypatch.setattr(cluster_head, "find", lambda system: cluster)
-    chosen = new_machine.choose(worker.system, "worker-1", available)
-    assert (chosen and chosen.manifest.lineage) == (expected and expected.lineage)
+    chosen = new_machine.choose(worker.system, Machine(node="worker-1", role="worker"), available)
+    assert (chosen and chosen.generation) == (expected and expected.generation)
 
 
 @pytest.mark.parametrize(("cause", "expected"), [(ConnectionRefusedError(), []), (None, None)])

@@ -24,11 +24,10 @@ from nodebake.agent.update.machine.offers import Offer
 from nodebake.agent.update.machine.probe import HealthProblem
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.manifest import Part
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.update_round import OsTarget, SlotTarget, UpdateRound
-from tests.support.follower import ASSIGNED, MANIFEST, TARGET, WAITING, Worker
+from tests.support.follower import ASSIGNED, MANIFEST, ROLLBACK, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
 PARTS = [Part(f"os-amd64/{name}", digest, 1) for name, digest in DIGESTS.items()]
@@ -161,7 +160,7 @@ def test_an_update_and_its_rollback_change_the_slot(server: Server, manifest: Up
     assert report.needs_drain and report.needs_reboot and report.impact == "reboots; operating system old -> new"
     assert server.follow(ASSIGNED, manifest).phase == Phase.DONE
     server.assert_runs("new", release)
-    assert server.follow(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1), manifest).phase == Phase.DONE
+    assert server.follow(ROLLBACK, manifest).phase == Phase.DONE
     server.assert_runs("old", "old")
     assert server.boots == ["b", "b", "a"], "the second start proves the new shim"
     assert server.node.installations == ([Reason.UPDATE, Reason.ROLLBACK] if release == "new" else [])
@@ -224,7 +223,7 @@ def test_kernel_arguments_are_tried_in_a_copy_of_the_slot_and_roll_back(server: 
     assert not downloads and server.follow(ASSIGNED, manifest).phase == Phase.DONE
     assert slots.running(server.system) == slots.RunningOs("old", "b", kernel_args="iommu=pt nosmt")
     assert server.variables == {"good": "b"}
-    assert server.follow(replace(ASSIGNED, state=RolloutState.ROLLING_BACK, attempt=1), manifest).phase == Phase.DONE
+    assert server.follow(ROLLBACK, manifest).phase == Phase.DONE
     server.assert_runs("old", "old")
     assert server.boots == ["b", "a"]
 
@@ -368,11 +367,8 @@ def test_loaders_that_are_the_same_are_not_written(server: Server) -> None:
     assert (server.esp / SHIM).stat().st_ino == inode
 
 
-def test_of_the_machines_installed_later_only_those_with_the_generation_get_its_system(server: Server) -> None:
-    """A worker's ISO may be newer than the bundle. A control plane that has caught up is known not to be newer."""
+def test_a_machine_that_has_the_files_from_an_iso_gets_the_targets_system(server: Server) -> None:
     server.node.set_installed("new")
-    assert server.node.act(WAITING, WITH_OS).phase == Phase.SKIPPED
-    write(server.system.path(paths.GENERATION), Lineage(Generation(7)).to_json())
     assert server.node.act(WAITING, WITH_OS).needs_reboot
 
 
@@ -390,13 +386,19 @@ def test_an_old_order_to_reboot_does_not_run(server: Server) -> None:
     assert server.node.follower.act_on_reboot(REBOOT).phase == Phase.READY
 
 
+def catch_up(server: Server, offer: Offer) -> None:
+    installation = new_machine.plan(server.system, identity.Machine(node="worker-1", role="worker"), offer, [offer])
+    assert installation
+    new_machine.update_os(server.system, installation, [offer.source])
+
+
 def begin_to_catch_up(server: Server, monkeypatch: pytest.MonkeyPatch) -> Offer:
     monkeypatch.setattr("nodebake.agent.update.machine.prepare.blobs.fetch_to", Mock())  # the server has the downloads
     monkeypatch.setattr(files, "check_space_for_update", Mock())
     server.node.write(paths.NEW_MACHINE, "")
     offer = Offer("", WITH_OS, Mock())
     with pytest.raises(Restart):
-        new_machine.update_os(server.system, "worker-1", offer, [offer.source])
+        catch_up(server, offer)
     server.boot()
     return offer
 
@@ -413,11 +415,12 @@ def test_a_new_machine_does_not_repeat_a_failed_trial(server: Server, monkeypatc
     offer = begin_to_catch_up(server, monkeypatch)
     server.boot()
     with pytest.raises(UpdateError, match="ended in a hang"):
-        new_machine.update_os(server.system, "worker-1", offer, [offer.source])
+        catch_up(server, offer)
     server.assert_runs("old", "old")
 
 
 def test_a_new_machine_keeps_its_system_if_the_cluster_has_no_image(server: Server) -> None:
     source = Mock(send=Mock(side_effect=NotFoundError("")))
-    new_machine.update_os(server.system, "worker-1", Offer("", WITH_OS, source), [source])
+    server.node.write(paths.NEW_MACHINE, "")
+    catch_up(server, Offer("", WITH_OS, source))
     assert server.variables == {"good": "a"}

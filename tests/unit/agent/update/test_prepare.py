@@ -14,6 +14,8 @@ from nodebake.agent.host import files
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs
 from nodebake.agent.update.machine import prepare
+from nodebake.agent.update.machine.activation import Activation
+from nodebake.agent.update.machine.convergence import Bundles, LocalState, Software, Step
 from nodebake.builder.artifacts import node
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
@@ -44,7 +46,9 @@ def stage(root: Path, parts: Sequence[Part], *control_planes: Mock) -> None:
     packed = node.pack([File(paths.NODE_JSON, data=b"{}")], mtime=0)
     machines = {"worker-1": TARGET._replace(node_files=packed.sha256, packed=len(packed.data))}
     update = replace(MANIFEST, machines=machines, payloads={TARGET.payload: Payload(parts, "")}, included=[NEW], base=5)
-    prepare.stage(system, update, "worker-1", packed.data, control_planes)
+    local = LocalState("worker-1", "worker", Software("old", 6, {}), "old", Activation())
+    step = Step(Software(packed.sha256, 7, {}), packed.sha256)
+    prepare.stage(system, local, step, Bundles(update, update), lambda _: packed.data, control_planes)
 
 
 def test_a_machine_downloads_only_missing_and_damaged_blobs(tmp_path: Path, download: Mock) -> None:

@@ -18,7 +18,7 @@ ROLES = dict.fromkeys(WORKERS, "worker") | {
     "b": "load-balancer",
     "e": "etcd",
 }
-ROLLOUT = Rollout("digest", 1, 1.0, batch_percent=50, timeout=60, state=RolloutState.UPDATING)
+ROLLOUT = Rollout("digest", 1, 1.0, batch_percent=50, timeout=60, state=RolloutState.UPDATING, provisional_generation=1)
 READY = MachineReport(phase=Phase.READY)
 DONE = MachineReport(phase=Phase.DONE)
 
@@ -45,7 +45,7 @@ def test_one_machine_at_a_time_then_one_worker_then_batches() -> None:
 
 
 def test_a_rollback_begins_with_the_workers_and_waits_for_their_reports() -> None:
-    assert run(replace(ROLLOUT, state=RolloutState.ROLLING_BACK))[0] == [
+    assert run(replace(ROLLOUT, is_rollback=True))[0] == [
         "w0",
         "w1 w2 w3",
         "w4 w5",
@@ -54,7 +54,7 @@ def test_a_rollback_begins_with_the_workers_and_waits_for_their_reports() -> Non
         "b",
         "e",
     ]
-    assert "c1" not in run(replace(ROLLOUT, state=RolloutState.ROLLING_BACK), w5=MachineReport())[0]
+    assert "c1" not in run(replace(ROLLOUT, is_rollback=True), w5=MachineReport())[0]
 
 
 def test_the_last_message_has_the_warnings_of_updated_machines() -> None:

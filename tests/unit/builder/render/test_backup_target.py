@@ -85,7 +85,7 @@ def generation(folder: Path, target: BackupTarget | None) -> Artifact:
     """Write the node files of an etcd machine."""
     cluster = replace(samples.external_etcd(), backup_target=target)
     secrets = artifacts.secrets(folder.parent, cluster)
-    artifact = Artifact(System(folder), folder, Mock(encode=lambda: b""))
+    artifact = Artifact(System(folder), folder, Mock(encode=lambda: b"", part=lambda _: Mock(digest=folder.name)))
     node = cluster.etcd_members[0]
     for file in artifacts.all_node_files(cluster, node, secrets, NOT_BUILT, image=node_recipe.any_images()):
         write_atomic(artifact.node_files.path(file.path), file.data or b"")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from nodebake.protocol import descent
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.update_round import UpdateRound
+from nodebake.protocol.target import ClusterTarget
 
 from ...etcd import finished
 from ...host import generations
@@ -19,23 +20,23 @@ from ..bundle import Bundle
 class FastForward:
     """The move from the cluster's generation to that of a bundle. All methods raise AgentError or OSError.
 
-    The constructor refuses a fork and an ancestor.
+    The constructor refuses a fork, and an ancestor that the target does not accept.
 
     Attributes:
         id_to_type: The ID with which the operator has to confirm an adoption, otherwise "".
     """
 
-    def __init__(self, system: System, bundle: Bundle) -> None:
+    def __init__(self, system: System, bundle: Bundle, target: ClusterTarget) -> None:
         self._system = system
-        self._bundle = bundle
+        self._refusal = descent.refusal if target.accepts(bundle.manifest.generation) else descent.bundle_refusal
         self._offered = Head(bundle.manifest.lineage)
         self._cluster = _find(self._system)
         self.id_to_type = descent.id_to_type(self._offered, self._cluster)
         self._check(self._cluster, self.id_to_type)
 
-    def plan(self, first_round: UpdateRound, node: str) -> list[str]:
+    def plan(self, node_files: Mapping[str, bytes]) -> list[str]:
         """Judge the facts in the bundle's files for this control plane, and return a line for each kind of change."""
-        if head := Head.from_files(self._bundle.node_files(first_round, node).get):
+        if head := Head.from_files(node_files.get):
             self._offered = replace(self._offered, facts=head.facts)
         self._check(self._cluster, self.id_to_type)
         installed = generations.last_finished(self._system) or generations.of_node_files(self._system)
@@ -54,7 +55,7 @@ class FastForward:
         cluster_head.synchronize(self._system, member)
 
     def _check(self, cluster: Head | None, typed_id: str) -> None:
-        if error := descent.bundle_refusal(self._offered, cluster, typed_id):
+        if error := self._refusal(self._offered, cluster, typed_id):
             raise UpdateError(error.problem, error.remedy)
 
 

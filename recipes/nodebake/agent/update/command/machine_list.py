@@ -1,4 +1,4 @@
-"""List the machines for `nodebake reboot` and `nodebake status --cluster`, which have no update bundle.
+"""List the machines for `nodebake status --cluster`, and for rollouts that have no update bundle.
 
 The list has the format of a manifest, without artifacts and without a signature. Only control planes read the list,
 and no machine would install anything from it.

@@ -1,54 +1,45 @@
-"""Implement `nodebake update BUNDLE`, `pause`, `resume`, `rollback` and `abort`, and `nodebake reboot`.
+"""Implement the commands that show a plan: `nodebake update BUNDLE`, `rollback` and `reapply`, and `nodebake reboot`.
 
-The commands print their progress to standard output. All of them raise AgentError or OSError.
+The commands print their progress to standard output, and return whether the rollout or the dry run has succeeded.
+`content` is the client for this control plane's content service. All commands raise AgentError or OSError.
 """
 
 from __future__ import annotations
 
-import hashlib
-import logging
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
-from nodebake.protocol import descent, paths, rotation
+from nodebake.protocol import descent, paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import PAUSED_STATES, Assignment, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.rotation import RotationStep
-from nodebake.protocol.update_round import UpdateRound, title
+from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client
-from ...content.index import REBOOT, ROLLED_BACK
 from ...etcd import backups
+from ...etcd.member import removal
 from ...host import identity
 from ...host.system import System
-from ...kube.backoff import RetryLoop
-from ...kube.client import ApiError
+from ...install import cluster_head
+from ...kube import api_servers
 from .. import progress
 from ..bundle import Bundle
-from ..coordinator import drain, transitions
-from ..coordinator import main as coordinator
+from ..coordinator import transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from ..machine import prepare
-from ..progress import abbreviate
-from . import machine_list, plan, preflight, removal_plan
+from ..machine import catch_up, kept_objects, target_record
+from . import control, machine_list, plan, preflight, removal_plan, stored_bundles
 from .fast_forward import FastForward
-from .removal_plan import RemovalPlan
+from .offer import check_may_replace, offered, remaining_rounds, require_offer, wait_until_prepared
 
-log = logging.getLogger(__name__)
-
-_NOT_STARTED = "the machines were checked, but the rollout was not started"
-_RETRY_S = 60
+_RESTORE = "restore"
 
 
 @dataclass(frozen=True)
 class Options:
-    """The options of `nodebake update BUNDLE` and `nodebake reboot`.
+    """The options of these commands.
 
     Attributes:
         dry_run: Distribute and check the bundle, but update no machine.
@@ -56,6 +47,7 @@ class Options:
         batch_percent: Percentage of the workers that activate the update at the same time.
         timeout: Seconds in which a machine has to become healthy.
         canary_time: Seconds for which the canary has to stay healthy.
+        absent: The machines other than workers that may be offline.
     """
 
     dry_run: bool
@@ -63,319 +55,220 @@ class Options:
     batch_percent: int
     timeout: int
     canary_time: int
+    absent: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class _Proposal:
+    """A change of the target.
+
+    Attributes:
+        rounds: Digest -> manifest for the rounds of the newest confirmed bundle that the cluster has to go through.
+        objects: Path -> content of a control plane's node files with the target's objects, or None.
+        changes: The first lines of the plan.
+        fast_forward: Only for a bundle that the operator has brought.
+    """
+
+    target: ClusterTarget
+    rounds: Mapping[str, UpdateRound]
+    objects: Mapping[str, bytes] | None
+    changes: Sequence[str]
+    warnings: Sequence[str] = ()
+    fast_forward: FastForward | None = None
 
 
 def start(system: System, bundle_path: Path, content: Client, options: Options) -> bool:
-    """Check and distribute an update bundle, start the rollout, and print its progress until it ends.
+    """Make the generation of an update bundle the target. `bundle_path` is a file or a device."""
+    node = identity.identity(system).node
+    with control.connect(system) as config_map, bundle_path.open("rb") as file:
+        bundle = Bundle(system, file)
+        manifest = bundle.manifest
+        current = _current_target(system, config_map)
+        fast_forward = FastForward(system, bundle, current)
+        check_may_replace(config_map.confirmed)
+        if node not in manifest.machines:
+            raise UpdateError(
+                f"cannot start the update on {node}: the update bundle does not list this machine",
+                "Run this command on a control plane that stays in the cluster",
+            )
+        build = Build(manifest.generation, bundle.digest, manifest.versions["kubernetes"])
+        target = current.moved_to(build, time.time())
+        if target.is_rollback:
+            stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
+            proposal = _from_store(system, config_map, content, target, options, bundle.node_files(manifest, node))
+        else:
+            rounds = remaining_rounds(system, bundle.rounds(), config_map.confirmed)
+            files = bundle.node_files(next(iter(rounds.values())), node)
+            changes = fast_forward.plan(files)
+            if current.is_rollback:
+                changes += plan.describe_return(current.build, kept_objects.read(system, content, current.build), files)
+            warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
+            stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
+            warnings += stored_bundles.thin_media_warnings(manifest, content)
+            proposal = _Proposal(target, rounds, files, changes, warnings, fast_forward)
+        rollout = _propose(system, config_map, content, proposal, options)
+    return rollout is None or progress.follow(system, rollout)
 
-    Args:
-        bundle_path: The file or device with the bundle.
-        content: Client for this control plane's content service.
-        options: The operator's options.
 
-    Returns:
-        Whether the rollout, or the dry run, has succeeded.
-    """
-    with _connect(system) as (config_map, previous):
-        with bundle_path.open("rb") as file:
-            bundle = Bundle(system, file)
-            fast_forward = FastForward(system, bundle)
-            _check_may_start(system, bundle.manifest, previous)
-            rounds = _remaining_rounds(system, bundle, previous)
-            node = identity.identity(system).node
-            changes = fast_forward.plan(next(iter(rounds.values())), node)
-            warnings = preflight.check_cluster(system, config_map.api, bundle.manifest, has_new_keys=len(rounds) > 1)
-            _distribute(bundle, content)
-            warnings += _thin_media_warnings(bundle.manifest, content)
-            removals = removal_plan.create(system, bundle, next(iter(rounds.values())), node)
-        with _offer(system, config_map, rounds, options) as offer:
-            reports = _wait_until_prepared(config_map, content, offer)
-            preflight.check_machines(rounds[offer.manifest], reports)
-            warnings += preflight.reboot_warnings(config_map.api, rounds[offer.manifest], reports, node)
-            lines = plan.describe(system, list(rounds.values()), reports, options.batch_percent, warnings)
-            print(*changes, *lines, *removals.lines, sep="\n")
-            if options.dry_run:
-                print("The checks have passed. This was a dry run, so no machine was updated.")
-                return True
-            typed_id = _ask(descent.PROMPT) if fast_forward.id_to_type else ""
-            if not (options.yes or fast_forward.id_to_type):
-                _ask_for_confirmation("start the update")
-            _require_offer(config_map.read(), offer)
-            fast_forward.commit(typed_id)
-            rollout = _begin_rollout(system, config_map, content, offer, rounds, removals)
-    if not progress.follow(system, rollout):
-        return False
-    print(f"For a smaller bundle next time, run on the build host: doit update since={rollout.generation}")
-    return True
+def roll_back(system: System, content: Client, options: Options) -> bool:
+    """Make the previous target the target again. A key rotation stops after the round that has begun."""
+    with control.connect(system) as config_map:
+        current = _current_target(system, config_map)
+        if current.way_back is None:
+            raise UpdateError(
+                f"cannot roll back: the cluster has had no other target than generation {current.build.number}",
+                "To undo `nodebake apply` on a machine, run there: sudo nodebake rollback",
+            )
+        if not options.dry_run:
+            control.halt(system, config_map)
+        proposal = _from_store(system, config_map, content, current.moved_to(current.way_back, time.time()), options)
+        proposal = replace(proposal, rounds=dict(list(proposal.rounds.items())[:1]))
+        rollout = _propose(system, config_map, content, proposal, options)
+    return rollout is None or progress.follow(system, rollout)
+
+
+def reapply(system: System, content: Client, options: Options) -> bool:
+    """Confirm the target again, or a later generation that all control planes have got without a plan."""
+    with control.connect(system) as config_map:
+        current = _current_target(system, config_map)
+        target = current.moved_to(unconfirmed_build(system) or current.build, time.time())
+        proposal = _from_store(system, config_map, content, target, options)
+        rollout = _propose(system, config_map, content, proposal, options)
+    return rollout is None or progress.follow(system, rollout)
+
+
+def unconfirmed_build(system: System) -> Build | None:
+    """Return the generation that all control planes have from ISOs or `nodebake apply`, unless a plan has named it."""
+    catch_up.maintain_record(system, *cluster_head.ask_etcd(system))  # the installation may have ended just now
+    member, installed = cluster_head.ask_etcd(system)
+    if installed is None or installed.generation.number <= target_record.synchronize(system, member).confirmed.number:
+        return None
+    return Build(installed.generation, kubernetes=installed.versions["kubernetes"])
 
 
 def reboot(system: System, content: Client, options: Options) -> bool:
-    """Restart all machines in the order of an update, and print the progress. Otherwise like start()."""
+    """Restart all machines in the order of an update."""
     action = "restart the machines"
     manifest = machine_list.read(system)
-    blob = manifest.as_manifest().encode()
-    digest = hashlib.sha256(blob).hexdigest()
-    with _connect(system) as (config_map, previous):
-        _check_may_reboot(previous)
-        content.send("PUT", f"/blobs/{digest}", blob)
-        content.call("PUT", f"/entries/{REBOOT}?spread=yes", [digest])
-        with _offer(system, config_map, {digest: manifest}, options, is_reboot=True) as offer:
-            reports = _wait_until_prepared(config_map, content, offer)
-            preflight.check_machines(manifest, reports, action)
-            warnings = list(preflight.reboot_warnings(config_map.api, manifest, reports, offer.leader))
+    with control.connect(system) as config_map:
+        check_may_replace(config_map.confirmed, is_reboot=True)
+        rounds = stored_bundles.distribute_list(manifest, content, has_peers=_has_peers(system, options))
+        message = "waiting for the machines' reports, and for the confirmation"
+        restart = replace(_new_rollout(system, rounds, options), is_reboot=True, message=message)
+        with offered(system, config_map, restart) as offer:
+            reports = wait_until_prepared(config_map, content, offer)
+            preflight.check_machines(manifest, reports, offer, action)
+            warnings = list(preflight.outage_warnings(config_map.api, manifest, reports, offer.leader))
             print(*plan.describe_reboot(manifest, reports, options.batch_percent, warnings), sep="\n")
             if options.dry_run:
                 print("The checks have passed. This was a dry run, so no machine was restarted.")
                 return True
             if not options.yes:
                 _ask_for_confirmation(action)
-            rollout = _modify(
-                config_map, lambda stored: transitions.start(_require_offer(stored, offer), offer.keys_begun)
+            rollout = control.modify(
+                config_map, lambda stored: transitions.start(require_offer(stored, offer), offer.keys_begun)
             )
     return progress.follow(system, rollout)
 
 
-def pause(system: System) -> None:
-    """Give no further assignments. Machines that are activating the update go on."""
-    _change_rollout(system, transitions.pause)
+def _current_target(system: System, config_map: RolloutConfigMap) -> ClusterTarget:
+    member, _ = cluster_head.ask_etcd(system)
+    return target_record.synchronize(system, member, config_map.confirmed.target if config_map.confirmed else None)
 
 
-def resume(system: System, *, force: bool) -> None:
-    """Continue a paused rollout. Machines that failed try again. `force` overrides blocked drains or objects."""
-    _change_rollout(system, partial(transitions.resume, force=force))
+def _has_peers(system: System, options: Options) -> bool:
+    """Return False if the operator has declared all other control planes offline."""
+    names = {server.name for server in api_servers.listed(system.text(paths.API_SERVERS) or "")}
+    return bool(names - {identity.identity(system).node, *options.absent})
 
 
-def roll_back(system: System, content: Client) -> None:
-    """Return all machines to their previous versions, unless the update has become irreversible."""
-
-    def begin(rollout: Rollout) -> Rollout:
-        rolling_back = transitions.roll_back(rollout, coordinator.fetch_reports(content, rollout).values())
-        content.call("PUT", f"/entries/{ROLLED_BACK}{rollout.manifest}", [rollout.manifest])
-        return rolling_back
-
-    _change_rollout(system, begin)
-
-
-def abort(system: System) -> None:
-    """End the rollout, and uncordon its Nodes. This needs only the API server: no coordinator and no update bundle."""
-    aborted = _change_rollout(system, transitions.abort)
-    with _connect(system) as (config_map, _):
-        for name in aborted.assigned(Assignment.RELEASE):
-            try:
-                drain.release(config_map.api, name, f"aborted: {aborted.title}")
-            except (ApiError, OSError) as error:
-                log.warning("cannot uncordon the Node %s: %s. Run: kubectl uncordon %s", name, error, name)
-        while (stored := config_map.read()) and stored.state == RolloutState.ABORTED and stored.assignments:
-            config_map.write(replace(stored, assignments={}))
-
-
-@contextmanager
-def _connect(system: System) -> Iterator[tuple[RolloutConfigMap, Rollout | None]]:
-    """Yield the rollout's ConfigMap, and the rollout that it contains now."""
-    with tempfile.TemporaryDirectory(dir=system.path("/run")) as folder:
-        config_map = RolloutConfigMap(system, Path(folder))
-        try:
-            rollout = config_map.read()
-        except (ApiError, OSError) as error:
-            log.debug("cannot read the rollout's ConfigMap: %s", error)
-            raise UpdateError(
-                "cannot read the state of the rollout: the API server does not answer, or etcd has no majority",
-                "To find the cause, run on each control plane: sudo nodebake status",
-            ) from error
-        yield config_map, rollout
-
-
-def _modify(config_map: RolloutConfigMap, change: Callable[[Rollout | None], Rollout]) -> Rollout:
-    """Apply a change to the stored rollout, and return the result. Repeat if another writer was faster."""
-    while True:
-        if stored := config_map.write(change(config_map.read())):
-            return stored
-        time.sleep(0.2)
-
-
-def _change_rollout(system: System, change: Callable[[Rollout], Rollout]) -> Rollout:
-    def change_if_present(rollout: Rollout | None) -> Rollout:
-        if rollout is None:
-            raise UpdateError(
-                "cannot change the rollout: no update has been started",
-                "To start an update, run on a control plane: sudo nodebake update BUNDLE",
-            )
-        return change(rollout)
-
-    with _connect(system) as (config_map, _):
-        changed = _modify(config_map, change_if_present)
-    print(changed.message)
-    return changed
-
-
-def _check_may_start(system: System, manifest: UpdateRound, previous: Rollout | None) -> None:
-    if previous is not None and previous.is_running:
-        raise UpdateError(
-            f"cannot start another update: the {previous.title} is running",
-            "Wait until that update has finished, or abort it first: sudo nodebake update abort",
-        )
-    machine = identity.identity(system)
-    if machine.node not in manifest.machines:
-        raise UpdateError(
-            f"cannot start the update on {machine.node}: the update bundle does not list this machine",
-            "Run this command on a control plane that stays in the cluster",
-        )
-
-
-def _check_may_reboot(previous: Rollout | None) -> None:
-    if previous is not None and (previous.is_running or previous.state in PAUSED_STATES):
-        raise UpdateError(
-            f"cannot restart the machines: the {previous.title} has not finished",
-            "Let that rollout finish, or abort it first: sudo nodebake update abort",
-        )
-
-
-def _key_progress(system: System, previous: Rollout | None) -> tuple[int, int]:
-    """Return Keys.number of the last round that any machine may have begun, and of the last finished round."""
-    installed = rotation.read(system.path(paths.KEY_STATE))
-    if previous is not None and previous.keys_begun:
-        return max(installed.number, previous.keys_begun), previous.keys_finished
-    finished = installed.number if installed.step == RotationStep.RETIRE else 0
-    return installed.number, finished
-
-
-def _remaining_rounds(system: System, bundle: Bundle, previous: Rollout | None) -> dict[str, UpdateRound]:
-    """Return digest -> manifest for the bundle's rounds, from the round that the cluster has begun last."""
-    begun, finished = _key_progress(system, previous)
-    rounds = {digest: manifest for digest, manifest in bundle.rounds().items() if manifest.keys.number >= begun}
-    if not rounds:
-        raise rotation.OutdatedKeysError
-    first_keys = next(iter(rounds.values())).keys
-    if first_keys.number > begun > finished or first_keys.number > begun + 1:
-        raise rotation.UnfinishedRotationError(bundle.manifest.incomplete_remedy)
-    if error := first_keys.refusal(rotation.read(system.path(paths.KEY_STATE))):
-        raise error
-    return rounds
-
-
-def _distribute(bundle: Bundle, content: Client) -> None:
-    """Verify the bundle's blobs, and copy them to all control planes."""
-    manifest = bundle.manifest
-    sizes = {part.digest: part.size for part in manifest.included}
-    print(f"verifying the {title(manifest.generation.number)}: {sum(sizes.values()) / 1e6:.1f} MB")
-    for part in manifest.included:
-        bundle.archive.check(part)
-    print("copying the update bundle to all control planes")
-    content = content.waiting_for(sum(sizes.values()))
-    content.call("POST", "/room", sizes)
-    for part in manifest.included:
-        content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
-    content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
-    content.call("PUT", "/entries/update/offered?spread=yes", [bundle.digest, *_blobs(manifest, content)])
-
-
-def _thin_media_warnings(manifest: UpdateRound, content: Client) -> Iterator[str]:
-    """Name what new machines could not download. A reinstalled control plane may have lost its copy of payloads.iso."""
-    parts = {part for name in manifest.served for part in manifest.payloads[name].parts} - set(manifest.included)
-    if names := sorted(part.name for part in parts if prepare.lacks(content, part)):
-        yield (
-            f"cannot install machines from thin media: the bundle and this control plane lack {abbreviate(names)}."
-            " Update the cluster with a full bundle. Build it on the build host: doit update include=all"
-        )
-
-
-def _blobs(manifest: UpdateRound, content: Client) -> list[str]:
-    """Return the update's blobs that the bundle or the control planes have. Machines have the other ones already."""
-    return sorted((manifest.digests & content.stored_blobs()) | {part.digest for part in manifest.included})
-
-
-@contextmanager
-def _offer(
+def _from_store(
     system: System,
     config_map: RolloutConfigMap,
-    rounds: Mapping[str, UpdateRound],
+    content: Client,
+    target: ClusterTarget,
     options: Options,
-    *,
-    is_reboot: bool = False,
-) -> Iterator[Rollout]:
-    """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
-    digest = next(iter(rounds))
-    manifest = list(rounds.values())[-1]
-    offer = Rollout(
-        manifest=digest,
-        generation=manifest.generation.number,
+    objects: Mapping[str, bytes] | None = None,
+) -> _Proposal:
+    """Propose a target with the bundles and objects that the control planes have kept."""
+    check_may_replace(config_map.confirmed)
+    objects = objects or kept_objects.read(system, content, target.build)
+    target = replace(
+        target,
+        build=stored_bundles.available(system, content, target.build),
+        confirmed=stored_bundles.available(system, content, target.confirmed),
+        keeps_objects=objects is None,
+    )
+    if target.confirmed.bundle:
+        all_rounds = stored_bundles.rounds(system, content, target.confirmed.bundle)
+        rounds = remaining_rounds(system, all_rounds, config_map.confirmed)
+    else:
+        has_peers = _has_peers(system, options)
+        rounds = stored_bundles.distribute_list(machine_list.read(system), content, has_peers=has_peers)
+    warnings = []
+    if target.build.bundle and not target.is_rollback:
+        manifest = rounds[target.build.bundle]
+        warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
+    withdrawn = kept_objects.read(system, content, target.confirmed) if target.is_rollback else None
+    return _Proposal(target, rounds, objects, plan.describe_target(target, withdrawn, objects), warnings)
+
+
+def _new_rollout(system: System, rounds: Mapping[str, UpdateRound], options: Options) -> Rollout:
+    return Rollout(
+        manifest=next(iter(rounds)),
+        generation=list(rounds.values())[-1].generation.number,
         started=time.time(),
         batch_percent=options.batch_percent,
         timeout=options.timeout,
         canary_time=options.canary_time,
         rounds=tuple(rounds),
         leader=identity.identity(system).node,
-        is_reboot=is_reboot,
+        absent=tuple(options.absent),
     )
-    if is_reboot:
-        offer = replace(offer, message="waiting for the machines' reports, and for the confirmation")
-    while True:
-        previous = config_map.read()
-        if is_reboot:
-            _check_may_reboot(previous)
-            offer = replace(offer, suspended=transitions.still_needed(previous))
-        else:
-            _check_may_start(system, manifest, previous)
-        begun, finished = _key_progress(system, previous)
-        offer = replace(offer, keys_begun=begun, keys_finished=finished)
-        if stored := config_map.write(offer):
-            break
-    try:
-        yield stored
-    finally:
-        _withdraw(config_map, offer, previous)
 
 
-def _withdraw(config_map: RolloutConfigMap, offer: Rollout, previous: Rollout | None) -> None:
-    """Put the previous rollout back if the offer is still stored, so that offline machines can follow it later."""
-    if previous is not None and (previous.is_started or previous.suspended):
-        restored = previous
-    else:
-        restored = transitions.abort(offer, _NOT_STARTED)
-    with suppress(UpdateError, ApiError, OSError):
-        _modify(config_map, lambda stored: replace(restored, leader=_require_offer(stored, offer).leader))
+def _propose(
+    system: System, config_map: RolloutConfigMap, content: Client, proposal: _Proposal, options: Options
+) -> Rollout | None:
+    """Print the plan. Return the rollout that the confirmation has started, or None after a dry run."""
+    target = proposal.target
+    action = "start the rollback" if target.is_rollback else "start the update"
+    rounds = list(proposal.rounds.values())
+    rollout = replace(
+        _new_rollout(system, proposal.rounds, options),
+        generation=target.confirmed.number,
+        target=target,
+        is_rollback=target.is_rollback,
+    )
+    preflight.check_absent(system, rounds, rollout)
+    staying = removal.staying(rounds[0]) if rollout.has_bundle and not target.is_rollback else None
+    objects = removal_plan.create(system, target, proposal.objects, staying)
+    with offered(system, config_map, rollout) as offer:
+        reports = wait_until_prepared(config_map, content, offer)
+        preflight.check_machines(rounds[0], reports, offer, action)
+        warnings = [*proposal.warnings, *preflight.outage_warnings(config_map.api, rounds[0], reports, offer.leader)]
+        print(*proposal.changes, *plan.describe(system, rounds, reports, offer, warnings), *objects.lines, sep="\n")
+        if options.dry_run:
+            print("The checks have passed. This was a dry run, so no machine was updated.")
+            return None
+        needs_id = proposal.fast_forward is not None and proposal.fast_forward.id_to_type
+        typed_id = _ask(descent.PROMPT) if needs_id else ""
+        if objects.returning:
+            _ask_to_restore(action)
+        elif not (options.yes or needs_id):
+            _ask_for_confirmation(action)
+        require_offer(config_map.read(), offer)
+        print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
+        if proposal.fast_forward:
+            proposal.fast_forward.commit(typed_id)
+        stored_bundles.keep(content, target, has_peers=_has_peers(system, options))
+        keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 
+        def begin(stored: Rollout | None) -> Rollout:
+            started = transitions.start(require_offer(stored, offer), keys_begun)
+            return transitions.confirm(started, objects.announced, objects.revision)
 
-def _require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
-    """Return the stored rollout if it is still this command's offer. Otherwise raise UpdateError."""
-    if stored is None or stored.started != offer.started:
-        raise UpdateError(
-            "cannot start the update: another administrator has submitted an update bundle in the meantime",
-            "To see the state of that update, run: nodebake update",
-        )
-    if stored.state != RolloutState.OFFERED:
-        raise UpdateError(f"cannot start the update: {stored.message}")
-    return stored
-
-
-def _wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
-    task = "report" if offer.is_reboot else "download and check the update"
-    last_line = ""
-    while True:
-        reports = _fetch_reports(config_map, content, offer)
-        busy = [name for name, report in reports.items() if report.phase in (Phase.PREPARING, Phase.ACTIVATING)]
-        if not busy:
-            return reports
-        line = f"waiting for machines to {task}: {abbreviate(busy)}"
-        if delayed := next((name for name in busy if reports[name].reason), None):
-            line += f" ({delayed}: {reports[delayed].reason})"
-        if line != last_line:
-            print(line)
-            last_line = line
-        time.sleep(max(0.5, len(reports) / 1000))
-
-
-def _fetch_reports(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
-    """Try again for a while: the downloads keep this control plane busy, and an error would discard them all."""
-    retries = RetryLoop("read the machines' reports", maximum=3)
-    deadline = time.monotonic() + _RETRY_S
-    while True:
-        try:
-            return coordinator.fetch_reports(content, _require_offer(config_map.read(), offer))
-        except (ApiError, OSError) as error:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(retries.failed(error))
+        return control.modify(config_map, begin)  # this write moves the target
 
 
 def _ask(prompt: str) -> str:
@@ -391,23 +284,9 @@ def _ask_for_confirmation(action: str) -> None:
         )
 
 
-def _begin_rollout(
-    system: System,
-    config_map: RolloutConfigMap,
-    content: Client,
-    offer: Rollout,
-    rounds: Mapping[str, UpdateRound],
-    removals: RemovalPlan,
-) -> Rollout:
-    """Back up etcd, and turn the offer into a running rollout with the consent to these removals."""
-    backup = backups.create(identity.environment(system), is_before_update=True)
-    print(f"etcd is backed up in {backup}")
-    last_digest = list(rounds)[-1]
-    content.call("PUT", "/entries/update/started?spread=yes", [last_digest, *_blobs(rounds[last_digest], content)])
-    keys_begun = rounds[offer.manifest].keys.number
-
-    def begin(stored: Rollout | None) -> Rollout:
-        started = transitions.start(_require_offer(stored, offer), keys_begun)
-        return transitions.confirm(started, removals.announced, removals.revision)
-
-    return _modify(config_map, begin)
+def _ask_to_restore(action: str) -> None:
+    if _ask(f"This plan brings back Secrets or permissions. To {action}, type {_RESTORE}: ") != _RESTORE:
+        raise UpdateError(
+            f"cannot {action}: nobody has confirmed the Secrets and permissions that return",
+            f"Run the command again, and type {_RESTORE}. --yes is not enough",
+        )

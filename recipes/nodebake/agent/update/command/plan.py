@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 
-from nodebake.protocol import paths, versions
-from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol import facts, paths, versions
+from nodebake.protocol.facts import Topic
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
 from ...host.system import System
 from ..coordinator.scheduler import MAX_CANARIES, is_drained
 from ..progress import abbreviate
 
+_REVERSIBLE = (Topic.SETTINGS, Topic.CONTENTS, Topic.PROGRAMS, Topic.IMAGES, Topic.CHARTS, Topic.PACKAGES)
+_Files = Mapping[str, bytes] | None  # a control plane's node files, if the cluster has them
+
 
 def describe(
     system: System,
     rounds: Sequence[UpdateRound],
     reports: Mapping[str, MachineReport],
-    batch_percent: int,
+    offer: Rollout,
     warnings: Sequence[str],
 ) -> list[str]:
     """Return the lines of the plan.
@@ -25,14 +31,34 @@ def describe(
     Args:
         rounds: The manifests of the rounds that the cluster has still to go through.
         reports: Machine name -> report, after the machines have prepared the first round.
-        batch_percent: Percentage of the workers that activate the update at the same time.
+        offer: The rollout that the operator is about to confirm.
         warnings: The warnings of the preflight checks.
     """
     lines = _key_rotation(rounds)
-    lines += _version_changes(system, rounds[0])
-    lines += _machine_groups(rounds[0], reports, batch_percent)
+    if offer.has_bundle and not offer.is_rollback:
+        lines += _version_changes(system, rounds[0])
+    lines += _machine_groups(rounds[0], reports, offer.batch_percent)
     lines += [f"warning: {warning}" for warning in dict.fromkeys(warnings)]
     return lines
+
+
+def describe_target(target: ClusterTarget, withdrawn: _Files, wanted: _Files) -> list[str]:
+    """Return the first lines of a plan that needs no new bundle."""
+    lines = [f"target: generation {target.build.number}"]
+    if target.is_rollback:
+        lines += _reversible_changes(withdrawn, wanted)
+        lines.append(f"credentials, accounts, members and network stay those of generation {target.confirmed.number}")
+        lines.append("etcd and volumes keep their data, and migrated data stays migrated")
+    if target.keeps_objects:
+        cause = "no control plane has" if target.build.generation.digest else "Nodebake 0.2 has not kept"
+        lines.append(f"WARNING: only machines change, because {cause} the objects and Helm releases of the target")
+    return lines
+
+
+def describe_return(build: Build, running: _Files, wanted: _Files) -> list[str]:
+    """Return the lines of a plan that follows a rollback to a build. The update may repeat withdrawn changes."""
+    lines = [f"  {line}" for line in _reversible_changes(running, wanted)]
+    return [f"compared with generation {build.number}, to which the cluster was rolled back:", *lines] if lines else []
 
 
 def describe_reboot(
@@ -50,6 +76,13 @@ def describe_reboot(
     }
     lines = [f"{label}: {abbreviate(names)}" for label, names in groups.items() if names]
     return lines + [f"warning: {warning}" for warning in warnings]
+
+
+def _reversible_changes(before: _Files, after: _Files) -> list[str]:
+    if before is None or after is None:
+        return []
+    changes = facts.between(json.loads(before[paths.FACTS]), json.loads(after[paths.FACTS]))
+    return facts.describe(change for change in changes if change.topic in _REVERSIBLE)
 
 
 def _key_rotation(rounds: Sequence[UpdateRound]) -> list[str]:
@@ -84,6 +117,6 @@ def _machine_groups(manifest: UpdateRound, reports: Mapping[str, MachineReport],
     if len({reports[name].impact for name in workers}) > MAX_CANARIES:
         lines.append(f"warning: only the first {MAX_CANARIES} kinds of change get a canary")
     impacts: dict[str, list[str]] = {}
-    for name in changing:
-        impacts.setdefault(reports[name].impact, []).append(name)
+    for name, report in reports.items():
+        impacts.setdefault(report.impact or report.reason, []).append(name)
     return lines + [f"{abbreviate(names)}: {impact}" for impact, names in impacts.items() if impact]

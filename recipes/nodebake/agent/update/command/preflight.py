@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout
+from nodebake.protocol.rotation import RotationStep
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound
 
@@ -53,28 +54,45 @@ def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_ke
     return warnings
 
 
-def check_machines(
-    manifest: UpdateRound, reports: Mapping[str, MachineReport], action: str = "start the update"
-) -> None:
+def check_absent(system: System, rounds: Sequence[UpdateRound], offer: Rollout) -> None:
+    """Raise UpdateError unless a rollout can do without the machines that the operator has named."""
+    if unknown := sorted(set(offer.absent) - rounds[0].machines.keys()):
+        raise UpdateError(
+            f"cannot go on without {abbreviate(unknown)}: the update has no such machine", "Check --without"
+        )
+    if not (offer.absent and offer.has_bundle):
+        return
+    old = versions.installed(system.path(paths.VERSIONS))
+    is_minor = any(versions.distance(old[name], rounds[0].versions[name]) > 0 for name in ("kubernetes", "etcd"))
+    if any(manifest.keys.step != RotationStep.RETIRE for manifest in rounds) or (is_minor and not offer.is_rollback):
+        raise UpdateError(
+            f"cannot go on without {abbreviate(offer.absent)}: key rotations and minor upgrades need all servers",
+            "Repair these machines, or remove them from the cluster file",
+        )
+
+
+def check_machines(manifest: UpdateRound, reports: Mapping[str, MachineReport], offer: Rollout, action: str) -> None:
     """Check the reports of the machines after they have prepared an update. `action` follows "cannot" in errors.
 
     Raises:
         UpdateError: A machine has refused its artifact, or the cluster cannot spare one more machine.
     """
-    refused = [name for name, report in reports.items() if report.phase == Phase.REFUSED]
+    essential = {name: report for name, report in reports.items() if manifest.machines[name].role != "worker"}
+    needed = essential if offer.is_rollback else reports  # what an update has broken must not block its rollback
+    refused = [name for name, report in needed.items() if report.phase == Phase.REFUSED and not report.is_optional]
     if refused:
         name, *others = refused
         also = f" (as have {abbreviate(others)})" if others else ""
-        raise UpdateError(f"cannot {action}: {name} has refused the bundle{also}: {reports[name].reason}")
-    essential = {name: report for name, report in reports.items() if manifest.machines[name].role != "worker"}
+        subject = "the rollback" if offer.is_rollback else "the bundle"
+        raise UpdateError(f"cannot {action}: {name} has refused {subject}{also}: {reports[name].reason}")
     offline = [name for name, report in essential.items() if report.phase in (Phase.OFFLINE, Phase.LOST)]
-    if offline:
+    if set(offline) - set(offer.absent):
         raise UpdateError(
             f"cannot {action}: no answer from {abbreviate(offline)}, and only workers may be offline",
-            "Power on or install these machines, and run the command again",
+            f"Power on or install these machines. To go on without them, add: --without {' --without '.join(offline)}",
         )
     unhealthy = [name for name, report in essential.items() if report.health_problem]
-    if len(unhealthy) > 1:
+    if len(unhealthy) > 1 and not offer.is_rollback:
         example = f"{unhealthy[0]}: {essential[unhealthy[0]].health_problem}"
         raise UpdateError(
             f"cannot {action}: {abbreviate(unhealthy)} are not healthy ({example})",
@@ -82,18 +100,19 @@ def check_machines(
         )
 
 
-def reboot_warnings(
+def outage_warnings(
     api: Api, manifest: UpdateRound, reports: Mapping[str, MachineReport], own_name: str
 ) -> Iterator[str]:
-    """Yield what the operator has to know if machines restart. `own_name` is the machine that runs the command."""
+    """Yield what the operator has to know about restarts. `own_name` is the machine that runs the command."""
     roles = {name: target.role for name, target in manifest.machines.items()}
     rebooting = [name for name, report in reports.items() if report.needs_reboot]
     if any(is_drained(reports[name], roles) for name in rebooting):
         yield from _drain_warnings(api)
-    counts = Counter(roles.values())
-    fewest_machines = {"etcd": 3, "control-plane": 2 if counts["etcd"] else 3, "load-balancer": 2}
-    if essential := [name for name in rebooting if counts[roles[name]] < fewest_machines.get(roles[name], 0)]:
+    offline = [name for name in roles if roles[name] != "worker" and reports[name].phase in (Phase.OFFLINE, Phase.LOST)]
+    if essential := _interrupting(roles, reports, offline):
         yield f"the Kubernetes API is down during the restart of {abbreviate(essential)}"
+    elif offline:
+        yield f"going on without {abbreviate(offline)}; the Kubernetes API stays available"
     if own_name in rebooting:
         yield f"this command exits when {own_name} restarts, and the rollout continues. To follow it: nodebake update"
 
@@ -111,6 +130,24 @@ def removed_apis(metrics: str, version: str) -> list[str]:
         if labels["removed_release"] and versions.distance(labels["removed_release"], version) >= 0:
             removed.add(f"{labels['resource']}.{labels['version']}.{labels['group']}".rstrip("."))
     return sorted(removed)
+
+
+def _interrupting(roles: Mapping[str, str], reports: Mapping[str, MachineReport], offline: Sequence[str]) -> list[str]:
+    """Return the machines whose activation leaves etcd without a majority, or clients without an API server."""
+    online = Counter(role for name, role in roles.items() if name not in offline)
+    etcd_role = "etcd" if "etcd" in roles.values() else "control-plane"
+    majority = list(roles.values()).count(etcd_role) // 2 + 1
+    needs = ((etcd_role, "etcd", majority), ("control-plane", "kube-apiserver", 1), ("load-balancer", "haproxy", 1))
+    scarce = [(role, daemon) for role, daemon, needed in needs if online[role] <= needed]
+
+    def restarts(report: MachineReport, daemon: str) -> bool:
+        return report.needs_reboot or daemon in report.impact.partition(";")[0]
+
+    return [
+        name
+        for name in roles
+        if any(roles[name] == role and restarts(reports[name], daemon) for role, daemon in scarce)
+    ]
 
 
 def _check_nodes(api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:

@@ -8,8 +8,8 @@ from functools import cached_property
 
 from nodebake.protocol import consent, paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
-from nodebake.protocol.update_round import UpdateRound
 
 from ...controller import data_objects, object_record, prune, stored_consent
 from ...controller.charts import kept_data, ledger, releases
@@ -21,7 +21,6 @@ from ...host.log import printable
 from ...host.system import System
 from ...install import cluster_head
 from ...kube.client import Api
-from ..bundle import Bundle
 from ..coordinator import masters
 
 _OBJECTS_FOLDER = "/etc/nodebake/objects/"
@@ -36,12 +35,14 @@ class RemovalPlan:
     Attributes:
         lines: The text for the operator.
         announced: Title -> UID of the removals that the text announces.
+        returning: Titles of the Secrets and permissions that a rollback brings back. They need their own confirmation.
         revision: etcd's revision before the comparison.
     """
 
     def __init__(self, api: Api) -> None:
         self.lines: list[str] = []
         self.announced: dict[str, str] = {}
+        self.returning: list[str] = []
         self.revision = stored_consent.revision(api)
         self._api = api
 
@@ -115,25 +116,26 @@ class RemovalPlan:
         self.lines.append(printable(line, 2000))
 
 
-def create(system: System, bundle: Bundle, manifest: UpdateRound, node: str) -> RemovalPlan:
+def create(
+    system: System, target: ClusterTarget, files: Mapping[str, bytes] | None, staying: Collection[str] | None
+) -> RemovalPlan:
     """Return all removals that are pending with an update, including those that earlier updates have left.
 
     Args:
-        bundle: The update bundle.
-        manifest: The round that the cluster will go through first.
-        node: Name of this control plane, whose node files have the objects.
+        target: The proposed target.
+        files: Path -> content of a control plane's node files with the target's objects, or None if no object changes.
+        staying: The addresses of the update's etcd members, or None if no member leaves.
 
     Raises:
-        AgentError: The API server or etcd has refused a request, or the node files cannot be decrypted.
+        AgentError: The API server or etcd has refused a request.
         OSError: The API server does not answer.
     """
-    files = bundle.node_files(manifest, node)
-    inventory = files[paths.INVENTORY]
-    lists = [json.loads(content) for path, content in files.items() if path.startswith(_OBJECTS_FOLDER)]
-    etcd, _ = cluster_head.ask_etcd(system)
     with masters.connect(system) as api:
         plan = RemovalPlan(api)
-        plan.add_members(removal.members(etcd), removal.staying(manifest))
-        plan.add_releases(inventory)
-        plan.add_objects([item for listing in lists for item in listing["items"]])
+        if staying is not None:
+            plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
+        if files is not None:
+            lists = [json.loads(content) for path, content in files.items() if path.startswith(_OBJECTS_FOLDER)]
+            plan.add_releases(files[paths.INVENTORY])
+            plan.add_objects([item for listing in lists for item in listing["items"]])
     return plan

@@ -27,13 +27,15 @@ log = logging.getLogger(__name__)
 NOT_TRIED = "waiting until nodebake-controller has applied the cluster's Kubernetes objects"
 
 
-def unapplied_objects(api: Api, manifest: UpdateRound) -> str:
+def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
     """Return why the objects and Helm charts of a round's generation are not all applied, or "".
 
     Raises:
         ApiError: The API server has refused a request.
         OSError: The API server does not answer.
     """
+    if rollout.is_rollback and (rollout.target is None or rollout.target.keeps_objects):
+        return ""
     record = inventory_configmap.get(api)
     if record is None or record.generation < manifest.generation.number or not record.applied:
         return NOT_TRIED
@@ -78,8 +80,10 @@ def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[
         AgentError: The API server or etcd has refused a request.
         OSError: The API server or etcd does not answer.
     """
-    yield "recording the finished generation"
-    catch_up.record_finished(system, rollout.manifest, manifest)
+    moves_forward = rollout.has_bundle and not rollout.is_rollback
+    if moves_forward or rollout.rotates_keys:
+        yield "recording the finished generation"
+        catch_up.record_finished(system, rollout.manifest, manifest)
     with masters.connect(system) as api:
         yield from key_rotation.update_objects(system, api, manifest.keys)
         if rollout.round < len(rollout.rounds):
@@ -87,8 +91,9 @@ def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[
         failures = yield from removals.run(api, rollout)
         record = inventory_configmap.get(api) if rollout.skips_objects else None
         skipped = _unapplied(api, record) if record else {}
-        yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
-        failures |= _retire_members(system, api, rollout, manifest)
+        if moves_forward:
+            yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
+            failures |= _retire_members(system, api, rollout, manifest)
     if skipped:
         warn(f"not applied: {abbreviate(skipped)}")
     lines = [printable(f"{name} ({reason})", 400) for name, reason in failures.items()]

@@ -11,14 +11,15 @@ import logging
 import random
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState, WaitingFor, poll_interval
+from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState, WaitingFor, poll_interval
 from nodebake.protocol.update_round import UpdateRound, parse
 
 from ...content.client import Client
+from ...host import generations
 from ...host.crypto import verify_manifest
 from ...host.log import printable
 from ...host.system import System
@@ -30,7 +31,7 @@ from .scheduler import Observation
 log = logging.getLogger(__name__)
 
 _TAKEOVER_S = 30
-_SHOW_REBOOT_S = 60  # `nodebake reboot` has to see its result before the suspended rollout returns
+_SHOW_RESULT_S = 60  # `nodebake reboot` has to see its result before the target's rollout returns
 _STEP_S = 8  # the leader writes at least this often while a rollout is active, so that nobody takes over
 _MAX_ELAPSED_S = 60  # a longer gap between two steps is an outage of the API server, and uses up no deadline
 _SLOW_POLL_S = 2.0  # for waits that need requests to the API server, and for control planes that do not lead
@@ -44,7 +45,7 @@ def publish(content: Client, rollout: Rollout) -> None:
     Raises:
         OSError: The content service does not answer, or lacks the update bundle.
     """
-    content.call("PUT", "/update/rollout", asdict(replace(rollout, consent={})))  # only control planes need consent
+    content.call("PUT", "/update/rollout", replace(rollout, consent={}).document())  # only control planes need consent
 
 
 def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]:
@@ -100,13 +101,15 @@ class Coordinator:
             OSError: The API server or the content service does not answer.
         """
         rollout = self._config_map.read()
+        if rollout and rollout.sequence != self._sequence:
+            self._note_change(rollout)
+        if time.monotonic() - self._changed_at > _SHOW_RESULT_S:
+            standing = transitions.for_late_machines(rollout, generations.target(self._system))
+            if standing and standing.manifest in self._content.stored_blobs():
+                self._config_map.write(replace(standing, leader=self._name))
+                return 0
         if rollout is None:
             return poll_interval(0)
-        if rollout.sequence != self._sequence:
-            self._note_change(rollout)
-        if time.monotonic() - self._changed_at > _SHOW_REBOOT_S and (suspended := transitions.after_reboot(rollout)):
-            self._config_map.write(suspended)
-            return 0
         if rollout.leader == self._name:
             return self._lead(rollout)
         self._attempt_id = ""
@@ -131,6 +134,8 @@ class Coordinator:
         seen = self._observe(rollout)
         elapsed = min(time.monotonic() - self._changed_at, _MAX_ELAPSED_S)
         desired = scheduler.advance(rollout, replace(seen, elapsed=elapsed, now=time.time()))
+        if (rollout.state, desired.state) == (RolloutState.OFFERED, RolloutState.ABORTED):
+            desired = self._config_map.confirmed or desired
         has_changed = replace(desired, waited=rollout.waited) != rollout
         is_due = has_changed or (rollout.is_active and elapsed > _STEP_S)
         if is_due and (stored := self._config_map.write(desired)):
@@ -177,7 +182,7 @@ class Coordinator:
     def _reports(self, rollout: Rollout) -> dict[str, MachineReport]:
         if self._manifest is None or self._manifest[0] != rollout.manifest:
             blob = self._content.send("GET", f"/blobs/{rollout.manifest}")
-            manifest = parse(blob) if rollout.is_reboot else verify_manifest(self._system, blob)
+            manifest = verify_manifest(self._system, blob) if rollout.has_bundle else parse(blob)
             self._manifest = rollout.manifest, manifest
             self._roles = {name: target.role for name, target in manifest.machines.items()}
         reports = fetch_reports(self._content, rollout)
@@ -201,8 +206,6 @@ class Coordinator:
             names.update(self._drains)
         for name in self._within_step(names):
             outcome = str(seen.reports[name].phase) if name in seen.reports else "unknown"
-            if rollout.is_rollback and outcome == Phase.DONE:
-                outcome = "rolled back"
             drain.release(self._api, name, f"{outcome}: {rollout.title}")
             self._drains.pop(name, None)
             released.add(name)
@@ -218,9 +221,11 @@ class Coordinator:
             self._commit_warnings = []
         if rollout.state in (RolloutState.VERIFYING, RolloutState.COMMITTING):
             return self._end_round(rollout, seen)
-        if rollout.state not in (RolloutState.UPDATING, RolloutState.ROLLING_BACK):
+        if rollout.state != RolloutState.UPDATING:
             self._zones = None
             return seen
+        if rollout.restores_objects and self._manifest:
+            return replace(seen, pending=commit.unapplied_objects(self._api, rollout, self._manifest[1]))
         if self._zones is None:
             self._zones = drain.zones(self._api)
         seen = replace(seen, zones=self._zones)
@@ -257,7 +262,7 @@ class Coordinator:
                 self._work or commit.run(self._system, rollout, manifest, self._commit_warnings.append)
             )
             return replace(seen, pending=pending, warning="; ".join(self._commit_warnings))
-        unapplied = commit.unapplied_objects(self._api, manifest)
+        unapplied = commit.unapplied_objects(self._api, rollout, manifest)
         if unapplied == commit.NOT_TRIED:
             return replace(seen, pending=unapplied)
         pending = self._continue(self._work or commit.revoke(self._system, rollout))

@@ -2,18 +2,20 @@
 
 A write replaces only the version that was read, so two control planes never give assignments at the same time. The
 admission policy own-objects.yaml lets only control planes write the ConfigMap.
+
+An offer only covers the last rollout. That rollout stays in the ConfigMap, and returns unless the offer is confirmed.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from dataclasses import asdict, replace
+from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 
 from nodebake.protocol.daemons import API_PORT
-from nodebake.protocol.rollout import CONFIG_MAP, PAUSED_STATES, Rollout
+from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
 from nodebake.protocol.types import Json
 
 from ...host.system import System
@@ -42,6 +44,7 @@ class RolloutConfigMap:
 
     Attributes:
         api: Client for this control plane's API server, with the rights that a rollout needs.
+        confirmed: The last rollout that was not a mere offer, at the time of read().
     """
 
     def __init__(self, system: System, folder: Path) -> None:
@@ -51,6 +54,7 @@ class RolloutConfigMap:
         self.api = Api(f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)
         self._metadata: Json = {}  # of the last read, with the resourceVersion
         self._highest_sequence = 0
+        self.confirmed: Rollout | None = None
 
     def read(self) -> Rollout | None:
         """Return the stored rollout, or None if there is none. An old copy of a rollout is aborted first."""
@@ -75,11 +79,10 @@ class RolloutConfigMap:
         lowest = rollout.generation * _SEQUENCES_PER_GENERATION + int(rollout.started)
         sequence = max(self._highest_sequence + 1, lowest)
         rollout = replace(rollout, sequence=sequence)
-        text = json.dumps(asdict(rollout))
-        config_map = {
-            "metadata": {**self._metadata, "name": CONFIG_MAP},
-            "data": {"message": rollout.summary, "rollout": text},
-        }
+        data = {"message": rollout.summary, "rollout": json.dumps(rollout.document())}
+        if rollout.state == RolloutState.OFFERED and self.confirmed:
+            data["covered"] = json.dumps(self.confirmed.document())
+        config_map = {"metadata": {**self._metadata, "name": CONFIG_MAP}, "data": data}
         try:
             if self._metadata:
                 self.api.call("PUT", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map)
@@ -93,22 +96,30 @@ class RolloutConfigMap:
         self._highest_sequence = sequence
         return rollout
 
+    def withdrawn(self, offer: Rollout, reason: str) -> Rollout:
+        """Return what replaces the stored offer if nobody confirms it."""
+        return replace(self.confirmed, leader=offer.leader) if self.confirmed else transitions.abort(offer, reason)
+
     def _read_stored(self) -> Rollout | None:
         config_map = get_object(self.api, f"{CONFIG_MAPS}/{CONFIG_MAP}")
         self._metadata = config_map.get("metadata", {})
-        text = config_map.get("data", {}).get("rollout")
-        if text is None:
-            return None
-        try:
-            return Rollout.parse(json.loads(text))
-        except (ValueError, TypeError, AttributeError) as error:
-            log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
-            return None
+        data = config_map.get("data", {})
+        stored = _parse(data.get("rollout"))
+        self.confirmed = _parse(data.get("covered")) if stored and stored.state == RolloutState.OFFERED else stored
+        return stored
+
+
+def _parse(text: str | None) -> Rollout | None:
+    try:
+        return Rollout.parse(json.loads(text)) if text else None
+    except (ValueError, TypeError, AttributeError) as error:
+        log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
+        return None
 
 
 def _lost_rollout(system: System) -> Rollout | None:
     """Return an outdated copy of the rollout that the machines still follow, although etcd does not have it."""
     received = progress.last_rollout(system)
-    if received is None or not (received.is_active or received.state in PAUSED_STATES):
+    if received is None or not (received.is_active or received.state == RolloutState.PAUSED):
         return None
     return replace(received, sequence=-1)

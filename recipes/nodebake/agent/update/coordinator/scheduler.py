@@ -47,7 +47,7 @@ _ACTIVITIES = {
 }
 _LEFT_OUT = {  # the machines that a finished rollout has not updated
     "offline, will be updated when they come back": (Phase.OFFLINE, Phase.LOST),
-    "skipped, because they were installed or changed by hand after the rollout began": (Phase.SKIPPED,),
+    "skipped": (Phase.SKIPPED,),
     "not updated because of an error": (Phase.REFUSED, Phase.FAILED),
 }
 _NOT_REBOOTED = {
@@ -111,10 +111,12 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
         kind = current.waiting_for if current.deadline > current.timeout else WaitingFor.HEALTH
         result = _wait(current, _Wait(kind, message))
     else:
+        seen = _without_failed_credentials(current, seen)
         result = _step(_count_phases(current, seen), seen)
     if not result.is_active:
         return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
-    if (result.state, result.assignments) != (rollout.state, rollout.assignments):
+    has_moved = (result.state, result.assignments) != (rollout.state, rollout.assignments)
+    if has_moved or result.restores_objects != rollout.restores_objects:
         return replace(result, waited=0)
     result = replace(result, waited=round(rollout.waited + seen.elapsed, 1))
     return _pass_deadline(result, seen) if result.waited > result.deadline else result
@@ -126,6 +128,22 @@ def is_drained(report: MachineReport, roles: Mapping[str, str]) -> bool:
         return False
     nodes = (name for name, role in roles.items() if role in ("control-plane", "worker"))
     return len(list(islice(nodes, 2))) > 1
+
+
+def _without_failed_credentials(rollout: Rollout, seen: Observation) -> Observation:
+    """Let a rollback go on without the withdrawn update's credentials and network, which may be what has failed."""
+    if not rollout.is_rollback or rollout.rotates_keys:
+        return seen
+    optional = {name: report for name, report in seen.reports.items() if report.is_optional}
+    failed = [name for name, report in optional.items() if report.phase == Phase.FAILED]
+    has_failed_server = any(seen.roles[name] != "worker" for name in failed)
+    reports = dict(seen.reports)
+    for name, report in optional.items():
+        counts = has_failed_server or (failed and seen.roles[name] == "worker")  # no worker decides for servers
+        if counts or report.phase == Phase.REFUSED:
+            cause = report.reason or f"the newest have failed on {abbreviate(failed)}"
+            reports[name] = replace(report, phase=Phase.DONE, reason=f"keeps older credentials and network: {cause}")
+    return replace(seen, reports=reports)
 
 
 def _count_phases(rollout: Rollout, seen: Observation) -> Rollout:
@@ -141,9 +159,12 @@ def _step(rollout: Rollout, seen: Observation) -> Rollout:
     match rollout.state:
         case RolloutState.OFFERED:
             return replace(rollout, waiting_for=WaitingFor.CONFIRMATION)
-        case RolloutState.UPDATING | RolloutState.ROLLING_BACK:
+        case RolloutState.UPDATING if rollout.restores_objects:
+            waiting = _wait(rollout, _Wait(WaitingFor.OBJECTS, seen.pending or "the objects are rolled back"))
+            return replace(waiting, restores_objects=bool(seen.pending))
+        case RolloutState.UPDATING:
             return _begin_batch(rollout, seen)
-        case RolloutState.VERIFYING | RolloutState.FINISHED | RolloutState.ROLLED_BACK if _candidates(rollout, seen):
+        case RolloutState.VERIFYING | RolloutState.FINISHED if _candidates(rollout, seen):
             return move(rollout, Trigger.LATE_MACHINE, f"continuing with {abbreviate(_candidates(rollout, seen))}")
         case RolloutState.VERIFYING if seen.pending:
             return _wait(rollout, _Wait(WaitingFor.OBJECTS, seen.pending))
@@ -153,7 +174,7 @@ def _step(rollout: Rollout, seen: Observation) -> Rollout:
             return _wait(rollout, _Wait(WaitingFor.COMMIT, seen.pending))
         case RolloutState.COMMITTING:
             return _end_round(rollout, seen)
-        case RolloutState.FINISHED | RolloutState.ROLLED_BACK:
+        case RolloutState.FINISHED:
             return rollout
         case _:
             return replace(rollout, message=rollout.pause_reason or rollout.message)
@@ -167,6 +188,8 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     """End the current wait, which has lasted too long."""
     if rollout.state == RolloutState.OFFERED:
         return move(rollout, Trigger.PROBLEM, f"aborted: the update was not started within {rollout.deadline} s")
+    if rollout.restores_objects:  # the state VERIFYING waits for them again
+        return replace(rollout, restores_objects=False, waited=0)
     if rollout.waiting_for == WaitingFor.WORKLOADS:  # otherwise any tenant could stop all updates
         names = abbreviate(rollout.workloads)
         warning = f"evicted workloads were not available again after {rollout.deadline} s: {names}"
@@ -262,17 +285,15 @@ def _activity(rollout: Rollout, assignment: Assignment) -> str:
 
 def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     """Give assignments to the next machines, if nothing speaks against it. Without such machines, end the state."""
-    if problem := _failed_server(seen):
-        return transitions.pause(rollout, Trigger.PROBLEM, problem)
     workloads = {key: count for key, count in rollout.workloads.items() if key not in seen.recovered}
     rollout = replace(rollout, workloads=workloads)
     candidates = _candidates(rollout, seen)
     batch = _choose_batch(candidates, rollout, seen)
+    if problem := _failed_server(batch, rollout, seen):
+        return transitions.pause(rollout, Trigger.PROBLEM, problem)
     if wait := _unavailable_server(batch, rollout, seen) or _busy_worker(batch, rollout, seen):
         return _wait(rollout, wait)
     if not batch:
-        if rollout.is_rollback:
-            return _conclude(rollout, seen, "finished rolling back")
         if rollout.is_reboot:
             return _conclude(rollout, seen, "finished", Trigger.REBOOTED)
         return move(rollout, Trigger.DONE, "waiting until the cluster's Kubernetes objects are applied")
@@ -297,8 +318,19 @@ def _in_phase(seen: Observation, role: str, *phases: Phase) -> list[str]:
 
 def _candidates(rollout: Rollout, seen: Observation) -> list[str]:
     """Return the machines of the first stage that is not complete."""
-    stages = reversed(_STAGES) if rollout.is_rollback else _STAGES
-    return next(filter(None, (_in_phase(seen, role, phase) for role, phase in stages)), [])
+    stages = [_in_phase(seen, role, phase) for role, phase in _STAGES]
+    if rollout.is_rollback:  # other machines cannot become healthy before the servers that the update has broken
+        going_back = [[name for name in stage if _goes_back(seen.reports[name])] for stage in stages]
+        broken = [
+            [name for name in stage if seen.roles[name] != "worker" and seen.reports[name].health_problem]
+            for stage in going_back
+        ]
+        stages = [*broken, *reversed(going_back), *stages]
+    return next(filter(None, stages), [])
+
+
+def _goes_back(report: MachineReport) -> bool:
+    return report.phase == Phase.READY and not report.is_optional
 
 
 def _needs_canary(name: str, rollout: Rollout, seen: Observation) -> bool:
@@ -336,28 +368,34 @@ def _first_assignment(name: str, seen: Observation) -> Assignment:
     return Assignment.DRAIN if is_drained(report, seen.roles) else NEXT_ASSIGNMENTS[report.phase]
 
 
-def _servers(seen: Observation) -> dict[str, MachineReport]:
-    """Return the reports of the machines that the whole cluster depends on: all but the workers."""
-    return {name: seen.reports[name] for name, role in seen.roles.items() if role != "worker"}
+def _servers(batch: Collection[str], rollout: Rollout, seen: Observation) -> dict[str, MachineReport]:
+    """Return the reports of the machines other than workers on which a batch depends."""
+    is_late = not (rollout.provisional_generation or rollout.is_reboot)
+    if is_late and all(seen.roles[name] == "worker" for name in batch):  # the servers have had the update
+        return {}
+    servers = {name: seen.reports[name] for name, role in seen.roles.items() if role != "worker"}
+    offline = {name for name, report in servers.items() if report.phase in (Phase.OFFLINE, Phase.LOST)}
+    return {name: report for name, report in servers.items() if name not in offline or name not in rollout.absent}
 
 
-def _failed_server(seen: Observation) -> str:
-    for name, report in _servers(seen).items():
+def _failed_server(batch: Collection[str], rollout: Rollout, seen: Observation) -> str:
+    for name, report in _servers(batch, rollout, seen).items():
         if report.phase in (Phase.FAILED, Phase.REFUSED):
             return f"paused at {name}: {report.reason}"
         # A skipped machine may be older than the next kubelet. An unhealthy one may be catching up, and is waited for.
         if report.phase == Phase.SKIPPED and not report.health_problem:
-            problem = "the machine was installed or changed by hand after the rollout began"
-            return f"paused at {name}: {problem}. Apply the newest update bundle"
+            return f"paused at {name}: {report.reason or 'it was changed by hand. Apply the update bundle again'}"
     return ""
 
 
 def _unavailable_server(batch: Collection[str], rollout: Rollout, seen: Observation) -> _Wait | None:
     """Return the wait for a machine outside of the batch that the cluster depends on."""
-    for name, report in _servers(seen).items():
+    # The rollback of a worker or of an unhealthy server takes nothing from the cluster that still works.
+    risks_nothing = all(seen.roles[name] == "worker" or seen.reports[name].health_problem for name in batch)
+    for name, report in _servers(batch, rollout, seen).items():
         if name in batch:
             continue
-        if report.health_problem:
+        if report.health_problem and not (rollout.is_rollback and risks_nothing):
             return _Wait(WaitingFor.HEALTH, f"waiting for {name} to become healthy: {report.health_problem}")
         if report.phase != Phase.DONE and report.phase not in NEXT_ASSIGNMENTS:
             kind = _BUSY_PHASES.get(report.phase, WaitingFor.HEALTH)
@@ -381,9 +419,15 @@ def _busy_worker(batch: Sequence[str], rollout: Rollout, seen: Observation) -> _
 
 def _end_round(rollout: Rollout, seen: Observation) -> Rollout:
     warning = "; ".join(filter(None, (rollout.warning, seen.warning)))
-    rollout = replace(rollout, keys_finished=rollout.keys_begun, warning=warning)
+    keys_finished = rollout.keys_begun if rollout.has_bundle else rollout.keys_finished
+    rollout = replace(rollout, keys_finished=keys_finished, warning=warning)
     if rollout.round >= len(rollout.rounds):
-        return replace(_conclude(rollout, seen, "finished"), provisional_generation=0)
+        outcome = "finished rolling back" if rollout.is_rollback else "finished"
+        if rollout.target and rollout.target.confirmed.bundle in ("", rollout.manifest):
+            rollout = replace(rollout, target=replace(rollout.target, is_finished=True))
+        elif rollout.target:
+            outcome += "; to finish the key rotation, run: sudo nodebake update reapply"
+        return replace(_conclude(rollout, seen, outcome), provisional_generation=0)
     return replace(
         move(rollout, Trigger.NEXT_ROUND, "starting the next step of the key rotation"),
         manifest=rollout.rounds[rollout.round],

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
-from nodebake.protocol import paths, rotation
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import (
-    PAUSED_STATES,
     TRANSITIONS,
     Assignment,
-    MachineReport,
-    Phase,
     Rollout,
     RolloutState,
     Trigger,
     WaitingFor,
 )
-from nodebake.protocol.rotation import RotationStep
+from nodebake.protocol.target import ClusterTarget
 
-_START_AGAIN = "To update the remaining machines, run on a control plane: sudo nodebake update BUNDLE"
+_START_AGAIN = "On a control plane, continue with `sudo nodebake update reapply`, or undo it with `update rollback`"
 
 
 def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
@@ -30,15 +26,17 @@ def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
         UpdateError: The table has no such transition.
     """
     if (rollout.state, trigger) not in TRANSITIONS:
-        commands = (Trigger.PAUSE, Trigger.RESUME, Trigger.ROLLBACK, Trigger.ABORT)
+        commands = (Trigger.PAUSE, Trigger.RESUME, Trigger.ABORT)
         possible = [command for command in commands if (rollout.state, command) in TRANSITIONS]
         raise UpdateError(
-            f'cannot run `nodebake update {trigger}`: the rollout is in the state "{rollout.state}"',
+            f'cannot run `nodebake update {trigger}`: the rollout is in the state "{rollout.state_name}"',
             f"Commands available in this state: sudo nodebake update {'|'.join(possible)}",
         )
     state = TRANSITIONS[rollout.state, trigger]
-    if state in (RolloutState.FINISHED, RolloutState.ROLLING_BACK, RolloutState.ABORTED):
+    if state in (RolloutState.FINISHED, RolloutState.ABORTED):
         rollout = replace(rollout, consent={})
+    if (rollout.state, state) == (RolloutState.OFFERED, RolloutState.ABORTED):  # nobody has confirmed this target
+        rollout = replace(rollout, target=None, is_reboot=not rollout.has_bundle)
     return replace(rollout, state=state, message=message, waiting_for=WaitingFor.NOTHING, waited=0, upcoming=())
 
 
@@ -47,7 +45,9 @@ def start(offer: Rollout, keys_number: int) -> Rollout:
     rollout = move(offer, Trigger.START, "starting the rollout")
     if offer.is_reboot:
         return rollout
-    return replace(rollout, keys_begun=keys_number, provisional_generation=offer.generation)
+    return replace(
+        rollout, keys_begun=keys_number, provisional_generation=offer.generation, restores_objects=offer.is_rollback
+    )
 
 
 def confirm(rollout: Rollout, announced: Mapping[str, str], revision: int) -> Rollout:
@@ -79,35 +79,9 @@ def resume(rollout: Rollout, *, force: bool = False) -> Rollout:
     )
 
 
-def roll_back(rollout: Rollout, reports: Collection[MachineReport]) -> Rollout:
-    """Return all machines to their previous versions.
-
-    Raises:
-        UpdateError: The update has become irreversible.
-    """
-    if rollout.is_reboot:
-        raise UpdateError(
-            "cannot roll back: the last rollout only restarts the machines",
-            "To undo the update before that rollout, apply its bundle again, and then roll back",
-        )
-    message = "rolling back all machines to their previous software and settings; etcd keeps its current data"
-    rolling_back = _next_attempt(move(rollout, Trigger.ROLLBACK, message))
-    if rollout.round > 1 or rotation.step_of(rollout.keys_begun) == RotationStep.USE:
-        raise UpdateError(
-            "cannot roll back: the cluster already signs with the new keys of a key rotation",
-            "Fix the cause, and apply a new update bundle. Build it on the build host: doit update include=all",
-        )
-    if Assignment.FINALIZE in rollout.assignments.values() or any(report.is_irreversible for report in reports):
-        raise UpdateError(
-            "cannot roll back: a new minor version has stored data that the previous Kubernetes or etcd cannot read",
-            f"To restore the backup from before the update, follow {paths.RUNBOOK}/update-the-cluster.md",
-        )
-    return _end_drains(rolling_back)
-
-
 def abort(rollout: Rollout, reason: str = "an administrator aborted the rollout") -> Rollout:
     """End a rollout for good. Each machine keeps what it runs, and completes an activation that it has begun."""
-    remedy = "" if rollout.is_reboot else f". {_START_AGAIN}"
+    remedy = "" if rollout.is_reboot or rollout.state == RolloutState.OFFERED else f". {_START_AGAIN}"
     aborted = move(rollout, Trigger.ABORT, f"aborted: {reason}{remedy}")
     assignments = dict.fromkeys(rollout.assignments, Assignment.RELEASE)
     return replace(aborted, assignments=assignments, workloads={}, pause_reason="", counts={})
@@ -121,24 +95,31 @@ def reject_if_outdated(stored: Rollout, highest_sequence: int) -> Rollout:
     if stored.sequence >= highest_sequence:
         return stored
     aborted = abort(stored, "etcd has an old state of the rollout, for example because a backup was restored")
-    return replace(aborted, suspended=None, keys_begun=0, keys_finished=0)  # the machines' keys are not in the backup
+    return replace(aborted, is_outdated=True, keys_begun=0, keys_finished=0)  # the backup lacks the machines' keys
 
 
-def still_needed(previous: Rollout | None) -> Rollout | None:
-    """Return the update or rollback that a restart of all machines has to keep for late machines, if any."""
-    if previous is None:
+def for_late_machines(ended: Rollout | None, target: ClusterTarget | None) -> Rollout | None:
+    """Return a rollout that grants turns for a finished target, if a restart or a restore has replaced its own."""
+    if target is None or not (target.is_finished and target.confirmed.bundle):
         return None
-    if previous.is_reboot:
-        return previous.suspended
-    return previous if previous.is_started and previous.counts.keys() - {Phase.DONE} else None
-
-
-def after_reboot(reboot: Rollout) -> Rollout | None:
-    """Return the suspended rollout once the restart has ended. The message keeps the restart's result."""
-    if reboot.suspended is None or reboot.is_active or reboot.state in PAUSED_STATES:
+    if ended is None:
+        ended = Rollout("", 0, target.sequence, batch_percent=10, timeout=600, canary_time=60)
+    elif ended.is_active or ended.state == RolloutState.PAUSED or not (ended.is_reboot or ended.is_outdated):
         return None
-    message = f"{reboot.suspended.state}; later {reboot.title}: {reboot.message}"
-    return replace(reboot.suspended, leader=reboot.leader, message=message)
+    return replace(
+        _next_attempt(ended),
+        manifest=target.confirmed.bundle,
+        generation=target.confirmed.number,
+        state=RolloutState.FINISHED,
+        rounds=(target.confirmed.bundle,),
+        provisional_generation=0,
+        message=f"finished; later {ended.title}: {ended.message}" if ended.is_reboot else "finished",
+        target=target,
+        is_rollback=target.is_rollback,
+        restores_objects=False,
+        is_reboot=False,
+        is_outdated=False,
+    )
 
 
 def _next_attempt(rollout: Rollout) -> Rollout:

@@ -24,7 +24,7 @@ from nodebake.protocol.payload import mount_point
 
 from ...host import files, identity, slots
 from ...host.system import System, run
-from ...install import entry, generation_store, rollback, transient_unit, version_check
+from ...install import entry, generation_store, transient_unit, version_check
 from ...install.artifact import Reason
 from ...install.generation_store import installed_digest
 from ...kube.client import ApiError
@@ -97,7 +97,7 @@ _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
 class Activation:
     """The last activation on this machine. It is stored on the disk.
 
-    The fields `target_*` and `previous_*` describe the last Action.UPDATE. Later actions keep them.
+    The fields `target_*` and `previous_*` describe the last update or rollback. Later actions keep them.
 
     Attributes:
         action: The change that the activation makes.
@@ -109,19 +109,19 @@ class Activation:
         restarts_nothing: From the machine's report. If true, the machine has to be healthy only once.
         keeps_files: Whether payload and node files stay as they are.
         os_version: The operating system that this activation changes to, or "".
-        os_files: Name -> digest of that system's files. Empty in a rollback, where the other slot has the files.
+        os_files: Name -> digest of that system's files. Empty if the other slot has the files.
+        is_optional: From the machine's report.
         has_requested_reboot: Whether this activation has asked systemd to restart the machine.
         has_new_loaders: Whether this activation has replaced a boot loader.
         rebooted_for: Rollout.started of the last Action.REBOOT.
-        target_generation: Number of the update's generation.
+        target_generation: Number of the newest confirmed generation.
         target_node_files_digest: Digest of the update's node files.
         target_versions: The update's versions.
         previous_versions: The versions before the update.
-        previous_version: installed_version() before the update.
-        previous_os_version: The operating system that the update replaces, or "".
+        previous_os_version: The operating system that ran when the other slot was last written, or "".
+        way_back_os_version: The operating system under the previous target. Nodebake 0.2 leaves it out.
         renewed_keys: Keys.number of the last round in which this node has begun to renew its credentials.
         initial_emulated_version: emulated_version() when this activation began.
-        initial_version: installed_version() when this activation began.
         initial_node_files_digest: installed_digest() when this activation began.
     """
 
@@ -135,6 +135,7 @@ class Activation:
     keeps_files: bool = False
     os_version: str = ""
     os_files: Mapping[str, str] = field(default_factory=dict)
+    is_optional: bool = False
     has_requested_reboot: bool = False
     has_new_loaders: bool = False
     rebooted_for: float = 0
@@ -142,12 +143,16 @@ class Activation:
     target_node_files_digest: str = ""
     target_versions: versions.Versions = field(default_factory=dict)
     previous_versions: versions.Versions = field(default_factory=dict)
-    previous_version: str = ""
     previous_os_version: str = ""
+    way_back_os_version: str = ""
     renewed_keys: int = 0
     initial_emulated_version: str = ""
-    initial_version: str = ""
     initial_node_files_digest: str = ""
+
+    @property
+    def os_at_previous_target(self) -> str:
+        """The operating system to which a rollback returns, or "" if no update has changed the system."""
+        return self.way_back_os_version or self.previous_os_version
 
     @property
     def is_running(self) -> bool:
@@ -186,7 +191,6 @@ def begin(system: System, activation: Activation) -> None:
         has_requested_reboot=False,
         has_new_loaders=False,
         initial_emulated_version=version_check.emulated_version(system),
-        initial_version=rollback.installed_version(system),
         initial_node_files_digest=installed_digest(system),
     )
     _store(system, activation)
@@ -310,9 +314,9 @@ def _apply(system: System, activation: Activation) -> None:
         renewal.renew(system, activation.timeout)
     else:
         # After a power failure, first boot may have completed the rollback.
-        if rollback.installed_version(system) == activation.initial_version or not installed_digest(system):
+        if installed_digest(system) != activation.target_node_files_digest:
             entry.activate(system, Reason.ROLLBACK, "Rolling back", seconds=activation.timeout)
-        if version_check.emulated_version(system) == versions.minor(activation.previous_versions["kubernetes"]):
+        if version_check.emulated_version(system) == versions.minor(activation.target_versions["kubernetes"]):
             _set_emulated_version(system, "")
 
 

@@ -15,12 +15,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from nodebake.protocol import descent, paths, rotation
+from nodebake.protocol import descent, paths, rotation, versions
 from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.target import ClusterTarget
 
 from ...etcd import client as etcd
 from ...etcd.finished import Finished
@@ -28,7 +29,7 @@ from ...host import files, generations, identity
 from ...host.system import System
 from ...install import cluster_head
 from ...kube.backoff import Backoff, RetryLoop
-from . import early_keys
+from . import early_keys, target_record
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +77,20 @@ def refusal(system: System, cluster: Head | None) -> str:
     return f"this machine is out of service: {error}. {descent.REPAIR}" if error else ""
 
 
+def too_far_ahead(system: System, target: ClusterTarget) -> str:
+    """Return why a new control plane would upgrade the cluster's data without a plan, with the remedy, or ""."""
+    if not system.exists(paths.NEW_MACHINE) or target.is_restored or not target.build.kubernetes:
+        return ""
+    version = versions.installed(system.path(paths.VERSIONS))["kubernetes"]
+    if versions.distance(target.build.kubernetes, version) <= 0:
+        return ""
+    return (
+        f"the API server is out of service: this machine's ISO has Kubernetes {version}, and the cluster's target has"
+        f" {target.build.kubernetes}. Update the cluster from another control plane,"
+        f" or reinstall this machine from an ISO of generation {target.build.number} or earlier"
+    )
+
+
 def catching_up(generation: Generation) -> str:
     """Return the problem of a new machine that is behind."""
     return f"this machine is installing the cluster's {generation}, and may restart once"
@@ -108,6 +123,7 @@ def wait_until_current() -> None:
             member, cluster = cluster_head.ask_etcd(system)
             problem = refusal(system, cluster_head.synchronize(system, member)) or reason(local, cluster)
             problem = problem or early_keys.problem(system, local.keys, cluster)
+            problem = problem or too_far_ahead(system, target_record.synchronize(system, member))
         except (etcd.EtcdError, OSError) as error:
             time.sleep(retries.failed(error))
             continue
@@ -136,8 +152,8 @@ def _wait_until_accepted(system: System) -> None:
             problem = refused
         elif available is None:
             problem = f"cannot check for newer files: no control plane answers on port {CONTENT_PORT}. {ADVICE}"
-        elif offer := new_machine.choose(system, machine.node, available):
-            problem = catching_up(offer.manifest.generation)
+        elif installation := new_machine.choose(system, machine, available):
+            problem = catching_up(installation.generation)
         elif new_machine.is_changing(system):
             problem = ""
         else:

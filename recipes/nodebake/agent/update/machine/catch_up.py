@@ -21,13 +21,14 @@ from ...etcd import client as etcd
 from ...etcd import finished
 from ...etcd.finished import Finished
 from ...host import files, generations
-from ...host.identity import Machine
+from ...host.identity import Machine, identity
 from ...host.system import System, run
-from ...install import accounts, cluster_head, generation_store, removed_logins
+from ...install import accounts, cluster_head, generation_store, removed_logins, rollback, version_check
 from ...install.artifact import Reason
 from ...install.entry import activate
 from ...kube import api_servers
-from . import activation, behind, early_keys, new_machine, offers, prepare
+from . import activation, behind, early_keys, new_machine, offers, prepare, target_record
+from .new_machine import Installation
 from .offers import Offer
 
 log = logging.getLogger(__name__)
@@ -51,6 +52,31 @@ def record_finished(system: System, manifest_digest: str, manifest: UpdateRound)
     content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
     member, _ = cluster_head.ask_etcd(system)
     finished.record(member, Finished(manifest.generation, manifest.keys, manifest.versions))
+
+
+def maintain_record(system: System, member: etcd.Etcd, cluster: Finished | None) -> None:
+    """Raise the record in etcd if no rollout will: after an installation by hand, and after a restore of etcd."""
+    head = generations.of_node_files(system)
+    digest = generation_store.installed_digest(system)
+    if head is None or not digest:
+        return
+    running = head.generation
+    is_rolled_back = bool(rollback.credentials_digest(system))
+    keys = rotation.read(system.path(paths.KEY_STATE))
+    local = Finished(running, keys, versions.installed(system.path(paths.VERSIONS)))
+    marker = generations.last_finished(system)
+    was_finished = marker is not None and marker.generation == running
+    if cluster is not None and cluster.generation.number >= running.number:
+        if was_finished and generation_store.has_activated_prepared(system):
+            generation_store.discard_prepared(system)  # no rollout deletes the keys that _install() staged
+        if cluster.generation == running and not was_finished:
+            files.write_atomic(system.path(paths.FINISHED_GENERATION), head.to_json())
+    elif was_finished:
+        finished.record(member, local)
+    elif not is_rolled_back and digest != activation.load(system).target_node_files_digest:
+        finished.record_installation(
+            member, identity(system).node, local, [server.name for server in _control_planes(system)]
+        )
 
 
 def is_suitable(
@@ -141,13 +167,13 @@ class CatchUp:
         available = offers.find(self._system, self._machine)
         if available is None:
             return
-        if offer := new_machine.choose(self._system, self._machine.node, available):
+        if installation := new_machine.choose(self._system, self._machine, available):
             try:
-                self._install(offer)
+                self._install(installation, available)
             except (AgentError, OSError) as error:
                 self._due = time.monotonic() + _RETRY_S
                 remedy = f"If this persists, install the machine from a newer ISO. {behind.ADVICE}"
-                self._report(f"this machine cannot catch up with {offer.manifest.generation}: {error}. {remedy}")
+                self._report(f"this machine cannot catch up with {installation.generation}: {error}. {remedy}")
         elif not is_worker:
             self._report("")
             new_machine.finish(self._system)
@@ -156,10 +182,12 @@ class CatchUp:
         try:
             member, cluster = cluster_head.ask_etcd(self._system)
             head = cluster_head.synchronize(self._system, member)
+            target = target_record.synchronize(self._system, member)
         except etcd.EtcdError as error:
             self._continue_without_etcd(local, error)
             return
-        if refusal := behind.refusal(self._system, head) or early_keys.problem(self._system, local.keys, cluster):
+        refusal = behind.refusal(self._system, head) or behind.too_far_ahead(self._system, target)
+        if refusal := refusal or early_keys.problem(self._system, local.keys, cluster):
             self._stop_serving()
             self._report(refusal)
             return
@@ -169,7 +197,7 @@ class CatchUp:
             return
         self._report("")
         new_machine.finish(self._system)
-        self._maintain_record(member, cluster)
+        maintain_record(self._system, member, cluster)
 
     def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
         """Ask the other control planes during an installation: etcd may refuse the certificates of an old ISO."""
@@ -189,7 +217,9 @@ class CatchUp:
             available = offers.find(self._system, self._machine) or []
             suitable = [offer for offer in available if is_suitable(offer.entry, offer.manifest, local, cluster, head)]
             if suitable:
-                self._install(max(suitable, key=lambda offer: offer.manifest.generation.number))
+                newest = max(suitable, key=lambda offer: offer.manifest.generation.number)
+                if installation := new_machine.plan(self._system, self._machine, newest, available):
+                    self._install(installation, available)
                 return
         except (AgentError, OSError) as error:
             self._due = time.monotonic() + _RETRY_S
@@ -201,42 +231,23 @@ class CatchUp:
         )
         self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
 
-    def _install(self, offer: Offer) -> None:
-        name = self._machine.node
-        manifest = offer.manifest
-        log.warning("this machine is behind; installing %s from the control planes", manifest.generation)
+    def _install(self, installation: Installation, available: Sequence[Offer]) -> None:
+        def node_files(manifest: UpdateRound) -> bytes:
+            offer = next(offer for offer in available if offer.manifest is manifest)
+            return offers.node_files(self._system, self._machine, offer)
+
+        generation, local, step, bundles = installation
+        prepare.check_step(self._system, local, step, bundles)
+        log.warning("this machine is behind; installing %s from the control planes", generation)
         peers = offers.control_planes(self._system, self._machine)
         self._before_install()
         if self._system.exists(paths.NEW_MACHINE):
-            self._report(behind.catching_up(manifest.generation))
-            new_machine.update_os(self._system, name, offer, peers)  # first, because the files may need its modules
-            if not new_machine.lacks_files(self._system, name, offer):
-                return
-        prepare.stage(self._system, manifest, name, offers.node_files(self._system, self._machine, offer), peers)
-        self._report("")  # the installation waits until the machine has no problem
-        activate(self._system, Reason.UPDATE, f"Installing {manifest.generation}", seconds=_INSTALL_S)
-
-    def _maintain_record(self, member: etcd.Etcd, cluster: Finished | None) -> None:
-        """Raise the record in etcd if no rollout will: after an installation by hand, and after a restore of etcd."""
-        running = generations.running(self._system)
-        digest = generation_store.installed_digest(self._system)
-        if running is None or not digest:
-            return
-        keys = rotation.read(self._system.path(paths.KEY_STATE))
-        local = Finished(running, keys, versions.installed(self._system.path(paths.VERSIONS)))
-        marker = generations.last_finished(self._system)
-        was_finished = marker is not None and marker.generation == running
-        if cluster is not None and cluster.generation.number >= running.number:
-            if (staged := generation_store.prepared(self._system)) and staged.digest == digest and was_finished:
-                generation_store.discard_prepared(self._system)  # no rollout deletes the keys that _install() staged
-            if cluster.generation == running and not was_finished and (head := generations.of_node_files(self._system)):
-                files.write_atomic(self._system.path(paths.FINISHED_GENERATION), head.to_json())
-        elif was_finished:
-            finished.record(member, local)
-        elif digest != activation.load(self._system).target_node_files_digest:
-            finished.record_installation(
-                member, self._machine.node, local, [server.name for server in _control_planes(self._system)]
-            )
+            self._report(behind.catching_up(generation))
+            new_machine.update_os(self._system, installation, peers)  # first, because the files may need its modules
+        if step.changes_files(local):
+            version_check.check(self._system, prepare.stage(self._system, local, step, bundles, node_files, peers))
+            self._report("")  # the installation waits until the machine has no problem
+            activate(self._system, Reason.UPDATE, f"Installing {generation}", seconds=_INSTALL_S)
 
     def _stop_serving(self) -> None:
         """Restart an API server that was cut off during an update. Its unit then waits in wait_until_current()."""

@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head, combine
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.update_round import SlotTarget
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.target import latest
 
 from ...content.client import Client
 from ...content.index import FINISHED
 from ...host import files, generations, slots
+from ...host.identity import Machine
 from ...host.system import System
-from ...install import cluster_head, generation_store
-from . import os_trial, prepare
+from ...install import cluster_head, generation_store, rollback
+from . import convergence, local_state, os_trial, prepare
+from .convergence import Bundles, LocalState, Step
 from .offers import Offer
 
 log = logging.getLogger(__name__)
@@ -27,8 +32,22 @@ log = logging.getLogger(__name__)
 _TRIAL_S = 1800  # from the start of the new system until the machine has reached a control plane again
 
 
-def choose(system: System, name: str, offers: Sequence[Offer]) -> Offer | None:
-    """Return the last finished update if the machine lacks a part of it. A later build or a fork lacks nothing."""
+class Installation(NamedTuple):
+    """A step that a machine takes without a turn.
+
+    Attributes:
+        generation: The generation whose software the machine gets.
+        local: The machine, as it is once a running installation has finished.
+    """
+
+    generation: Generation
+    local: LocalState
+    step: Step
+    bundles: Bundles
+
+
+def choose(system: System, machine: Machine, offers: Sequence[Offer]) -> Installation | None:
+    """Return what a new machine lacks of the last finished update. A later build or a fork lacks nothing."""
     finished = [offer for offer in offers if offer.entry == FINISHED]
     highest = generations.highest(system)
     if not finished or highest is None:
@@ -38,13 +57,23 @@ def choose(system: System, name: str, offers: Sequence[Offer]) -> Offer | None:
     is_one_line = head is not None and head.includes(highest.lineage) and head.includes(offer.manifest.lineage)
     if not is_one_line or highest.generation.number > offer.manifest.generation.number:
         return None
-    return offer if lacks_files(system, name, offer) or _missing_os(system, name, offer) else None
+    return plan(system, machine, offer, offers)
 
 
-def lacks_files(system: System, name: str, offer: Offer) -> bool:
-    """Return whether the machine has neither installed the offer's node files, nor begun to install them."""
-    newest = generation_store.newest(system)
-    return newest is None or newest.digest != offer.manifest.machines[name].node_files
+def plan(system: System, machine: Machine, offer: Offer, offers: Sequence[Offer]) -> Installation | None:
+    """Return what the machine lacks of one offer. If a rollback has withdrawn it, another offer has the software."""
+    recorded = generations.target(system) if machine.role == "control-plane" else None  # from etcd, unlike an offer's
+    target = convergence.without_a_turn(recorded or latest(other.target for other in offers), offer.manifest)
+    software = next((other for other in (offer, *offers) if other.manifest.generation == target.build.generation), None)
+    local = replace(local_state.read(system, machine), highest_generation=0, held_under=None)
+    if newest := generation_store.newest(system):
+        credentials = rollback.credentials_digest(newest.node_files) or newest.digest
+        local = replace(local, software=local.software._replace(digest=newest.digest), credentials=credentials)
+    if not (software and _can_change_os(system, machine.node, software)):
+        local = replace(local, os_version="")
+    bundles = Bundles(offer.manifest, software.manifest if software else None)
+    step = convergence.decide(local, target, bundles, may_go_back=False).step
+    return Installation(target.build.generation, local, step, bundles) if step else None
 
 
 def is_changing(system: System) -> bool:
@@ -53,17 +82,18 @@ def is_changing(system: System) -> bool:
     return not is_linked or bool(system.exists(paths.RESTART_MARKER))
 
 
-def update_os(system: System, name: str, offer: Offer, control_planes: Sequence[Client]) -> None:
-    """Restart into a trial of the offer's operating system, unless the machine runs it. Each version gets one trial."""
+def update_os(system: System, installation: Installation, control_planes: Sequence[Client]) -> None:
+    """Restart into a trial of the step's operating system, if it has one. Each version gets one trial."""
     _keep_os(system)
     current = slots.running(system)
-    target = _missing_os(system, name, offer)
-    if current is None or target is None:
+    target = installation.step.new_os
+    manifest = installation.bundles.software
+    if current is None or target is None or manifest is None:
         return
     if system.text(paths.NEW_MACHINE) == target.version and not system.exists(paths.REBOOT_PENDING):
         reason = os_trial.explain_fallback(system, current, target.files)
         raise UpdateError(f"cannot start the operating system {target.version}: {reason}")
-    prepare.fetch_os(system, offer.manifest, target, control_planes)
+    prepare.fetch_os(system, manifest, target, control_planes)
     os_trial.request(system, current, target.files, _TRIAL_S)
     prepare.discard(system)
     system.path(paths.REBOOT_PENDING).touch()
@@ -76,25 +106,24 @@ def finish(system: System) -> None:
     if not system.exists(paths.NEW_MACHINE):
         return
     _keep_os(system)
-    staged = generation_store.prepared(system)
-    newest = generation_store.newest(system)
-    if staged and newest and staged.digest == newest.digest:
+    if generation_store.has_activated_prepared(system):
         generation_store.discard_prepared(system)  # it has a second copy of the credentials
     system.path(paths.NEW_MACHINE).unlink(missing_ok=True)
     files.fsync(system.path(paths.NEW_MACHINE).parent)
 
 
-def _missing_os(system: System, name: str, offer: Offer) -> SlotTarget | None:
-    """Return the offer's operating system, if the machine runs another one and can get the image."""
+def _can_change_os(system: System, name: str, offer: Offer) -> bool:
+    """Return whether the machine is new, and can get the offer's operating system."""
     current = slots.running(system)
     target = offer.manifest.new_os(name, os_trial.running_version(system))
-    if current is None or target is None or current.version == target.image.version:
-        return target
+    if current is None or target is None or not system.exists(paths.NEW_MACHINE):
+        return False
     # No bundle carries the image from which the cluster was installed. This machine's image may be the newer one.
-    if any(prepare.lacks(offer.source, part) for part in target.image.parts):
+    parts = () if current.version == target.image.version else target.image.parts
+    if any(prepare.lacks(offer.source, part) for part in parts):
         log.warning("keeping the ISO's operating system: the cluster has no copy of %s", target.image.version)
-        return None
-    return target
+        return False
+    return True
 
 
 def _keep_os(system: System) -> None:

@@ -19,10 +19,11 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.update_round import UpdateRound, report_token_digest
 
 from ...content.client import Client, client_context
-from ...content.index import FINISHED, OFFERED, STARTED
+from ...content.index import BUNDLES, PREVIOUS
 from ...helpers import wait_for_api
 from ...host.crypto import decrypt, verify_manifest
 from ...host.identity import Machine
@@ -41,11 +42,15 @@ class Offer(NamedTuple):
         entry: The bundle's entry in the content store.
         manifest: The verified manifest.
         source: The control plane that has the entry.
+        digest: Digest of the manifest.
+        target: That control plane's copy of the target. It is not signed, so no machine goes back because of it.
     """
 
     entry: str
     manifest: UpdateRound
     source: Client
+    digest: str = ""
+    target: ClusterTarget | None = None
 
 
 class _Failure(Enum):
@@ -84,7 +89,8 @@ def find(system: System, machine: Machine) -> list[Offer] | None:
 def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
     """Return the machine's packed node files, which are not verified yet. Raise AgentError or OSError."""
     if machine.role == "worker":
-        return offer.source.send("GET", f"/update/finished/{machine.node}")
+        query = f"?bundle={offer.digest}" if offer.entry == PREVIOUS else ""
+        return offer.source.send("GET", f"/update/finished/{machine.node}{query}")
     target = offer.manifest.machines[machine.node]
     encrypted = _download(offer.manifest.node_files.digest, control_planes(system, machine))
     return decrypt(encrypted[target.offset : target.offset + target.size], system.path(paths.UPDATE_KEY))
@@ -93,12 +99,13 @@ def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
 def _ask(system: System, source: Client, path: str) -> list[Offer] | _Failure:
     try:
         entries = json.loads(source.send("GET", path))
-        digests = {entry: entries[entry] for entry in (FINISHED, STARTED, OFFERED) if entry in entries}
+        digests = {entry: entries[entry] for entry in BUNDLES if entry in entries}
         manifests = {digest: verify_manifest(system, _download(digest, [source])) for digest in set(digests.values())}
     except (AgentError, ValueError, TypeError) as error:
         log.debug("cannot list the update bundles of the control plane %s: %s", source.address, error)
         return _Failure.UNREACHABLE if isinstance(error.__cause__, OSError) else _Failure.REFUSED
-    return [Offer(entry, manifests[digest], source) for entry, digest in digests.items()]
+    target = ClusterTarget.parse(entries.get("target")) if digests else None
+    return [Offer(entry, manifests[digest], source, digest, target) for entry, digest in digests.items()]
 
 
 def _download(digest: str, peers: Sequence[Client]) -> bytes:

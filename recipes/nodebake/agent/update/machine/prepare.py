@@ -5,28 +5,43 @@ from __future__ import annotations
 import hashlib
 import logging
 import random
-from collections.abc import Iterator, Sequence
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from nodebake.protocol import descent, paths, rotation, versions
 from nodebake.protocol.daemons import CONTENT_PORT
+from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import mount_point
 from nodebake.protocol.restarts import Impact
-from nodebake.protocol.update_round import SlotTarget, Target, UpdateRound
+from nodebake.protocol.update_round import SlotTarget, UpdateRound
 
 from ...content.client import Client, ContentError, NotFoundError
 from ...host import files, generations, identity, images
 from ...host.crypto import decrypt
 from ...host.system import System
-from ...install import blobs, cluster_head, entry, generation_store, version_check
+from ...install import blobs, changes, cluster_head, disks, entry, generation_store, layers, rollback, version_check
 from ...install.artifact import Artifact
 from . import os_trial
+from .convergence import Bundles, LocalState, Step
 
 log = logging.getLogger(__name__)
+
+
+class MissingPartError(UpdateError):
+    """Neither the machine nor a control plane has the part with the name `part`."""
+
+    def __init__(self, part: str, manifest: UpdateRound | None) -> None:
+        super().__init__(
+            f"cannot prepare the update: the bundle leaves out {part},"
+            " and neither the machine nor a control plane has an intact copy",
+            manifest.incomplete_remedy if manifest else "",
+        )
+        self.part = part
 
 
 def download(control_planes: Sequence[Client], path: str, sha256: str, key: Path | None = None) -> bytes:
@@ -59,25 +74,44 @@ def download(control_planes: Sequence[Client], path: str, sha256: str, key: Path
     raise last_error
 
 
-def prepare(system: System, manifest: UpdateRound, control_planes: Sequence[Client]) -> Impact:
-    """Make this machine ready to activate an update. Return what the activation will restart.
+def prepare(
+    system: System, local: LocalState, step: Step, bundles: Bundles, earlier: str, control_planes: Sequence[Client]
+) -> Impact:
+    """Make this machine ready to activate a step of a rollout. Return what the activation will restart.
+
+    Args:
+        earlier: In a rollback, the digest of the manifest `bundles.software`.
 
     Raises:
         ContentError: A download has failed, and a later attempt may work.
         AgentError: The machine refuses the update.
         OSError: The machine's disk fails.
     """
-    machine = identity.identity(system)
-    target = manifest.machines[machine.node]
-    _check_target(system, machine, target, manifest)
-    if new_os := manifest.new_os(machine.node, os_trial.running_version(system)):
-        fetch_os(system, manifest, new_os, control_planes)
-    if generation_store.installed_digest(system) == target.node_files:
+
+    def node_files(manifest: UpdateRound) -> bytes:
+        key = None if local.role == "worker" else system.path(paths.UPDATE_KEY)  # control planes decrypt for workers
+        query = "" if manifest is bundles.credentials else f"?bundle={earlier}"
+        return download(
+            control_planes, f"/update/files/{local.name}{query}", manifest.machines[local.name].node_files, key
+        )
+
+    check_step(system, local, step, bundles)
+    if bundles.credentials:
+        check_descent(system, bundles.credentials)
+        key_state = system.path(paths.KEY_STATE)
+        if local.role == "control-plane" and (error := bundles.credentials.keys.refusal(rotation.read(key_state))):
+            raise error
+    if step.new_os and bundles.software:
+        fetch_os(system, bundles.software, step.new_os, control_planes)
+    if not step.changes_files(local):
         return Impact()
-    key = None if target.role == "worker" else system.path(paths.UPDATE_KEY)  # control planes decrypt for workers
-    node_files = download(control_planes, f"/update/files/{machine.node}", target.node_files, key)
-    artifact = stage(system, manifest, machine.node, node_files, control_planes)
-    impact = entry.check(system, artifact)
+    artifact = stage(system, local, step, bundles, node_files, control_planes)
+    if step.goes_back:  # the update may have broken what the earlier agent's checks require
+        layers.mount(system, artifact.payload.layers)
+        disks.check_rollback(system, artifact.node_files)
+        impact = changes.impact_of(system, artifact)
+    else:
+        impact = entry.check(system, artifact)
     images.offer(system, system.path(mount_point(artifact.payload.layers[-1])))
     return impact
 
@@ -91,13 +125,40 @@ def fetch_os(system: System, manifest: UpdateRound, target: SlotTarget, control_
 
 
 def stage(
-    system: System, manifest: UpdateRound, name: str, node_files: bytes, control_planes: Sequence[Client]
+    system: System,
+    local: LocalState,
+    step: Step,
+    bundles: Bundles,
+    node_files: Callable[[UpdateRound], bytes],
+    control_planes: Sequence[Client],
 ) -> Artifact:
-    """Store this machine's next generation, and download the blobs that the machine lacks. Raise like prepare()."""
-    artifact = generation_store.prepare(system, manifest.manifest_of(name), node_files)
+    """Store this machine's next generation, and download the blobs that the machine lacks. Raise like prepare().
+
+    Args:
+        node_files: Downloads this machine's packed node files in a bundle.
+    """
+    manifests = {item.machines[local.name].node_files: item for item in (bundles.software, bundles.credentials) if item}
+
+    def unpack(digest: str, folder: str) -> Artifact:
+        manifest = manifests[digest]
+        return generation_store.prepare(system, manifest.manifest_of(local.name), node_files(manifest), folder)
+
+    newest = generation_store.newest(system)
+    if step.software.digest == step.credentials and step.credentials in manifests:
+        artifact = unpack(step.credentials, paths.PREPARED_ARTIFACT)
+    else:
+        on_disk = {kept.digest: kept for kept in (*generation_store.earlier(system), newest) if kept}
+        with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_RUNTIME)) as temporary:  # in memory
+            folder = f"{paths.UPDATE_RUNTIME}/{Path(temporary).name}"
+            software = on_disk.get(step.software.digest) or unpack(step.software.digest, f"{folder}/software")
+            if newest is None or step.credentials != local.credentials:
+                newest = unpack(step.credentials, f"{folder}/credentials")
+            rollback.check_public_certificate(software, newest)
+            artifact = rollback.stage(software, newest, system.path(paths.PREPARED_ARTIFACT))
+        files.sync(system)
     with generation_store.verifying(artifact):
         if missing := blobs.missing(system, artifact.payload.parts):
-            with _downloading(system, manifest, missing, control_planes, paths.BLOBS) as urls:
+            with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as urls:
                 blobs.download(system, missing, urls)
     return artifact
 
@@ -110,21 +171,29 @@ def discard(system: System) -> None:
         file.unlink()
 
 
-def _check_target(system: System, machine: identity.Machine, target: Target, manifest: UpdateRound) -> None:
-    if (target.role, target.arch) != (machine.role, machine.arch):
-        raise UpdateError(
-            f"cannot prepare the update: the machine is a {machine.role} on {machine.arch}, "
-            f"but the update bundle lists it as a {target.role} on {target.arch}",
-            "On the build host, correct the cluster file, and run: doit update",
-        )
-    check_descent(system, manifest)
-    key_state = system.path(paths.KEY_STATE)
-    if machine.role == "control-plane" and (error := manifest.keys.refusal(rotation.read(key_state))):
-        raise error
-    effective_versions = versions.installed(system.path(paths.VERSIONS))
-    if emulated_version := version_check.emulated_version(system):
-        effective_versions["kubernetes"] = emulated_version
-    versions.check_change(machine.role, effective_versions, manifest.versions)
+def check_step(system: System, local: LocalState, step: Step, bundles: Bundles) -> None:
+    """Raise UpdateError unless a step fits the machine's role, architecture and versions."""
+    machine = identity.identity(system)
+    for manifest in filter(None, (bundles.credentials, bundles.software)):
+        listed = manifest.machines[local.name]
+        if (listed.role, listed.arch) != (machine.role, machine.arch):
+            raise UpdateError(
+                f"cannot prepare the update: the machine is a {machine.role} on {machine.arch}, "
+                f"but the update bundle lists it as a {listed.role} on {listed.arch}",
+                "On the build host, correct the cluster file, and run: doit update",
+            )
+    if (
+        bundles.software
+        and bundles.credentials
+        and not Head(bundles.credentials.lineage).includes(bundles.software.lineage)
+    ):
+        raise UpdateError(f"cannot return to {bundles.software.generation}: it is not an ancestor of the last update")
+    # For a new machine, the step equals an installation from a newer ISO. version_check.py guards its data.
+    if not step.goes_back and not system.exists(paths.NEW_MACHINE):
+        effective_versions = dict(local.software.components)
+        if emulated_version := version_check.emulated_version(system):
+            effective_versions["kubernetes"] = emulated_version
+        versions.check_change(machine.role, effective_versions, step.software.components)
 
 
 def check_descent(system: System, manifest: UpdateRound) -> None:
@@ -132,7 +201,7 @@ def check_descent(system: System, manifest: UpdateRound) -> None:
 
     An adoption passes, because machines prepare before `nodebake update` asks for the ID.
     """
-    offered = descent.Head(manifest.lineage)
+    offered = Head(manifest.lineage)
     highest = generations.highest(system)
     cluster = cluster_head.find(system) or highest
     error = (
@@ -146,16 +215,13 @@ def check_descent(system: System, manifest: UpdateRound) -> None:
 
 @contextmanager
 def _downloading(
-    system: System, manifest: UpdateRound, parts: Sequence[Part], control_planes: Sequence[Client], folder: str
+    system: System, manifest: UpdateRound | None, parts: Sequence[Part], control_planes: Sequence[Client], folder: str
 ) -> Iterator[list[str]]:
     """Check that the cluster has these parts, and that they fit into the folder. Yield the base URLs."""
     for part in parts:
-        if part not in manifest.included and all(lacks(plane, part) for plane in control_planes):
-            raise UpdateError(
-                f"cannot prepare the update: the bundle leaves out {part.name},"
-                " and neither the machine nor a control plane has an intact copy",
-                manifest.incomplete_remedy,
-            )
+        is_included = manifest is not None and part in manifest.included
+        if not is_included and all(lacks(plane, part) for plane in control_planes):
+            raise MissingPartError(part.name, manifest)
     size = sum(part.size for part in parts)
     files.check_space_for_update(system, folder, size)
     log.info("downloading %.1f MB of the update from the control planes", size / 1e6)

@@ -1,0 +1,31 @@
+"""Describe the cluster's target, and this machine's position relative to it."""
+
+from __future__ import annotations
+
+import json
+
+from nodebake.protocol import paths
+from nodebake.protocol.target import ClusterTarget, Position
+
+from ..host import generations
+from ..host.system import System
+
+
+def state(system: System) -> tuple[str, list[str]]:
+    """Return a line for `nodebake status`, or "" if the machine knows no target, and warnings."""
+    target = generations.target(system)
+    if target is None:
+        return "", []
+    position, reason = json.loads(system.text(paths.POSITION) or "null") or (Position.UNKNOWN, "")
+    warnings = [f"this machine is {position}: {reason}"] if reason else []
+    if target.is_restored and system.exists(paths.INVENTORY):
+        warnings.append("etcd was restored, so objects and Helm releases wait for a plan: sudo nodebake update reapply")
+    since = f"; next bundle: since={target.build.number}" if next_bundle_advice(target) else ""
+    return f"generation {target.build.number}; this machine: {position}{since}", warnings
+
+
+def next_bundle_advice(target: ClusterTarget | None) -> list[str]:
+    """Return the line with the argument that the operator carries to the build host, if an update has finished."""
+    if target is None or target.is_rollback or not (target.is_finished and target.build.bundle):
+        return []
+    return [f"For a smaller bundle next time, run on the build host: doit update since={target.build.number}"]

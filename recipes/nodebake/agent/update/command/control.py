@@ -1,0 +1,106 @@
+"""Implement `nodebake update pause`, `resume` and `abort`. The commands raise AgentError or OSError."""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import Assignment, Rollout, RolloutState
+
+from ...host.system import System
+from ...kube.client import ApiError
+from ..coordinator import drain, transitions
+from ..coordinator.rollout_configmap import RolloutConfigMap
+from ..progress import abbreviate
+
+log = logging.getLogger(__name__)
+
+
+def pause(system: System) -> None:
+    """Give no further assignments. Machines that are activating the update go on."""
+    _change_rollout(system, transitions.pause)
+
+
+def halt(system: System, config_map: RolloutConfigMap) -> None:
+    """Pause a running rollout, and wait for the machines that are activating it."""
+    if (rollout := config_map.read()) and rollout.is_running:
+        print(f"pausing the {rollout.title}. If you decline the next plan, run: sudo nodebake update resume")
+        with suppress(UpdateError):  # it is paused already
+            pause(system)
+    last_names = ""
+    while rollout and rollout.is_running:
+        if (names := abbreviate(rollout.assignments)) not in ("", last_names):
+            print(f"waiting for {names}. If a machine hangs, run first: sudo nodebake update abort")
+            last_names = names
+        time.sleep(1)
+        with suppress(ApiError, OSError):  # the update may be restarting this API server
+            rollout = config_map.read()
+
+
+def resume(system: System, *, force: bool) -> None:
+    """Continue a paused rollout. Machines that failed try again. `force` overrides blocked drains or objects."""
+    _change_rollout(system, partial(transitions.resume, force=force))
+
+
+def abort(system: System) -> None:
+    """End the rollout, and uncordon its Nodes. This needs only the API server: no coordinator and no update bundle."""
+    with connect(system) as config_map:
+        while (stored := config_map.read()) and stored.state == RolloutState.OFFERED:
+            if config_map.write(config_map.withdrawn(stored, "an administrator withdrew the plan")):
+                print(f"The unconfirmed {stored.title} is withdrawn.")
+                return
+        aborted = _change_rollout(system, transitions.abort)
+        for name in aborted.assigned(Assignment.RELEASE):
+            try:
+                drain.release(config_map.api, name, f"aborted: {aborted.title}")
+            except (ApiError, OSError) as error:
+                log.warning("cannot uncordon the Node %s: %s. Run: kubectl uncordon %s", name, error, name)
+        while (stored := config_map.read()) and stored.state == RolloutState.ABORTED and stored.assignments:
+            config_map.write(replace(stored, assignments={}))
+
+
+@contextmanager
+def connect(system: System) -> Iterator[RolloutConfigMap]:
+    """Yield the rollout's ConfigMap, after a first read."""
+    with tempfile.TemporaryDirectory(dir=system.path("/run")) as folder:
+        config_map = RolloutConfigMap(system, Path(folder))
+        try:
+            config_map.read()
+        except (ApiError, OSError) as error:
+            log.debug("cannot read the rollout's ConfigMap: %s", error)
+            raise UpdateError(
+                "cannot read the state of the rollout: the API server does not answer, or etcd has no majority",
+                "To find the cause, run on each control plane: sudo nodebake status",
+            ) from error
+        yield config_map
+
+
+def modify(config_map: RolloutConfigMap, change: Callable[[Rollout | None], Rollout]) -> Rollout:
+    """Apply a change to the stored rollout, and return the result. Repeat if another writer was faster."""
+    while True:
+        if stored := config_map.write(change(config_map.read())):
+            return stored
+        time.sleep(0.2)
+
+
+def _change_rollout(system: System, change: Callable[[Rollout], Rollout]) -> Rollout:
+    def change_if_present(_: Rollout | None) -> Rollout:
+        rollout = config_map.confirmed  # the change ends an offer, whose plan would be outdated
+        if rollout is None:
+            raise UpdateError(
+                "cannot change the rollout: no update has been started",
+                "To start an update, run on a control plane: sudo nodebake update BUNDLE",
+            )
+        return change(rollout)
+
+    with connect(system) as config_map:
+        changed = modify(config_map, change_if_present)
+    print(changed.message)
+    return changed

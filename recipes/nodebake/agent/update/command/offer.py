@@ -1,0 +1,132 @@
+"""Let the machines prepare a rollout that nobody has confirmed yet. The functions raise AgentError or OSError."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+
+from nodebake.protocol import paths, rotation
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rotation import RotationStep
+from nodebake.protocol.update_round import UpdateRound
+
+from ...content.client import Client
+from ...host.system import System
+from ...kube.backoff import RetryLoop
+from ...kube.client import ApiError
+from ..coordinator import main as coordinator
+from ..coordinator.rollout_configmap import RolloutConfigMap
+from ..progress import abbreviate
+from .control import modify
+
+_NOT_STARTED = "the machines were checked, but the rollout was not started"
+_RETRY_S = 60
+
+
+def check_may_replace(previous: Rollout | None, *, is_reboot: bool = False) -> None:
+    """Raise UpdateError if the last confirmed rollout is in the way."""
+    if previous and is_reboot and (previous.is_running or previous.state == RolloutState.PAUSED):
+        raise UpdateError(
+            f"cannot restart the machines: the {previous.title} has not finished",
+            "Let that rollout finish, or abort it first: sudo nodebake update abort",
+        )
+    if previous and previous.is_running:
+        raise UpdateError(
+            f"cannot start another update: the {previous.title} is running",
+            "Wait until that update has finished, or pause it first: sudo nodebake update pause",
+        )
+
+
+def _key_progress(system: System, previous: Rollout | None) -> tuple[int, int]:
+    """Return Keys.number of the last round that any machine may have begun, and of the last finished round."""
+    installed = rotation.read(system.path(paths.KEY_STATE))
+    if previous is not None and previous.keys_begun:
+        return max(installed.number, previous.keys_begun), previous.keys_finished
+    finished = installed.number if installed.step == RotationStep.RETIRE else 0
+    return installed.number, finished
+
+
+def remaining_rounds(
+    system: System, all_rounds: Mapping[str, UpdateRound], previous: Rollout | None
+) -> dict[str, UpdateRound]:
+    """Return digest -> manifest for the bundle's rounds, from the round that the cluster has begun last."""
+    begun, finished = _key_progress(system, previous)
+    rounds = {digest: manifest for digest, manifest in all_rounds.items() if manifest.keys.number >= begun}
+    if not rounds:
+        raise rotation.OutdatedKeysError
+    first_keys = next(iter(rounds.values())).keys
+    if first_keys.number > begun > finished or first_keys.number > begun + 1:
+        raise rotation.UnfinishedRotationError(list(rounds.values())[-1].incomplete_remedy)
+    if error := first_keys.refusal(rotation.read(system.path(paths.KEY_STATE))):
+        raise error
+    return rounds
+
+
+@contextmanager
+def offered(system: System, config_map: RolloutConfigMap, offer: Rollout) -> Iterator[Rollout]:
+    """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
+    planned_after = config_map.confirmed and config_map.confirmed.started
+
+    def cover(_: Rollout | None) -> Rollout:
+        previous = config_map.confirmed
+        check_may_replace(previous, is_reboot=offer.is_reboot)
+        if previous and previous.target and previous.started != planned_after:
+            raise _replaced()
+        begun, finished = _key_progress(system, previous)
+        return replace(offer, keys_begun=begun, keys_finished=finished)
+
+    try:
+        yield modify(config_map, cover)
+    finally:
+        with suppress(UpdateError, ApiError, OSError):
+            modify(config_map, lambda stored: config_map.withdrawn(require_offer(stored, offer), _NOT_STARTED))
+
+
+def require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
+    """Return the stored rollout if it is still this command's offer. Otherwise raise UpdateError."""
+    if stored is None or stored.started != offer.started:
+        raise _replaced()
+    if stored.state != RolloutState.OFFERED:
+        raise UpdateError(f"cannot start the update: {stored.message}")
+    return stored
+
+
+def wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
+    """Return machine name -> report, once all online machines have prepared the offer."""
+    task = "report" if offer.is_reboot else "download and check the update"
+    last_line = ""
+    while True:
+        reports = _fetch_reports(config_map, content, offer)
+        busy = [name for name, report in reports.items() if report.phase in (Phase.PREPARING, Phase.ACTIVATING)]
+        if not busy:
+            return reports
+        line = f"waiting for machines to {task}: {abbreviate(busy)}"
+        if delayed := next((name for name in busy if reports[name].reason), None):
+            line += f" ({delayed}: {reports[delayed].reason})"
+        if line != last_line:
+            print(line)
+            last_line = line
+        time.sleep(max(0.5, len(reports) / 1000))
+
+
+def _fetch_reports(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
+    """Try again for a while: the downloads keep this control plane busy, and an error would discard them all."""
+    retries = RetryLoop("read the machines' reports", maximum=3)
+    deadline = time.monotonic() + _RETRY_S
+    while True:
+        try:
+            return coordinator.fetch_reports(content, require_offer(config_map.read(), offer))
+        except (ApiError, OSError) as error:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(retries.failed(error))
+
+
+def _replaced() -> UpdateError:
+    return UpdateError(
+        "cannot start the update: another administrator has submitted a plan or changed the rollout in the meantime",
+        "To see the state, run `nodebake update`. Then run this command again",
+    )

@@ -1,0 +1,131 @@
+"""Run the operator's commands and the coordinator on one control plane, with etcd and the content store in memory."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from nodebake.agent.content.index import Entry
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.update.command import control
+from nodebake.agent.update.command import main as command
+from nodebake.builder.formats.archive import Blob
+from nodebake.protocol import paths, update_round
+from nodebake.protocol.descent import Head
+from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
+from nodebake.protocol.rotation import Keys
+from nodebake.protocol.target import ClusterTarget
+from tests.support.coordinator import MACHINES, MANIFEST, Cluster, reconcile
+from tests.support.follower import VERSIONS
+from tests.support.generations import FIRST
+
+OPTIONS = command.Options(dry_run=False, yes=True, batch_percent=25, timeout=90, canary_time=5)
+
+
+class Site:
+    """A cluster that was installed with the generation FIRST. The manifests have no signatures.
+
+    Attributes:
+        manifest: The template of all bundles.
+        entries: Those of the content store.
+        objects: The objects' part of each plan.
+        backups: Replaces the module backups.py.
+    """
+
+    def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
+        self.cluster = cluster
+        self.manifest = replace(MANIFEST, versions={**VERSIONS, "runc": "v1.5.2"})
+        self.entries: dict[str, Entry] = {}
+        self.objects = MagicMock(lines=[], announced={}, returning=[], revision=5)
+        self.backups = Mock()
+        self._patch = patch
+        self._blobs: dict[str, bytes] = {}
+        self._etcd: dict[str, str] = {}
+        cluster.config_map = {}
+        cluster.content = Mock(call=self._call, send=self._send, stored_blobs=lambda: set(self._blobs))
+        cluster.content.waiting_for.return_value = cluster.content
+        self._replace_services()
+        self.write(paths.NODE_JSON, json.dumps({"node": "control-1", "role": "control-plane"}))
+        self.write(paths.API_SERVERS, "control-1 192.0.2.1\n")
+        self.write(paths.KEY_STATE, json.dumps(Keys()._asdict()))
+        self.write(paths.VERSIONS, json.dumps(VERSIONS))
+        self.write(paths.INSTALLED, "files")
+        self.write(paths.GENERATION, FIRST.to_json())
+        command.unconfirmed_build(cluster.system)  # records the first target
+
+    @property
+    def target(self) -> ClusterTarget:
+        """The target that the next command would find."""
+        with control.connect(self.cluster.system) as config_map:
+            return command._current_target(self.cluster.system, config_map)
+
+    def write(self, path: str, text: str) -> None:
+        write_atomic(self.cluster.system.path(path), text)
+
+    def update(self, head: Head, **options: Any) -> None:
+        """Run `nodebake update BUNDLE`, without waiting for the rollout."""
+        node_files = Blob.of("node-files.age", head.to_json().encode()).part
+        manifest = replace(self.manifest, lineage=head.lineage, included=[node_files])
+        encoded = manifest.as_manifest().encode()
+        digest = hashlib.sha256(encoded).hexdigest()
+        bundle = Mock(manifest=manifest, signed_manifest=encoded, digest=digest, rounds=lambda: {digest: manifest})
+        bundle.node_files.return_value = {paths.FACTS: b"{}"}
+        self._patch.setattr(command, "Bundle", Mock(return_value=bundle))
+        assert command.start(self.cluster.system, Path("/dev/null"), self.cluster.content, replace(OPTIONS, **options))
+
+    def run(self, function: Callable[..., bool], **options: Any) -> None:
+        """Like update(), for a command without a bundle."""
+        assert function(self.cluster.system, self.cluster.content, replace(OPTIONS, **options))
+
+    def finish(self, *updates: Head) -> None:
+        """Finish these updates, or else the running rollout."""
+        self.cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.DONE))
+        for head in updates or [None]:
+            if head:
+                self.update(head)
+            reconcile(self.cluster, 6)
+            assert self.cluster.rollout.state == RolloutState.FINISHED, self.cluster.rollout.message
+            assert self.target.is_finished
+
+    def _replace_services(self) -> None:
+        replacements = {
+            "etcd.client.Etcd": Mock(return_value=Mock(call=self._call_etcd)),
+            "install.cluster_head._ask_control_planes": lambda system: [],
+            "update.command.control.time": Mock(),
+            "update.command.machine_list.read": lambda system: MANIFEST,
+            "update.command.main.backups": self.backups,
+            "update.command.main.kept_objects": Mock(read=Mock(return_value={paths.FACTS: b"{}"})),
+            "update.command.preflight.check_cluster": lambda *_, **__: [],
+            "update.command.removal_plan.create": Mock(return_value=self.objects),
+            "update.command.stored_bundles.verify_manifest": lambda system, blob: update_round.parse(blob),
+            "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
+            "update.progress.follow": lambda system, rollout: rollout.is_running,
+        }
+        for name, replacement in replacements.items():
+            self._patch.setattr(f"nodebake.agent.{name}", replacement)
+        self._patch.setattr("os.fsync", Mock())
+
+    def _call_etcd(self, method: str, body: Any, **options: object) -> object:
+        if method == "kv/range":
+            entries = {"kvs": [{"value": self._etcd[body["key"]]}]} if body["key"] in self._etcd else {}
+            return {"header": {"cluster_id": "1"}, **entries}
+        put = body if method == "kv/put" else body["success"][0]["request_put"]
+        self._etcd[put["key"]] = put["value"]
+        return {"succeeded": True}
+
+    def _call(self, method: str, path: str, body: Any = None) -> object:
+        if path.startswith("/entries/"):
+            self.entries[path.removeprefix("/entries/")] = Entry(0, body[0], dict.fromkeys(body, 1))
+        return {name: asdict(report) for name, report in self.cluster.reports.items()}
+
+    def _send(self, method: str, path: str, body: bytes = b"") -> bytes:
+        if method == "PUT":
+            self._blobs[Path(path).name] = body
+        return json.dumps(self.entries).encode() if path == "/entries" else self._blobs[Path(path).name]

@@ -1,0 +1,264 @@
+"""Test the commands that show a plan. Only a confirmed plan moves the target."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.content import index
+from nodebake.agent.update import progress
+from nodebake.agent.update.command import control, plan
+from nodebake.agent.update.command import main as command
+from nodebake.agent.update.coordinator.main import Coordinator
+from nodebake.protocol import paths
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
+from nodebake.protocol.rotation import CA, Keys, RotationStep
+from nodebake.protocol.update_round import Target
+from tests.support.coordinator import MACHINES, MANIFEST, STARTED, Cluster, overwrite, reconcile
+from tests.support.follower import VERSIONS
+from tests.support.generations import FIRST, NEWEST, REKEYED, child
+from tests.support.plans import Site
+
+Output = pytest.CaptureFixture[str]
+OFFLINE = MachineReport(phase=Phase.OFFLINE)
+
+
+@pytest.fixture
+def site(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Site:
+    return Site(cluster, monkeypatch)
+
+
+def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(site: Site, cluster: Cluster) -> None:
+    site.objects.announced = {"Secret shop/login": "uid"}
+    site.update(REKEYED)
+    rollout = cluster.rollout
+    assert (rollout.state, rollout.batch_percent, rollout.timeout) == (RolloutState.UPDATING, 25, 90)
+    assert (rollout.consent, rollout.consent_revision) == ({"Secret shop/login": "uid"}, 5)
+    assert rollout.manifest == site.target.build.bundle == site.entries[index.STARTED].top
+    assert site.backups.create.call_args.kwargs == {"is_before_update": True}
+    with pytest.raises(UpdateError, match="is running"):
+        site.update(NEWEST)
+
+
+def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Output) -> None:
+    site.objects.lines = ["deleted: Secret shop/login"]
+    site.update(REKEYED, dry_run=True)
+    assert capsys.readouterr().out.splitlines()[2:-1] == [
+        "runc: v1.5.1 -> v1.5.2",
+        "workers, updated as one canary per kind of change and then in batches of 25%: worker-1",
+        "drained before their update: worker-1",
+        "unchanged: control-1",
+        "deleted: Secret shop/login",
+    ]
+    assert not cluster.rollout.is_active
+    with pytest.raises(UpdateError, match="no other target than generation 1"):
+        site.run(command.roll_back)
+
+
+def test_a_machine_that_refuses_prevents_the_start(site: Site, cluster: Cluster) -> None:
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.REFUSED, reason="the disk is full")
+    with pytest.raises(UpdateError, match="worker-1 has refused the bundle: the disk is full"):
+        site.update(REKEYED)
+    assert site.target.build.generation == FIRST.generation
+
+
+def test_the_plan_for_one_machine_announces_no_drain(site: Site, cluster: Cluster) -> None:
+    manifest = replace(MANIFEST, versions=VERSIONS, machines={"control-1": MACHINES["control-1"]})
+    reports = {"control-1": MachineReport(phase=Phase.READY, needs_drain=True, impact="restarts kubelet")}
+    assert plan.describe(cluster.system, [manifest], reports, STARTED, []) == [
+        "updated one at a time: control-1",
+        "control-1: restarts kubelet",
+    ]
+
+
+@pytest.mark.parametrize("answer", ["y", "n"])
+@pytest.mark.parametrize("event", ["dry run", "abort", "deadline"])
+def test_nothing_that_happens_at_the_prompt_erases_the_last_rollout(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, event: str, answer: str
+) -> None:
+    def hesitate() -> str:
+        if event == "dry run":
+            site.update(child(NEWEST, 4), dry_run=True)
+        elif event == "abort":
+            control.abort(cluster.system)
+        else:
+            overwrite(cluster.system.root, replace(cluster.rollout, waited=1e6))
+            reconcile(cluster, 1)
+        return answer
+
+    site.finish(REKEYED)
+    before = cluster.rollout
+    monkeypatch.setattr("sys.stdin", Mock(readline=hesitate))
+    with pytest.raises(UpdateError, match="cannot start the update"):
+        site.update(NEWEST, yes=False)
+    assert replace(cluster.rollout, sequence=before.sequence) == before
+    assert site.target == before.target
+    site.run(command.roll_back)
+    assert (cluster.rollout.title, cluster.rollout.manifest) == ("rollback to generation 1", before.manifest)
+
+
+def test_a_later_iso_moves_no_target_and_leaves_the_bundles_on_site_usable(site: Site) -> None:
+    declined = child(NEWEST, 4)
+    site.finish(REKEYED, NEWEST)
+    site.write(paths.GENERATION, declined.to_json())
+    assert site.target.build.generation == NEWEST.generation
+    for head in (NEWEST, REKEYED, declined):
+        site.update(head, dry_run=True)
+    with pytest.raises(UpdateError, match="has replaced it"):
+        site.update(FIRST)
+
+
+@pytest.mark.parametrize(("peers", "number"), [("", 2), ("control-2 192.0.2.2\n", 1)])
+def test_reapply_confirms_an_isos_generation_only_if_all_control_planes_have_it(
+    site: Site, peers: str, number: int
+) -> None:
+    site.write(paths.API_SERVERS, f"control-1 192.0.2.1\n{peers}")
+    site.write(paths.GENERATION, REKEYED.to_json())
+    site.run(command.reapply)
+    site.finish()
+    assert site.target.build.number == number
+    site.backups.create.assert_called_once()
+
+
+def test_a_rollback_replaces_a_running_update_and_keeps_both_bundles(site: Site, cluster: Cluster) -> None:
+    site.finish(REKEYED)
+    earlier = site.entries[index.STARTED]
+    site.objects.announced = {"Secret shop/login": "uid"}
+    site.update(NEWEST)
+    withdrawn = site.entries[index.STARTED]
+    site.objects.announced = {}
+    for _ in ("the first rollback", "a second one, for a machine that was replaced since"):
+        cluster.reports["worker-1"] = MachineReport(phase=Phase.READY)
+        site.run(command.roll_back)
+        assert (site.target.build.bundle, site.target.confirmed.bundle) == (earlier.top, withdrawn.top)
+        assert (site.entries[index.PREVIOUS], site.entries[index.STARTED]) == (earlier, withdrawn)
+        reconcile(cluster, 3)
+        assert (cluster.rollout.message, cluster.rollout.consent) == ("rolling back worker-1", {})
+        site.finish()
+    assert site.backups.create.call_count == 4
+
+
+def test_the_previous_bundle_is_a_rollback_and_the_withdrawn_bundle_is_an_update(site: Site, cluster: Cluster) -> None:
+    site.finish(REKEYED, NEWEST, REKEYED)
+    assert (cluster.rollout.title, cluster.rollout.state_name) == ("rollback to generation 2", "rolled-back")
+    site.finish(NEWEST)
+    assert not cluster.rollout.is_rollback
+    site.run(command.roll_back)
+    assert site.target.build.generation == REKEYED.generation
+
+
+def test_only_a_server_can_refuse_a_rollback(site: Site, cluster: Cluster) -> None:
+    site.finish(REKEYED)
+    cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.REFUSED, reason="it has stored data"))
+    with pytest.raises(UpdateError, match="control-1 has refused the rollback: it has stored data"):
+        site.run(command.roll_back)
+    assert not site.target.is_rollback
+    cluster.reports["control-1"] = MachineReport(phase=Phase.READY, health_problem="broken by the update")
+    site.run(command.roll_back)
+
+
+def test_secrets_that_return_need_more_than_yes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.finish(REKEYED)
+    site.objects.returning = ["Secret shop/login"]
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\nrestore\n"))
+    with pytest.raises(UpdateError, match="--yes is not enough"):
+        site.run(command.roll_back)
+    assert not site.target.is_rollback
+    site.run(command.roll_back)
+    assert site.target.is_rollback
+
+
+def add_dead_control_plane(site: Site, count: int, report: MachineReport) -> None:
+    """Give the cluster `count` control planes with this report, except that control-2 is offline."""
+    names = [f"control-{number + 1}" for number in range(count)]
+    site.manifest = replace(site.manifest, machines=MACHINES | dict.fromkeys(names, Target("control-plane")))
+    site.cluster.reports |= dict.fromkeys(names, report) | {"control-2": OFFLINE}
+
+
+@pytest.mark.parametrize(
+    ("count", "impact", "warning"),
+    [
+        (3, "restarts etcd", "the Kubernetes API is down during the restart of control-1, control-3"),
+        (3, "restarts kube-apiserver; changes /etc/etcd", "the Kubernetes API stays available"),
+        (5, "restarts etcd", "the Kubernetes API stays available"),
+    ],
+)
+def test_an_update_goes_on_without_a_named_control_plane(
+    site: Site, cluster: Cluster, capsys: Output, count: int, impact: str, warning: str
+) -> None:
+    add_dead_control_plane(site, count, MachineReport(phase=Phase.READY, impact=impact))
+    with pytest.raises(UpdateError, match="add: --without control-2"):
+        site.update(REKEYED, absent=["control-3"])
+    site.update(REKEYED, absent=["control-2"])
+    assert warning in capsys.readouterr().out
+    for _ in range(25):
+        reconcile(cluster, 1)
+        cluster.reports |= dict.fromkeys(cluster.rollout.assignments, MachineReport(phase=Phase.DONE))
+    assert cluster.rollout.message == "finished; offline, will be updated when they come back: control-2"
+
+
+def test_key_rotations_and_minor_upgrades_need_all_control_planes(site: Site) -> None:
+    add_dead_control_plane(site, 3, MachineReport(phase=Phase.READY))
+    with pytest.raises(UpdateError, match="no such machine"):
+        site.update(REKEYED, absent=["control-9"])
+    upgrade = replace(site.manifest, versions={**VERSIONS, "kubernetes": "v1.38.0"})
+    for manifest in (upgrade, replace(site.manifest, keys=Keys(["first"], [CA], RotationStep.TRUST))):
+        site.manifest = manifest
+        with pytest.raises(UpdateError, match="need all servers"):
+            site.update(REKEYED, absent=["control-2"])
+
+
+def test_a_reboot_needs_no_bundle_commits_nothing_and_keeps_the_way_back(
+    site: Site, cluster: Cluster, capsys: Output
+) -> None:
+    site.finish(REKEYED)
+    cluster.commit.run.reset_mock()
+    cluster.reports = dict.fromkeys(MACHINES, MachineReport(phase=Phase.READY, needs_drain=True, needs_reboot=True))
+    site.run(command.reboot)
+    assert "warning: the Kubernetes API is down during the restart of control-1" in capsys.readouterr().out
+    with pytest.raises(UpdateError, match="the restart of all machines has not finished"):
+        site.run(command.reboot)
+    cluster.reports["control-1"] = MachineReport(phase=Phase.DONE)
+    reconcile(cluster, 3)
+    assert cluster.rollout.message == "restarting worker-1" and cluster.node["spec"]["unschedulable"]
+    assert cluster.rollout.deadline > cluster.rollout.longest_silence > 2 * 600, "the firmware may run twice"
+    site.finish()
+    assert (cluster.rollout.message, cluster.rollout.consent) == ("finished", {})
+    cluster.commit.run.assert_not_called()
+    site.run(command.roll_back)
+    assert cluster.rollout.title == "rollback to generation 1"
+
+
+@pytest.mark.parametrize("end", ["finish", "abort", "restore"])
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_a_worker_that_was_off_gets_its_turn_after_two_reboots(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_rollback: bool, end: str
+) -> None:
+    clock = Mock(monotonic=Mock(return_value=0), time=Mock(return_value=0))
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main.time", clock)
+    site.finish(REKEYED, NEWEST, REKEYED if is_rollback else NEWEST)
+    before = cluster.rollout
+    cluster.reports["worker-1"] = OFFLINE
+    coordinator = Coordinator(cluster.system, "control-1", cluster.content)
+    for _ in range(2):
+        site.run(command.reboot)
+        if end == "abort":
+            control.abort(cluster.system)
+        elif end == "restore":
+            progress.store(cluster.system, replace(cluster.rollout, sequence=cluster.rollout.sequence + 1))
+        coordinator.reconcile()
+        coordinator.reconcile()
+        assert cluster.rollout.is_reboot and not cluster.rollout.is_active
+    result = cluster.rollout.message
+    clock.monotonic.return_value = 61
+    coordinator.reconcile()
+    assert (cluster.rollout.manifest, cluster.rollout.state_name) == (before.manifest, before.state_name)
+    assert cluster.rollout.message.endswith(result)
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.READY)
+    reconcile(cluster, 2)
+    assert cluster.rollout.assignments == {"worker-1": "activate"}
+    assert not cluster.rollout.deploys(site.target)
