@@ -60,6 +60,7 @@ def keep_two_machines(file: Path) -> None:
     control |= {"count": 1, "operatingSystem": {}, "machineNetwork": {"interface": "eth0", "netplan": no_devices}}
     compute["count"] = 1
     compute["operatingSystem"]["disks"] = DATA_DISKS
+    compute["operatingSystem"]["kernelArgs"] = ["iommu=pt", "hugepagesz=2M", "hugepages=8"]  # the lab's server is small
     edit(file, f"pools: {json.dumps([control, compute])}")
 
 
@@ -96,7 +97,7 @@ def install(lab: Lab) -> None:
 def check_the_server(lab: Lab) -> None:
     status = check_health(lab)
     assert status.count("is up to date") == 2, status
-    assert " iommu=pt hugepagesz=1G hugepages=8 " in output(lab, "cat /proc/cmdline")
+    assert " iommu=pt hugepagesz=2M hugepages=8 " in output(lab, "cat /proc/cmdline")
     assert output(lab, "cd /sys/class/net && cat mgmt/mtu storage/mtu").split() == ["1500", "9000"]
     assert output(lab, "cat /sys/class/net/bond0/bonding/xmit_hash_policy").startswith("layer2+3")
     assert not output(lab, "ip -4 address show guests")

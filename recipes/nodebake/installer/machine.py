@@ -8,8 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.installer.policy import refusal
+from nodebake.installer.policy import REBUILD, refusal
 from nodebake.installer.seed import Seed
+from nodebake.protocol import kernel_memory
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.interfaces import Interface, scan
 
@@ -58,8 +59,12 @@ class Machine(NamedTuple):
     def memory_problems(self, seed: Seed, image_bytes: int) -> list[AgentError]:
         """Return an error unless the memory is enough for the role, and for the image that stays in memory."""
         needed_mib = seed.settings.memory_mib + (image_bytes >> 20)
-        reason = f"it has {self.memory_mib} MiB of memory, but needs {needed_mib} MiB"
-        return [refusal(reason, "add memory")] if self.memory_mib < needed_mib else []
+        if self.memory_mib < needed_mib:
+            return [refusal(f"it has {self.memory_mib} MiB of memory, but needs {needed_mib} MiB", "add memory")]
+        usable_mib = kernel_memory.usable_mib(seed.settings.kernel_args, self.memory_mib)
+        reason = f"the kernel arguments leave {usable_mib} MiB of memory, but the system needs {needed_mib} MiB"
+        remedy = f"add memory. Or reserve less in operatingSystem.kernelArgs {REBUILD}"
+        return [refusal(reason, remedy)] if usable_mib < needed_mib else []
 
     def clock_problems(self, seed: Seed) -> list[AgentError]:
         """Return an error if the seed is not valid yet, or has expired."""

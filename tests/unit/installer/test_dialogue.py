@@ -113,6 +113,12 @@ def test_one_screen_has_all_problems_and_the_hardware(installer: Installer) -> N
         assert text in screen
 
 
+def test_huge_pages_have_to_fit_into_the_memory(installer: Installer) -> None:
+    installer.start(kernel_args="hugepages=2000")
+    assert "leave 96 MiB of memory, but the system needs 901 MiB" in installer.expect("operatingSystem.kernelArgs")
+    assert not installer.calls.install.called
+
+
 def test_a_long_list_has_pages(installer: Installer) -> None:
     installer.disks = [disk(f"bay{number}") for number in range(24)]
     installer.start()

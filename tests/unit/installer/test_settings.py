@@ -1,4 +1,4 @@
-"""The key installDisk, from the cluster file to the installer."""
+"""The keys installDisk and kernelArgs, from the cluster file to the installer."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.artifacts.seed import installer_settings
+from nodebake.builder.artifacts.seed import documents, installer_settings
 from nodebake.protocol.installer_settings import DiskRule, Settings
+from nodebake.protocol.manifest import Part
 from tests.support import artifacts
 from tests.support.cluster_files import cluster, errors, load, merged, node
 
@@ -36,6 +37,14 @@ def test_the_rule_of_a_node_replaces_that_of_the_cluster(tmp_path: Path) -> None
     for name, rule in rules.items():
         settings = Settings.parse(installer_settings(loaded, loaded.node(name), secrets).to_json())
         assert (settings.rule, [*settings.data_disks]) == (rule, ["/dev/sdb"])
+
+
+def test_the_installer_itself_starts_without_huge_pages(tmp_path: Path) -> None:
+    loaded = load(tmp_path, cluster(node("operatingSystem: {kernelArgs: [hugepages=16384, nosmt]}"), planes=1))
+    secrets = artifacts.secrets(tmp_path, loaded)
+    files = documents(loaded, loaded.node("x"), secrets, sha256="ab" * 32, boot=[Part("os.img", "cd" * 32, 1)])
+    assert b"\nargs=nosmt\n" in files["nodebake.grubenv"]
+    assert installer_settings(loaded, loaded.node("x"), secrets).kernel_args == "hugepages=16384 nosmt"
 
 
 @pytest.mark.parametrize(

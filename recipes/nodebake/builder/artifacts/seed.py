@@ -21,7 +21,7 @@ from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
 from nodebake.builder.util import filecopy, portable_yaml, quoting
 from nodebake.builder.util.atomic import atomic_write
-from nodebake.protocol import data_disks, netplan, os_image
+from nodebake.protocol import data_disks, kernel_memory, netplan, os_image
 from nodebake.protocol.installer_settings import DiskRule, Settings, needed_memory_mib
 from nodebake.protocol.manifest import FILE_NAME, Manifest, ManifestKind, Part
 from nodebake.protocol.media import ENCRYPTED_TARBALL, GRUB_VARIABLES, TARBALL
@@ -159,7 +159,8 @@ def documents(
     if boot:
         settings = installer_settings(cluster, node, secrets)
         fields["installer"] = settings.to_json()
-        files[GRUB_VARIABLES] = os_image.environment_block({"marker": settings.marker, "args": node.kernel_args})
+        arguments = kernel_memory.without_reservations(node.kernel_args)
+        files[GRUB_VARIABLES] = os_image.environment_block({"marker": settings.marker, "args": arguments})
     parts = [_part(name, data) for name, data in files.items()]
     manifest = Manifest(ManifestKind.SEED, secrets.cluster_id, fields, [*parts, *boot])
     return {**files, FILE_NAME: sign_manifest(secrets, manifest)}

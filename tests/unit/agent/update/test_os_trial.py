@@ -19,7 +19,7 @@ from nodebake.agent.host.system import CommandResult
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.status import collect
 from nodebake.agent.update import progress
-from nodebake.agent.update.machine import activation, new_machine, os_trial
+from nodebake.agent.update.machine import activation, new_machine, os_trial, prepare
 from nodebake.agent.update.machine.offers import Offer
 from nodebake.agent.update.machine.probe import HealthProblem
 from nodebake.protocol import os_image, paths
@@ -63,6 +63,7 @@ class Server:
         self.before_trial: Callable[[], object] = lambda: None
         self.steps_until_cut = -1
         self.boots: list[str] = []
+        write(root / "proc/meminfo", "MemTotal: 2097152 kB\n")
         write(root / "sys/class/watchdog/watchdog0/identity", "iTCO_wdt\n")
         write(root / "sys/class/watchdog/watchdog0/state", "active\n")
         write(root / "sys/class/watchdog/watchdog1/identity", "Software Watchdog\n")
@@ -233,6 +234,21 @@ def test_kernel_arguments_that_hang_end_in_the_old_slot(server: Server) -> None:
     report = server.follow(ASSIGNED, with_arguments(server)[0])
     assert "cannot start the operating system old with iommu=pt nosmt" in report.reason
     server.assert_runs("old", "old")
+
+
+def test_huge_pages_that_exceed_the_memory_are_refused_in_the_preparation(server: Server) -> None:
+    def fetch(kernel_args: str) -> None:
+        prepare.fetch_os(server.system, WITH_OS, SlotTarget(OsTarget("new", ()), kernel_args), [])
+
+    write(server.system.path(paths.NODE_JSON), '{"role": "worker"}')
+    fetch("hugepages=574")
+    with pytest.raises(UpdateError, match="leave 898 of the machine's 2048 MiB of memory, but the system needs 900"):
+        fetch("hugepages=575")
+    # The kernel skips the gigantic pages that do not fit, so a machine may run with these arguments.
+    write(server.system.path("/proc/cmdline"), "quiet nodebake.args hugepagesz=1G hugepages=8 nodebake.slot=a")
+    fetch("hugepagesz=1G hugepages=8")
+    with pytest.raises(UpdateError, match="leave 0 of"):
+        fetch("hugepages=16384")
 
 
 def test_a_damaged_slot_is_not_copied(server: Server) -> None:

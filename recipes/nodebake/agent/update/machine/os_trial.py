@@ -13,14 +13,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from nodebake.protocol import os_image, paths
+from nodebake.protocol import kernel_memory, os_image, paths
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.installer_settings import needed_memory_mib
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.update_round import SlotTarget
 
-from ...host import files, mirror, slots
+from ...host import files, identity, mirror, slots
 from ...host.slots import RunningOs
 from ...host.system import System, run
+from ...install import preflight
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +44,9 @@ def collect_local_files(system: System, target: SlotTarget) -> list[Part]:
     """Put the files that need no download at their download_path(), and return the other parts.
 
     If only the kernel arguments change, the bundle has no image, and the running slot is the source.
+    A slot that the machine's memory cannot start is refused.
     """
+    _check_memory(system, target)
     digests = target.files
     arguments = download_path(system, digests.pop(os_image.ARGUMENTS))
     files.write_atomic(arguments, os_image.arguments_file(target.kernel_args))
@@ -54,6 +58,24 @@ def collect_local_files(system: System, target: SlotTarget) -> list[Part]:
         for name, digest in digests.items():
             files.fsync(shutil.copyfile(esps[0] / "os" / current.slot / name, download_path(system, digest)))
     return []
+
+
+def _check_memory(system: System, target: SlotTarget) -> None:
+    current = slots.running(system)
+    if current is None or current.kernel_args == target.kernel_args:
+        return
+    total_mib = preflight.memory_mib(system)
+    usable_mib = kernel_memory.usable_mib(target.kernel_args, total_mib)
+    if usable_mib >= kernel_memory.usable_mib(current.kernel_args, total_mib) > 0:
+        return  # the machine already runs with as little memory
+    image_mib = sum(part.size for part in target.image.parts if part.name.endswith(os_image.IMAGE)) >> 20
+    needed_mib = needed_memory_mib(identity.identity(system).role) + image_mib
+    if usable_mib < needed_mib:
+        raise UpdateError(
+            f"cannot prepare the update: the kernel arguments leave {usable_mib} of the machine's {total_mib} MiB"
+            f" of memory, but the system needs {needed_mib} MiB",
+            "On the build host, reserve less in operatingSystem.kernelArgs, and run: doit update",
+        )
 
 
 def request(system: System, current: RunningOs, digests: Mapping[str, str], seconds: int) -> None:
