@@ -225,9 +225,14 @@ def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     shim = "/mnt/EFI/BOOT/BOOTX64.EFI"
     checksum = f"$(($(od -An -tu4 -j60 -N4 {shim}) + 88))"  # no signature covers this field
     site.worker.run(f"printf old | dd of={shim} bs=1 seek={checksum} conv=notrunc && umount /mnt")
+    settings = "cat /proc/sys/kernel/softlockup_panic /sys/module/printk/parameters/ignore_loglevel"
+    record = f"! {IN_TRIAL} || ({settings}; grep softdog /proc/modules) >/root/after-trial"  # before the second restart
+    site.write_drop_in("nodebake-activate.service", f"{TO_CONSOLE}ExecStopPost=-sh -c '{record}'\n")
     plan = site.start()
     assert "drained before their update: worker-1\n" in plan and "worker-1: reboots; operating system" in plan, plan
+    site.expect("A reset returns to the old system")
     site.expect(f"starting slot {new}")
+    site.expect("Kernel command line:")
     assert get(site.lab, "node", WORKER)["spec"]["unschedulable"]
     site.expect("replacing grub.cfg")
     site.expect("replacing BOOTX64.EFI")
@@ -235,6 +240,7 @@ def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     site.assert_ends("finished", new)
     assert site.has_tree() != had_tree
     site.worker.run("grep 'maxPods: 90' /etc/kubernetes/kubelet.yaml")
+    assert site.worker.read("/root/after-trial").split() == ["0", "N"]
 
 
 def test_machines_reboot_one_after_the_other(site: Site) -> None:

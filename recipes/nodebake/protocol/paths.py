@@ -158,6 +158,7 @@ ROLLOUT_SEQUENCE = "/var/lib/nodebake/rollout-sequence"  # the highest Rollout.s
 EFI_VARIABLES = "/sys/firmware/efi/efivars"
 LOADER_WARNING = "/var/lib/nodebake/loader-warning"  # why the last new system could not install its boot loaders
 ESP_MOUNT = "/run/nodebake-esp"
+TRIAL_ENDED = "/run/nodebake-trial-ended"  # in memory: the kernel's command line still names the trial
 REBOOT_PENDING = "/run/nodebake-reboot"  # in memory: exists from the request for a restart until that restart
 UPDATE_RUNTIME = "/run/nodebake-update"
 BEHIND = f"{UPDATE_RUNTIME}/behind"  # why this machine is out of service, and the remedy

@@ -21,7 +21,7 @@ from pathlib import Path
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.errors import UpdateError
 
-from . import files, mirror, secure_boot
+from . import files, mirror, secure_boot, trial_settings
 from .system import System, run
 
 log = logging.getLogger(__name__)
@@ -115,11 +115,24 @@ def extend_trial(system: System) -> None:
 
 
 def commit(system: System) -> None:
-    """Let GRUB start the running slot from now on, and stop the watchdog."""
+    """Let GRUB start the running slot from now on, and end the trial."""
     with mounted(system) as esps:
         _set_variables(esps, {"good": _kernel_options(system)["slot"]})
     if watchdog := _active_watchdog(system):
         watchdog.write_bytes(b"V")  # "Magic Close" in Linux's Documentation/watchdog/watchdog-api.rst
+    clean_up_after_trial(system)
+
+
+def clean_up_after_trial(system: System) -> None:
+    """Undo the settings of a trial whose watchdog has stopped. Further calls do nothing."""
+    if has_trial_settings(system) and not is_on_trial(system) and (current := running(system)):
+        trial_settings.undo(system, current.kernel_args)
+        system.path(paths.TRIAL_ENDED).touch()
+
+
+def has_trial_settings(system: System) -> bool:
+    """Return whether this start was a trial, and clean_up_after_trial() has not undone its settings."""
+    return "trial" in _kernel_options(system) and not system.exists(paths.TRIAL_ENDED)
 
 
 def update_loaders(system: System) -> bool:
@@ -195,7 +208,7 @@ def _kernel_options(system: System) -> dict[str, str]:
 
 def _active_watchdog(system: System) -> Path | None:
     """Return the device of the trial's watchdog while it runs. Opening a stopped watchdog would start it."""
-    if "trial" not in _kernel_options(system):
+    if not has_trial_settings(system):
         return None
     for folder in system.glob("/sys/class/watchdog/*"):
         if system.text(f"{folder}/identity") == "Software Watchdog\n" and system.text(f"{folder}/state") == "active\n":

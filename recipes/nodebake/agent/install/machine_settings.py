@@ -15,7 +15,7 @@ from nodebake.protocol import paths, restarts
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
-from ..host import files
+from ..host import files, slots, trial_settings
 from ..host.system import System, run
 from .artifact import Artifact, files_below, installed_files
 
@@ -29,9 +29,12 @@ def save_originals(system: System, artifact: Artifact) -> None:
         if system.path(path).is_file() or system.path(path).is_symlink():
             _copy_atomically(system.path(path), system.path(f"{paths.ORIGINAL_FILES}{path}"))
     originals = _original_sysctls(system)
+    current = slots.running(system)
     for name in _sysctl_names(artifact.node_files) - _sysctl_names(system) - originals.keys():
         with suppress(OSError):  # the parameter's module is not loaded yet
             originals[name] = _parameter(system, name).read_text()
+        if name == trial_settings.LOCKUP_SYSCTL and slots.has_trial_settings(system) and current:
+            originals[name] = trial_settings.usual_lockup_value(current.kernel_args)
     if originals:
         files.write_atomic(system.path(paths.ORIGINAL_SYSCTLS), json.dumps(originals))
 

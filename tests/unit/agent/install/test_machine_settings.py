@@ -64,6 +64,15 @@ def test_a_removed_sysctl_gets_its_earlier_value(
     assert machine.path(PARAMETER).read_text() == "60\n"
 
 
+def test_the_value_of_a_trial_is_not_restored_later(machine: Machine) -> None:
+    parameter = "/proc/sys/kernel/softlockup_panic"
+    machine.write(parameter, "1\n")
+    machine.write("/proc/cmdline", "nodebake.slot=b nodebake.trial=600 softlockup_panic=1\n")
+    machine.install(artifact(machine, MachineSettings(sysctls=(("kernel.softlockup_panic", "1"),))))
+    machine.install(artifact(machine))
+    assert machine.path(parameter).read_text() == "0"
+
+
 def test_a_missing_kernel_module_is_refused(machine: Machine) -> None:
     assert machine.install(artifact(machine, MachineSettings(kernel_modules=("nvme_tcp",)))) == 94
     machine.write("/lib/modules/6.12/modules.builtin", "kernel/drivers/nvme/host/nvme-tcp.ko\n")

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content.client import NotFoundError
-from nodebake.agent.host import files, identity, slots
+from nodebake.agent.host import files, identity, slots, trial_settings
 from nodebake.agent.host.system import CommandResult
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.status import collect
@@ -115,6 +115,7 @@ class Server:
         write(self.system.path("/dev/watchdog1"), "1" if "trial" in options else "V")
         self._show_watchdog()
         self.system.path(paths.REBOOT_PENDING).unlink(missing_ok=True)
+        self.system.path(paths.TRIAL_ENDED).unlink(missing_ok=True)
 
     def _show_watchdog(self) -> None:
         state = "inactive" if self.system.text("/dev/watchdog1") == "V" else "active"
@@ -150,6 +151,7 @@ def server(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> Server:
     server = Server(worker)
     monkeypatch.setattr(files, "fsync", server.step)
     monkeypatch.setattr(slots, "run", server.step)
+    monkeypatch.setattr(trial_settings, "run", server.step)
     monkeypatch.setattr(os_trial, "run", Mock(side_effect=Restart))
     monkeypatch.setattr(os_trial, "time", worker.clock)
     return server
