@@ -220,7 +220,8 @@ def test_an_update_ends_healthy_after_power_cuts(site: Site) -> None:
 
 def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     had_tree = site.has_tree()
-    _, new = site.bring_other_image("kubelet: {maxPods: 90}")
+    interface = site.worker.run("ls -d /sys/class/net/en*").stdout.split()[0]
+    _, new = site.bring_other_image("kubelet: {maxPods: 90}", "operatingSystem: {kernelArgs: [net.ifnames=0]}")
     site.worker.run(f"mount {ESP} /mnt && echo '# outdated' >>/mnt/EFI/debian/grub.cfg")
     shim = "/mnt/EFI/BOOT/BOOTX64.EFI"
     checksum = f"$(($(od -An -tu4 -j60 -N4 {shim}) + 88))"  # no signature covers this field
@@ -240,6 +241,7 @@ def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     site.assert_ends("finished", new)
     assert site.has_tree() != had_tree
     site.worker.run("grep 'maxPods: 90' /etc/kubernetes/kubelet.yaml")
+    site.worker.run(f"grep net.ifnames=0 /proc/cmdline && test -e {interface}")
     assert site.worker.read("/root/after-trial").split() == ["0", "N"]
 
 

@@ -12,8 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.protocol.interfaces import Interface
+
 _DISKS = "var/lib/nodebake/chosen-disks.json"
 _DROP_IN = "etc/systemd/network/10-netplan-{}.network.d/nodebake-choice.conf"
+# udev uses the first file that matches. This one follows netplan's and the operator's, and replaces 99-default.link.
+_LINK = "etc/systemd/network/98-nodebake-{}.link"
+_KEEP_NAME = "[Match]\n{}\n[Link]\nName={}\nAlternativeNamesPolicy=database onboard slot path mac\n"
 _RESET_MATCH = "[Match]\nName=\nDriver=\nPermanentMACAddress=\n"
 # netplan would wait for the expected interface at each start, or for no interface at all.
 _WAIT_FOR_ANY = {
@@ -60,6 +65,15 @@ class Choices(NamedTuple):
         if self.disks or self.system_disks:
             texts[_DISKS] = json.dumps({"disks": self.disks, "system_disks": self.system_disks}, indent=1)
         return {path: text.encode() for path, text in texts.items()}
+
+    def name_files(self, present: Sequence[Interface]) -> dict[str, str]:
+        """Return path -> systemd.link(5) file, with which an interface that is chosen by name keeps that name."""
+        return {
+            _LINK.format(identifier): _KEEP_NAME.format(interface.selector, interface.name)
+            for identifier, selector in self.interfaces.items()
+            for interface in present
+            if interface.mac and selector == f"Name={interface.name}"
+        }
 
     def describe(self) -> list[str]:
         """Return one line for each choice."""

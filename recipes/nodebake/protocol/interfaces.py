@@ -78,6 +78,7 @@ def default_choice(network: Mapping[str, Any], interfaces: Sequence[Interface]) 
         item for item in interfaces if item.has_link and not item.is_usb and not any(map(item.matches, matches))
     ]
     # By name, as `interface` would, so that the machine keeps its network with a replaced adapter or mainboard.
+    # Choices.name_files() keeps another kernel from changing that name.
     return {AUTOMATIC_CARD: f"Name={suitable[0].name}"} if AUTOMATIC_CARD in ethernets and len(suitable) == 1 else {}
 
 

@@ -22,7 +22,8 @@ from nodebake.agent.update import progress
 from nodebake.agent.update.machine import activation, new_machine, os_trial, prepare
 from nodebake.agent.update.machine.offers import Offer
 from nodebake.agent.update.machine.probe import HealthProblem
-from nodebake.protocol import os_image, paths
+from nodebake.protocol import interfaces, os_image, paths
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
@@ -251,6 +252,17 @@ def test_huge_pages_that_exceed_the_memory_are_refused_in_the_preparation(server
     fetch("hugepagesz=1G hugepages=8")
     with pytest.raises(UpdateError, match="leave 0 of"):
         fetch("hugepages=16384")
+
+
+def test_the_default_interface_keeps_its_name_in_a_trial(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    for path, content in Choices({"auto": "Name=eno1"}).files().items():
+        write(server.system.path(path), content.decode())
+    unused = interfaces.Interface("eno2", "52:54:00:00:00:09", False)
+    for mac in ("52:54:00:00:00:01", "52:54:00:00:00:02"):  # the adapter is replaced between two updates
+        monkeypatch.setattr(interfaces, "scan", Mock(return_value=[interfaces.Interface("eno1", mac, True), unused]))
+        os_trial.request(server.system, slots.RunningOs("old", "a"), {}, 60)
+        [link] = server.system.root.glob("etc/systemd/network/*.link")
+        assert link.read_text().startswith(f"[Match]\nPermanentMACAddress={mac}\n[Link]\nName=eno1\n")
 
 
 def test_a_damaged_slot_is_not_copied(server: Server) -> None:

@@ -13,7 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from nodebake.protocol import kernel_memory, os_image, paths
+from nodebake.protocol import interfaces, kernel_memory, os_image, paths
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.installer_settings import needed_memory_mib
 from nodebake.protocol.manifest import Part
@@ -93,7 +94,17 @@ def request(system: System, current: RunningOs, digests: Mapping[str, str], seco
                 f"cannot write {damaged[0]} into slot {current.other_slot}: the disk returns different data",
                 "Check that machine's disk: sudo dmesg",
             )
+    _keep_interface_names(system)
     slots.request_trial(system, current, seconds)
+
+
+def _keep_interface_names(system: System) -> None:
+    """Tie the default interface's name to the present adapter, which the other slot may name differently."""
+    try:
+        for path, text in Choices.read(system.root).name_files(interfaces.scan(system.root, bring_up=False)).items():
+            files.write_atomic(system.path(path), text, mode=0o644)
+    except OSError as error:  # few kernels rename an interface, and a trial without a network ends in the old slot
+        log.warning("cannot keep the name of the default interface: %s", error)
 
 
 def restart(system: System) -> NoReturn:
