@@ -139,6 +139,12 @@ modes:
   etc/ssh/sshd_config: 0600
   etc/sudoers: 0440
 folders: [home, mnt, opt, srv, usr/local, var/lib/kubernetes-libexec, var/log/journal]
+# Debian would also enable these units:
+#   cloud-init-hotplugd, dpkg-db-backup, e2scrub*, *xfs_scrub*: no cloud, no dpkg, no root on LVM, and no xfs_scrub
+#   mdcheck_*, mdmonitor-oneshot, smartmontools: the monitors report by mail, and the mirror is not scrubbed
+#   nfs-blkmap, nfs-client, open-iscsi, rpcbind: the kubelet attaches volumes, and mount.nfs starts rpcbind on demand
+#   sshd-keygen: cloud-init writes the host keys
+#   systemd-time-wait-sync: a site may have no time server
 enabled:
   - apparmor.service
   - cloud-config.service
@@ -153,6 +159,7 @@ enabled:
   - remote-fs.target
   - ssh.service
   - systemd-networkd.service
+  - systemd-pstore.service
   - systemd-resolved.service
   - systemd-timesyncd.service
   - update-ca-certificates.service

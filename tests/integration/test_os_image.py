@@ -39,6 +39,7 @@ MODULES = """ahci nvme megaraid_sas mpt3sas mpi3mr smartpqi qla2xxx usb-storage 
 FILES = """usr/sbin/sshd usr/sbin/apparmor_parser usr/sbin/mount.nfs usr/sbin/iscsiadm usr/sbin/mkfs.xfs
     usr/lib/firmware/intel/ice/ddp/ice.pkg usr/lib/firmware/bnx2x usr/lib/firmware/tigon/tg3.bin
     etc/apparmor.d/unix-chkpwd etc/apparmor.d/abstractions/base usr/sbin/mdadm
+    etc/lvm/lvm.conf etc/systemd/system/sysinit.target.wants/systemd-pstore.service
     usr/bin/lspci usr/sbin/dmidecode usr/sbin/smartctl usr/bin/tcpdump usr/bin/dig usr/bin/curl usr/bin/vi"""
 
 

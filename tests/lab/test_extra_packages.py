@@ -97,6 +97,7 @@ def check_machine(machine: Server) -> None:
         f"systemctl is-enabled {IGNORED} | grep -x disabled",
         "grep -F '/usr/sbin/haveged (enforce)' /sys/kernel/security/apparmor/profiles",
         "set -ex; vim --version; sar -V; iptables -S; lldpcli show chassis; vgs; nvme list; tree --version",
+        "lvmconfig activation/auto_activation_volume_list | grep -F '=[]'",
         "ip link add type vcan && test -d /sys/module/drm && ! modinfo i915",
         "grep E /sys/module/vgem/taint",  # the unsigned module is loaded
     ]

@@ -241,6 +241,7 @@ def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     site.assert_ends("finished", new)
     assert site.has_tree() != had_tree
     site.worker.run("grep 'maxPods: 90' /etc/kubernetes/kubelet.yaml")
+    site.worker.run("systemctl is-enabled systemd-pstore && grep auto_activation /etc/lvm/lvm.conf")
     site.worker.run(f"grep net.ifnames=0 /proc/cmdline && test -e {interface}")
     assert site.worker.read("/root/after-trial").split() == ["0", "N"]
 

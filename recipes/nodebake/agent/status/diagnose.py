@@ -94,6 +94,8 @@ LOGS = (
     "var/log/cloud-init-output.log",
     "var/log/dpkg.log",
     "var/log/apt/*.log",
+    "var/lib/systemd/pstore/*/dmesg.txt",  # the kernel's last messages before a crash, from ACPI's ERST
+    "var/lib/systemd/pstore/*/*/dmesg.txt",  # the same from UEFI variables
     "var/log/pods/kube-system_*/*/*.log",
 )
 # The archive has only the names and sizes of these files, because their contents may be secret.

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.artifacts.operating_system import tree
+from nodebake.builder.artifacts.operating_system import image, tree
 from nodebake.builder.artifacts.operating_system.extras import ExtraPackage
 from tests.support import debs
 from tests.support.cluster_files import cluster, errors, load
@@ -60,6 +60,13 @@ def test_links_are_followed_only_within_the_image(tmp_path: Path, path: str) -> 
     with pytest.raises(tree.UnusablePackage, match="cannot hold"):
         tree.add_package(debs.build(tmp_path / "second.deb", {path: ""}), root)
     assert not (tmp_path / "file").exists()
+
+
+def test_lvm_activates_only_listed_volume_groups(tmp_path: Path) -> None:
+    [warning] = ExtraPackage(debs.build(tmp_path / "lvm2.deb", {})).warnings()
+    assert warning.name == "lvm-activation"
+    files = {file.path: file.data or b"" for file in image._own_files()}
+    assert b"auto_activation_volume_list = []" in files["/etc/lvm/lvm.conf"]
 
 
 def test_a_path_that_apt_ignores_is_refused(tmp_path: Path) -> None:

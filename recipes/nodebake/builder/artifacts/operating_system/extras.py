@@ -65,6 +65,13 @@ class ExtraPackage:
 
     def warnings(self) -> Iterator[BakeWarning]:
         yield from self.setup_warning(self.enabled_units(), *self._skipped_steps(), *self._limits())
+        if self._name == "lvm2":
+            text = (
+                "machines activate no volume group at boot, because it may belong to a tenant. For your own groups, "
+                'add `activation { auto_activation_volume_list = ["NAME"] }` to /etc/lvm/lvmlocal.conf '
+                "in operatingSystem.files"
+            )
+            yield BakeWarning("lvm-activation", text)
         if names := list(map(modules.name_of, filter(modules.FILE.search, self._files))):
             text = (
                 f"with Secure Boot and factory keys, the kernel rejects the modules of {self._name}: "
