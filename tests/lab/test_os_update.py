@@ -230,6 +230,7 @@ def test_one_update_brings_image_boot_loader_and_settings(site: Site) -> None:
     record = f"! {IN_TRIAL} || ({settings}; grep softdog /proc/modules) >/root/after-trial"  # before the second restart
     site.write_drop_in("nodebake-activate.service", f"{TO_CONSOLE}ExecStopPost=-sh -c '{record}'\n")
     plan = site.start()
+    assert "extra packages: amd64/tree" in plan, plan
     assert "drained before their update: worker-1\n" in plan and "worker-1: reboots; operating system" in plan, plan
     site.expect("A reset returns to the old system")
     site.expect(f"starting slot {new}")

@@ -28,6 +28,7 @@ class Topic(StrEnum):
     PROGRAMS = "programs"
     IMAGES = "container images"
     CHARTS = "Helm charts"
+    EXTRA_PACKAGES = "extra packages"  # only in changes: those of PACKAGES that are REQUESTED
     PACKAGES = "Debian packages"
 
 
@@ -36,6 +37,7 @@ REVOKED = "revoked"
 FIXED = "fixed settings"  # the topic with key of the cluster file, with dots -> value
 DENIED = ", denied"  # follows the role in a value of MACHINES
 LOGINS = "logins"  # the topic with each of login_ids() -> name of the account
+REQUESTED = "requested packages"  # the topic with each Debian package in extraPackages -> ""
 NODEBAKE = "version of Nodebake"  # the topic with "nodebake" -> version. Older releases read it, so never rename it
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator
 _SECRETS = (Topic.CREDENTIALS, Topic.KEYS)
@@ -66,6 +68,9 @@ class Change(NamedTuple):
 def between(before: Facts, after: Facts) -> list[Change]:
     """Return the differences in the topics that are shown, in the order of Topic."""
     names: dict[tuple[Topic, Verb, str, str], list[str]] = {}
+    requested = {*before.get(REQUESTED, ()), *after.get(REQUESTED, ())}
+    before = _separate_packages(before, requested)
+    after = _separate_packages(after, requested)
     for topic in Topic:
         old = before.get(topic, {})
         new = after.get(topic, {})
@@ -74,6 +79,14 @@ def between(before: Facts, after: Facts) -> list[Change]:
             if old.get(name) != new.get(name):
                 names.setdefault((topic, *_difference(topic, old.get(name), new.get(name))), []).append(name)
     return [Change(*difference, changed) for difference, changed in names.items()]
+
+
+def _separate_packages(facts: Facts, requested: set[str]) -> Facts:
+    """Give the requested packages their own topic, so that their dependencies cannot hide them."""
+    topics: dict[str, dict[str, str]] = {Topic.EXTRA_PACKAGES: {}, Topic.PACKAGES: {}}
+    for name, version in facts.get(Topic.PACKAGES, {}).items():
+        topics[Topic.EXTRA_PACKAGES if name.partition("/")[2] in requested else Topic.PACKAGES][name] = version
+    return {**facts, **topics}
 
 
 def _difference(topic: Topic, old: str | None, new: str | None) -> tuple[Verb, str, str]:

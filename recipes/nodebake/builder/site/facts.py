@@ -25,7 +25,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.debian.versions import debian_versions
-from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, Facts, Topic, login_ids
+from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, REQUESTED, Facts, Topic, login_ids
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 # Topics that are not shown
@@ -70,6 +70,7 @@ def built(build: Build) -> Facts:
         _SHARED_FILES: _shared_files(build),
         iso_renewal.TOPIC: iso_renewal.digests(build),
         Topic.PACKAGES: debian_versions(build.host.choices),
+        REQUESTED: dict.fromkeys(build.cluster.extra_packages, ""),
         Topic.PROGRAMS: dict(nodebake),
         NODEBAKE: nodebake,
     }

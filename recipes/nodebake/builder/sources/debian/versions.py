@@ -128,5 +128,9 @@ def require_one_version(keys: Iterable[str], locked: Mapping[str, Any], choices:
 
 def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[str]:
     for name in sorted({*old, *new}):
-        if old.get(name) != new.get(name):
-            yield f"{name} {old.get(name, 'not needed')} -> {new.get(name, 'not needed')}"
+        if name not in old:
+            yield f"{name} {new[name]} (added)"
+        elif name not in new:
+            yield f"{name} {old[name]} (removed)"
+        elif old[name] != new[name]:
+            yield f"{name} {old[name]} -> {new[name]}"

@@ -1,0 +1,24 @@
+"""The description of changed packages."""
+
+from __future__ import annotations
+
+from nodebake.builder.sources.debian import versions
+from nodebake.protocol.facts import REQUESTED, Facts, Topic, between, describe
+
+
+def test_dependencies_do_not_hide_the_requested_packages() -> None:
+    old: Facts = {Topic.PACKAGES: {"amd64/tree": "2"}}  # as Nodebake 0.2 records an extra package
+    dependencies = {f"amd64/lib{number}": f"1.{number}" for number in range(20)}
+    new: Facts = {
+        Topic.PACKAGES: {**dependencies, "amd64/snmpd": "5.9", "amd64/tree": "2"},
+        REQUESTED: {"snmpd": "", "tree": ""},
+    }
+    requested, others = describe(between(old, new))
+    assert requested == "added extra packages: amd64/snmpd (5.9)"
+    assert others.startswith("added Debian packages: amd64/lib0") and others.endswith("and more")
+    assert describe(between(new, old))[0] == "removed extra packages: amd64/snmpd (5.9)"
+
+
+def test_the_build_says_which_packages_come_and_go() -> None:
+    lines = versions._differences({"a": "1", "b": "1", "c": "1"}, {"b": "1", "c": "2", "d": "5.9"})
+    assert list(lines) == ["a 1 (removed)", "c 1 -> 2", "d 5.9 (added)"]
