@@ -92,7 +92,7 @@ def shut_down_and_start(operator: Operator) -> None:
 
     def start_etcd_last() -> None:
         power_on(lab, "worker-1", "control-1")
-        wait_for_row(lab, "control-1 control-plane not healthy unknown - etcd-1 etcd no report")
+        wait_for_row(lab, "control-1 control-plane not healthy unknown -", "etcd-1 etcd no report")
         power_on(lab, "etcd-1")
 
     by_hand = {
@@ -101,7 +101,7 @@ def shut_down_and_start(operator: Operator) -> None:
         6: start_etcd_last,
     }
     operator.follow("shut-down-and-start-the-site", by_hand=by_hand)
-    wait_for_row(lab, "etcd-1 etcd healthy - - worker-1 worker healthy Ready v1")
+    wait_for_row(lab, "etcd-1 etcd healthy - -", "worker-1 worker healthy Ready v1")
     wait_for_pod_with_dns(lab)
 
 
@@ -162,12 +162,12 @@ def wait_for_pod_with_dns(lab: Lab) -> str:
     return lab.wait(working_pod, 120, "the pod has DNS")
 
 
-def wait_for_row(lab: Lab, text: str) -> None:
+def wait_for_row(lab: Lab, *texts: str) -> None:
     """Wait until `nodebake status --cluster` prints these words. Assert that each output fits 80 columns."""
 
     def is_shown() -> bool:
         output = lab.machine("control-1").run("sleep 2; nodebake status --cluster", check=False).stdout
         assert all(len(line) <= 80 for line in output.splitlines()), output
-        return text in " ".join(output.split())
+        return all(text in " ".join(output.split()) for text in texts)
 
-    lab.wait(is_shown, 150, f"the status of the cluster has: {text}")
+    lab.wait(is_shown, 150, f"the status of the cluster has: {texts}")

@@ -19,6 +19,7 @@ import pytest
 from nodebake.builder.sources.components import load_components
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.target import Position
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.conftest import Project
 from tests.lab import checks, previous_release, workload
@@ -27,6 +28,7 @@ from tests.lab.ledger import Ledger
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_on, wait_settled
 from tests.lab.updates import (
+    BUNDLE,
     WHOLE,
     assert_refused,
     build,
@@ -58,7 +60,17 @@ def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
     bake_previous_release(bake)
     with switched_on(bake, "lifecycle") as lab:
         site = Site(lab, bake("lifecycle"), Ledger(lab))
-        for stage in (install, update, refuse_a_fork, fail_an_update, replace_a_disk, restore_a_backup, cut_the_power):
+        for stage in (
+            install,
+            update,
+            roll_back,
+            update_again,
+            refuse_a_fork,
+            fail_an_update,
+            replace_a_disk,
+            restore_a_backup,
+            cut_the_power,
+        ):
             started = time.monotonic()
             stage(site)
             wait_healthy(lab)
@@ -105,6 +117,33 @@ def update(site: Site) -> None:
     assert set(old_releases.values()).isdisjoint(releases(lab).values())
     lab.wait(lambda: max_pods(lab) == {"90"}, 60, "every Node reports the new setting")
     assert web_containers(lab) == containers
+
+
+def roll_back(site: Site) -> None:
+    """Return to the previous release, which has not kept its objects. Its coordinator has to end the rollback."""
+    lab = site.lab
+    containers = web_containers(lab)
+
+    result = lab.machine("control-1").run("nodebake update rollback --yes --canary=10", check=False, timeout=WHOLE)
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "only machines" in result.stdout, result.stdout
+    assert agent_versions(lab) == {previous_release.VERSION}, result.stdout
+    lab.wait(lambda: max_pods(lab) == {str(lab.cluster.max_pods)}, 60, "every Node reports the old setting")
+    assert web_containers(lab) == containers
+
+
+def update_again(site: Site) -> None:
+    """The previous release takes the same bundle. The new agents must not follow the rollback that they find."""
+    lab = site.lab
+    plane = lab.machine("control-1")
+
+    result = plane.run(f"nodebake update {BUNDLE} --yes --canary=10", check=False, timeout=WHOLE)
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert releases(lab) == built_releases(lab), result.stdout
+    lab.wait(lambda: max_pods(lab) == {"90"}, 60, "every Node reports the new setting")
+    lab.wait(lambda: positions(lab) == {Position.AT_TARGET}, 120, "all machines are at the target")
 
 
 def refuse_a_fork(site: Site) -> None:
@@ -175,6 +214,7 @@ def replace_a_disk(site: Site) -> None:
     plane.wait(partial(plane.run, "nodebake status >&2"), BOOT, "the machine is healthy")
 
     assert "this machine is behind" in plane.run("journalctl -u nodebake-update").stdout
+    assert agent_versions(lab) == {NODEBAKE_VERSION}
     lab.wait(lambda: len(voting_members(lab)) == 3, 60, "three members of etcd vote")
     assert len(voting_members(lab) - old_members) == 1
 
@@ -243,6 +283,11 @@ def activated_machines(output: str) -> list[str]:
 def agent_versions(lab: Lab) -> set[str]:
     outputs = [machine.run("nodebake --version").stdout for machine in lab.machines.values()]
     return {output.split()[1].removesuffix(",") for output in outputs}
+
+
+def positions(lab: Lab) -> set[str]:
+    output = lab.machine("control-1").run("nodebake status --cluster --json").stdout
+    return {machine["position"] for machine in json.loads(output)["machines"]}
 
 
 def max_pods(lab: Lab) -> set[str]:

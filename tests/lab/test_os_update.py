@@ -33,6 +33,7 @@ UNITS = "/etc/systemd/system"
 TO_CONSOLE = "[Service]\nStandardOutput=kmsg\nSyslogLevel=crit\nSyslogLevelPrefix=no\n"
 IN_TRIAL = "grep -q nodebake.trial /proc/cmdline"
 ESP = "/dev/vda1"
+FINAL_STATES = {"finished": "finished", "finished rolling back": "rolled-back"}  # by message
 UPDATE = steps("update-the-operating-system")[2].commands.strip().replace("FILE", updates.BUNDLE)
 
 
@@ -87,8 +88,8 @@ class Site:
         wait(lambda: not updates.progress(self.plane)["running"], SECONDS, "the rollout ends", 4)
         progress = updates.progress(self.plane)
         assert message in progress["message"], progress
-        assert progress["state"] == ("finished" if message == "finished" else "paused")
-        if message != "finished":
+        assert progress["state"] == FINAL_STATES.get(message, "paused")
+        if message not in FINAL_STATES:
             self.expect("the update: failed")  # later waits skip this line
         status: dict[str, Any] = wait(
             lambda: json.loads(self.worker.run("nodebake status --json").stdout), SECONDS, "the worker is healthy", 10
@@ -258,3 +259,20 @@ def test_machines_reboot_one_after_the_other(site: Site) -> None:
     site.expect("restarting this machine")
     site.assert_ends("finished", slot)
     assert site.worker.console.count("starting slot") == boots + 1
+
+
+def test_a_rollback_returns_to_the_other_slot(site: Site) -> None:
+    progress = updates.progress(site.plane)
+    if progress["state"] != "finished" or progress["reboot"]:  # no earlier test has left an update to undo
+        _, new = site.bring_other_image()
+        site.start()
+        site.expect("this machine now boots the operating system")
+        site.assert_ends("finished", new)
+    had_tree = site.has_tree()
+    _, old = site.slots()
+    plan = site.start("nodebake update rollback")
+    assert "worker-1: reboots; operating system" in plan, plan
+    site.expect("restarting this machine")
+    site.expect(f"starting slot {old}")
+    site.assert_ends("finished rolling back", old)
+    assert site.has_tree() != had_tree

@@ -165,11 +165,15 @@ def check_that_the_new_key_encrypts_all_secrets(rotation: Rotation) -> None:
 
 
 def check_that_the_old_keys_cannot_come_back(rotation: Rotation) -> None:
+    """Neither the same bundle nor a rollback repeats or undoes a round."""
     plane = rotation.lab.machine("control-1")
-    updates.assert_refused(plane, "rollback", "already signs with the new keys")
     output = plane.run(f"nodebake update {updates.BUNDLE} --yes", timeout=BOOT).stdout
     [unchanged] = re.findall("unchanged: (.*)", output)
     assert set(unchanged.split(", ")) == set(rotation.lab.machines) and "round" not in output, output
+    for argument in ("rollback", updates.BUNDLE):
+        plane.run(f"nodebake update {argument} --yes --canary=10", timeout=updates.WHOLE)
+        check_that_nothing_trusts_the_old_cas(rotation)
+        check_that_only_new_tokens_are_accepted(rotation)
 
 
 def use_the_first_iso(rotation: Rotation) -> None:

@@ -110,7 +110,7 @@ def refuse_bundles_that_do_not_fit(operator: Operator) -> None:
         files = (f"/etc/nodebake/{file}.json", paths.INSTALLED)
         machine.run("sed", "-i.true", f"s/{edit}/; s/^[0-9a-f]*$/other/", *files)
         updates.assert_refused(lab.machine("control-1"), f"{updates.BUNDLE} --yes", reason)
-        for path in files:
+        for path in reversed(files):  # otherwise the finished rollout could reinstall the machine
             machine.run("mv", f"{path}.true", path)
 
 

@@ -105,8 +105,7 @@ def change_a_setting(operator: Operator) -> None:
     assert re.search("restarts kubelet$", output, re.MULTILINE), output
     checks.wait_max_pods(lab, machine.name, 80)
 
-    machine.run("nodebake update rollback")
-    wait_message(machine, "finished rolling back")
+    machine.run("nodebake update rollback --yes", timeout=WHOLE)
     checks.wait_max_pods(lab, machine.name, lab.cluster.max_pods)
     assert restarted_since(lab, daemons) == {(machine.name, "kubelet")}
 
@@ -126,8 +125,7 @@ def update_and_roll_back(operator: Operator) -> None:
     checks.wait_max_pods(lab, machine.name, 90)
     run_image(lab, "lab.local/new:1", machine.name)
 
-    machine.run("nodebake update rollback")
-    wait_message(machine, "finished rolling back")
+    machine.run("nodebake update rollback --yes", timeout=WHOLE)
     assert releases(lab) == before
 
 

@@ -65,7 +65,7 @@ def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake
         assert api_versions(lab) == (NEW_MINOR, NEW_MINOR)
         assert cordoned_nodes(lab) == {"control-1"}, "the update must remove only its own cordon"
         lab.kubectl("uncordon", "control-1")
-        updates.assert_refused(plane, "rollback", "a new minor version has stored data")
+        updates.assert_refused(plane, "rollback --yes", "has already stored data")
         checks.check_cluster(lab)
 
 
