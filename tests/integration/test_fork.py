@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import subprocess
 import sys
@@ -212,7 +213,8 @@ def test_revocations_outlast_old_files_together_with_an_old_backup(site: Site) -
     plane = site.plane
     site.first.write(plane.machine)
     status = plane.machine.path(paths.CONTROLLER_STATUS)
-    eventually(lambda: "outdated build" in status.read_text(), "the controller has the old files")
+    digest = hashlib.sha256(plane.machine.path(paths.INVENTORY).read_bytes()).hexdigest()
+    eventually(lambda: json.loads(status.read_text())["artifact"] == digest, "the controller has the old files")
     assert run(plane.machine, "cluster_head.ask_etcd(System())[0].delete('/nodebake/generation')") == ""
     plane.remove(RECORD)
     plane.applied(1)

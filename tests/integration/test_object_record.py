@@ -45,7 +45,7 @@ from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import IMAGES, on_loopback
 from tests.support.plane import OBJECT_RECORD, Stand, begun, is_ready
-from tests.support.removals import carry_out, confirmed, plan_for, status_warnings, store
+from tests.support.removals import INSTALLATION, carry_out, confirmed, plan_for, status_warnings, store
 
 pytestmark = pytest.mark.built
 CORE = "/api/v1/namespaces/default"
@@ -82,10 +82,10 @@ def run_controller(plane: Stand, generation: int, *objects: Json) -> str:
 def apply(plane: Stand, generation: int, *objects: Json) -> None:
     """Apply only the operator's objects, and delete none."""
     desired = read_artifact(plane.artifact(generation, with_objects(plane, *objects)))
-    client = RecordedApply(plane.control_plane, desired)
+    client = RecordedApply(plane.control_plane, desired, INSTALLATION)
     for title in desired.digests:
         client.apply(title)
-    client.save()
+    client.save(is_complete=True)
 
 
 def plan(plane: Stand, *objects: Json) -> RemovalPlan:

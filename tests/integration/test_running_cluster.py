@@ -39,7 +39,7 @@ from tests.support import samples
 from tests.support.content import client, serving
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
-from tests.support.removals import carry_out, plan_for
+from tests.support.removals import INSTALLATION, carry_out, plan_for
 
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 
@@ -176,11 +176,11 @@ def apply_policy_addon(plane: Stand, generation: int, cluster: Cluster) -> None:
     """Apply and prune as an update does, but only objects with "polic" in their names."""
     artifact = plane.artifact(generation, cluster)
     desired = read_artifact(artifact)
-    client = RecordedApply(plane.control_plane, desired)
+    client = RecordedApply(plane.control_plane, desired, INSTALLATION)
     for title, item in desired.objects.items():
         if "polic" in item["metadata"]["name"]:
             client.apply(title)
-    client.save()
+    client.save(is_complete=True)
     carry_out(plane, plan_for(plane, artifact))
 
 

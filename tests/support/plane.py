@@ -47,6 +47,7 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.render import overlays
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support.layout import IMAGES, Layout, Running
 
@@ -93,7 +94,10 @@ def address(text: str) -> x509.IPAddress:
 
 
 def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int) -> Path:
-    """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake."""
+    """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake.
+
+    The folder also gets the target of a cluster that is installed with this generation.
+    """
     payload = NOT_BUILT
     packages = {chart: Package(sha256_of(chart.file), chart.file) for chart in cluster.helm_charts if chart.file}
     files = nodes.own_files(
@@ -105,6 +109,7 @@ def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, gen
             path = folder / file.path.removeprefix("/etc/nodebake/")
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(file.source.read_bytes() if file.source else file.data or b"")
+    (folder / "target.json").write_text(ClusterTarget.first(Build(Generation(generation))).to_json())
     return folder
 
 
@@ -161,7 +166,7 @@ class Stand:
         _, *words = self.machine.command("nodebake-controller.service")
         command = [sys.executable, "-BI", str(overlays.AGENT), *words]  # with this environment's package cryptography
         command += [f"--authority-key={self.authority.key}", f"--runtime={runtime}", f"--artifact={artifact}"]
-        command += [f"--node={node}", "--retire-after=1", *more]
+        command += [f"--target={artifact}/target.json", f"--node={node}", "--retire-after=1", *more]
         with log.open("wb") as out:
             process = subprocess.Popen(command, stdout=out, stderr=subprocess.STDOUT, env={**os.environ, **environment})
         running = Running(process, log)

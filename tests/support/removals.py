@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+import shutil
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
+from nodebake.agent.controller.deployment import Plan
 from nodebake.agent.controller.inventory import read_artifact
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import removals, transitions
+from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
+from nodebake.protocol.target import Build, ClusterTarget
 from tests.support.plane import Stand
+
+INSTALLATION = Plan(ClusterTarget.first(Build(Generation(1))), is_running=True)
 
 
 def plan_for(stand: Stand, artifact: Path) -> RemovalPlan:
@@ -30,12 +36,25 @@ def confirmed(plan: RemovalPlan) -> Rollout:
     return transitions.confirm(started, plan.announced, plan.revision)
 
 
+def confirm_target(
+    stand: Stand, folder: Path, target: ClusterTarget, plan: RemovalPlan | None = None, kept: Path | None = None
+) -> Rollout:
+    """Start the rollout of a target for the controller that runs with `folder`. `kept` has the target's files."""
+    started = confirmed(plan or RemovalPlan(stand.admin))
+    rollout = store(stand, replace(started, target=target, is_rollback=target.is_rollback))
+    if kept:
+        shutil.rmtree(folder / "target-objects", ignore_errors=True)
+        shutil.copytree(kept, folder / "target-objects", ignore=shutil.ignore_patterns("*-tokens.yaml"))
+    (folder / "target.json").write_text(target.to_json())
+    return rollout
+
+
 def store(stand: Stand, rollout: Rollout, *triggers: Trigger) -> Rollout:
     """Store and return the rollout after these transitions."""
     for trigger in triggers:
         rollout = transitions.move(rollout, trigger, "")
     stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
-    data = {"rollout": json.dumps(asdict(rollout))}
+    data = {"rollout": json.dumps(rollout.document())}
     stand.control_plane.call("POST", CONFIG_MAPS, {"metadata": {"name": CONFIG_MAP}, "data": data})
     return rollout
 

@@ -12,6 +12,7 @@ from .rollout import Rollout, RolloutState
 
 RELEASE = "Helm release "  # begins a title, and is followed by NAMESPACE/NAME
 MEMBER = "etcd member "  # begins a title, and is followed by an IP address
+RECREATED = "recreated "  # precedes the title of an object that a rollback deletes, to restore an immutable field
 # These begin the titles of RBAC bindings. Their removal is a revocation, which no failed object may delay.
 BINDINGS = ("RoleBinding.rbac.authorization.k8s.io ", "ClusterRoleBinding.rbac.authorization.k8s.io ")
 MAX_REMOVALS = 1000  # in one update, because the rollout has to fit into a ConfigMap
@@ -24,15 +25,20 @@ def allowed(rollout: Rollout | None, revision: int, pending: Mapping[str, str]) 
     Args:
         rollout: The stored rollout.
         revision: etcd's current revision. It reveals a restore, even if all machines have lost their disks.
-        pending: Title -> UID of what the cluster has, although its newest generation does not.
+        pending: Title -> UID of what the cluster has, although its target does not.
     """
     if rollout is None or rollout.state not in (RolloutState.VERIFYING, RolloutState.COMMITTING):
         return []
-    if revision >= rollout.consent_revision + RESTORE_STEP:
+    if is_restored(rollout, revision):
         return []
     is_last_step = rollout.state == RolloutState.COMMITTING and rollout.round >= len(rollout.rounds)
     confirmed = [title for title, uid in pending.items() if rollout.consent.get(title) == uid]
     return [title for title in confirmed if is_last_step or title.startswith(BINDINGS)]
+
+
+def is_restored(rollout: Rollout, revision: int) -> bool:
+    """Return whether etcd, which has this revision now, was restored after the rollout's plan."""
+    return revision >= rollout.consent_revision + RESTORE_STEP
 
 
 def describe_pending(title: str) -> str:

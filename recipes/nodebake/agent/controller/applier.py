@@ -1,14 +1,16 @@
 """Apply the cluster's objects, each object once for each of its revisions.
 
 The control plane with the newest artifact first writes its inventory into the record (inventory_configmap.py), so that
-the denial of a machine takes effect immediately. Then it applies the objects one by one, with server-side apply. Roles
-and bindings come first, so that machines can join while the other objects are still being applied.
+the denial of a machine takes effect immediately. Then it applies the objects with credentials.
+
+All other objects are those of the target, and change only at the installation and while a confirmed plan runs. They are
+applied one by one, with server-side apply. Roles and bindings come first, so that machines can join meanwhile.
 
 An annotation on each object has the revision that was applied (DesiredState.revision). So neither a restart nor another
 control plane applies the object again, and an administrator's changes persist until the next revision.
 
 If the API server refuses an object, the record lists the object with the reason. The controller then retries only the
-refused objects, after pauses that grow up to ten minutes.
+refused objects, after pauses that grow up to ten minutes, for as long as the plan runs.
 
 A new API server accepts its first bindings only from the group system:masters, and the objects may need any permission.
 So the controller issues a certificate for this group before each round, and deletes the certificate afterwards.
@@ -21,36 +23,41 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..host.files import write_atomic
 from ..host.log import printable
 from ..kube.backoff import KeyedBackoff, RetryLoop
-from ..kube.client import Api, ApiError, is_unavailable
+from ..kube.client import Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.events import warn
 from ..kube.resources import NAMESPACE
-from . import inventory_configmap, pending_removals
+from . import credential_objects, deployment, inventory_configmap, pending_removals
 from .apply_report import ApplyReport, compare, describe_refusal
+from .apply_round import ApplyRound
+from .deployment import Deployment, Plan
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact
 from .inventory_configmap import InventoryRecord
-from .recorded_apply import RecordedApply
 from .server_side_apply import ServerSideApply
 
 log = logging.getLogger(__name__)
 
 CONTROLLER_USER = "nodebake:controller"  # also the name of the roles and bindings that the controller needs
+_UPDATE_USER = "nodebake:update"  # without its roles and bindings, nobody could confirm a plan
 _POLL_S = 1.0  # between two checks of the artifact's files
 _RESYNC_S = 300.0  # between two checks of the record, even if nothing has changed
 _ADOPTION_S = 10.0  # between two checks of an artifact that was built with after=
 _PENDING_S = 10.0  # between two checks while removals are pending
+_PLAN_S = 5.0  # between two checks of the rollout while a plan has objects left
 _TIMEOUT_S = 60.0  # for an answer; admission webhooks may take half of this time
 _PERMISSION_CHECKS = 40  # new permissions take effect a moment after they were applied
 _EVENT_AFTER_S = 4.0  # no Event for a shorter pause, because the object may only be waiting for its definition
@@ -67,6 +74,7 @@ class ControllerConfig:
         artifact: Folder of the installed artifact.
         runtime: Folder in memory, for certificates and for the report to `nodebake status`.
         node: Name of this machine.
+        target: This machine's copy of the target.
     """
 
     server: str
@@ -74,15 +82,21 @@ class ControllerConfig:
     artifact: Path
     runtime: Path
     node: str
+    target: Path = Path(paths.TARGET)
+
+    @property
+    def kept(self) -> Path:
+        """The folder with the target's objects and charts, if the installed artifact is of another build."""
+        return self.target.with_name(Path(paths.TARGET_OBJECTS).name)
 
 
 class Applier:
-    """Applies the objects of this machine's artifact, unless the cluster has a newer generation.
+    """Publishes the inventory of this machine's artifact, and applies the objects of the target.
 
     Args:
         config: Addresses and files on this machine.
         identity: The controller's regular client certificate, which has few permissions.
-        on_new_artifact: Called after another artifact was read.
+        on_new_artifact: Called after another artifact or target was read.
 
     Attributes:
         authorized: Set as soon as the regular certificate has its permissions.
@@ -96,6 +110,8 @@ class Applier:
         self._masters = Identity(config.authority, config.runtime / "apply.pem", "nodebake:apply", "system:masters")
         self._wake = threading.Event()
         self._desired: DesiredState | None = None
+        self._plan: Plan | None = None
+        self._deployment: Deployment | None = None
         self._loaded_stamps: object = None
         self._backoff = _new_backoff()
         self._last_report: ApplyReport | None = None
@@ -103,6 +119,10 @@ class Applier:
     def desired_state(self) -> DesiredState | None:
         """Return the content of this machine's artifact, or None until the artifact was read."""
         return self._desired
+
+    def deployment(self) -> Deployment | None:
+        """Return the target's files, or None if this machine lacks them."""
+        return self._deployment
 
     def wake(self) -> None:
         """Check the record now, because the record has changed."""
@@ -124,17 +144,20 @@ class Applier:
             self._wait_for_change(delay)
 
     def _wait_for_change(self, timeout_s: float) -> None:
-        """Wait until the record or the artifact changes, or until the timeout."""
+        """Wait until the record, the artifact or the target changes, or until the timeout."""
         deadline = time.monotonic() + timeout_s
         previous_stamps = self._loaded_stamps
         while True:
             remaining = deadline - time.monotonic()
             if remaining <= 0 or self._wake.wait(min(_POLL_S, remaining)):
                 return
-            stamps = file_stamps(self._config.artifact)
+            stamps = self._stamps()
             if stamps != self._loaded_stamps and stamps == previous_stamps:
                 return  # the files have changed, and are complete because they did not change since the last check
             previous_stamps = stamps
+
+    def _stamps(self) -> object:
+        return file_stamps(self._config.artifact, self._config.target, self._config.kept / "inventory.json")
 
     def _reconcile(self) -> float:
         """Apply the objects that are due. Return the seconds until the next check."""
@@ -145,42 +168,65 @@ class Applier:
             raise
         is_authorized, record = self._read_record()
         if is_authorized and record is not None and record.prevails_over(desired.inventory):
-            pending = self._pending_removals(record)
-            self._report(desired.inventory, record, pending)
-            delay = self._delay_until_retry(desired.inventory, record)
-            if pending:
-                delay = min(delay, _PENDING_S)
-        else:
-            delay = self._backoff.remaining(inventory_configmap.NAME)  # somebody may keep changing the record
-            if not delay:
-                self._backoff.extend(inventory_configmap.NAME)
-        if delay:
+            return self._follow_plan(desired, record)
+        if delay := self._backoff.remaining(inventory_configmap.NAME):  # somebody may keep changing the record
             return delay
-        self._apply_as_masters(desired, needs_permissions=not is_authorized)
+        self._backoff.extend(inventory_configmap.NAME)
+        with self._as_masters() as api:
+            record = self._publish_inventory(api, desired.inventory)
+            if not is_authorized:
+                self._grant_permissions(api, desired)
+            self._apply_due(api, api, desired, record)
         return 1.0
 
+    def _follow_plan(self, local: DesiredState, record: InventoryRecord) -> float:
+        with self._as_masters() as masters:
+            plan, delay = self._apply_due(self._api, masters, local, record)
+        if not delay:
+            return 1.0
+        pending = self._pending_removals(record)
+        self._report(compare(local.inventory, record, plan), pending)
+        if plan.target.sequence and not plan.target.is_finished:
+            delay = min(delay, _PLAN_S)
+        # The confirmation of an adoption may reach this machine's disk after the artifact.
+        if local.inventory.lineage.adopted and not record.holds(local.inventory):
+            delay = min(delay, _ADOPTION_S)
+        return min(delay, _PENDING_S if pending else _RESYNC_S)
+
+    def _apply_due(self, api: Api, masters: Api, local: DesiredState, record: InventoryRecord) -> tuple[Plan, float]:
+        """Return the plan, and the seconds until an object is due, or 0 after objects were applied."""
+        config = self._config
+        read_plan = partial(deployment.read_plan, api, config.target, local.inventory, record)
+        plan = read_plan()
+        if plan != self._plan:
+            self._deployment = deployment.find(plan.target, local, config.artifact, config.kept)
+            self._plan = plan
+            self._backoff = _new_backoff()
+            self._on_new_artifact()
+        wanted = None
+        if self._deployment and plan.is_running:
+            front_proxy_ca = config.authority.certificate.with_name(Path(paths.FRONT_PROXY_CA).name)
+            objects = credential_objects.renewed(self._deployment.desired, local, front_proxy_ca)
+            wanted = replace(self._deployment.desired, objects=objects)
+        work = ApplyRound(record, plan, local, wanted, self._backoff)
+        if not work.delay:
+            log.debug("applying the Kubernetes objects of generation %d that are due", plan.target.build.number)
+            work.run(masters, read_plan, partial(self._postpone, record))
+        return plan, work.delay
+
     def _pending_removals(self, record: InventoryRecord) -> list[str]:
-        if record.inventory is None or not record.applied:
+        if record.deployed is None:
             return []
         try:
             with self._as_masters() as masters:
-                return pending_removals.describe(self._api, masters, record.inventory)
+                return pending_removals.describe(self._api, masters, record.deployed)
         except (ApiError, TimeoutError) as error:  # the objects must be applied nevertheless
             return [f"cannot list the pending removals: {_short_reason(error)}"]
-
-    def _delay_until_retry(self, inventory: Inventory, record: InventoryRecord) -> float:
-        """Return the seconds until an object of this inventory's artifact is due, or 0 if an object is due now."""
-        if not record.holds(inventory):
-            # The confirmation of an adoption may reach this machine's disk after the artifact.
-            return _ADOPTION_S if inventory.lineage.adopted else _RESYNC_S
-        if not record.applied:
-            return 0.0
-        return min(map(self._backoff.remaining, record.refused), default=_RESYNC_S)
 
     def _load_artifact(self) -> DesiredState:
         """Return the content of the artifact. Read the files again only if they have changed."""
         folder = self._config.artifact
-        stamps = file_stamps(folder)
+        stamps = self._stamps()
         if self._desired is None or stamps != self._loaded_stamps:
             try:
                 self._desired = read_artifact(folder)
@@ -191,6 +237,7 @@ class Applier:
                     f" ({type(error).__name__})"
                 ) from error
             self._loaded_stamps = stamps
+            self._plan = None
             self._backoff = _new_backoff()
             log.info(
                 "loaded generation %d (the build number) of the inventory and the Kubernetes objects from"
@@ -214,14 +261,6 @@ class Applier:
             return False, None
         self.authorized.set()
         return True, record
-
-    def _apply_as_masters(self, desired: DesiredState, *, needs_permissions: bool) -> None:
-        log.debug("applying the Kubernetes objects of generation %d that are due", desired.inventory.generation)
-        with self._as_masters() as api:
-            record = self._publish_inventory(api, desired.inventory)
-            if needs_permissions:
-                self._grant_permissions(api, desired)
-            self._apply_objects(api, desired, record)
 
     @contextmanager
     def _as_masters(self) -> Iterator[Api]:
@@ -248,14 +287,13 @@ class Applier:
                     "replacing the ConfigMap %s, because its content is damaged",
                     inventory_configmap.NAME,
                 )
-            version = record.version if record is not None else None
-            inventory_configmap.put(api, InventoryRecord(inventory, version=version))
+            inventory_configmap.put(api, replace(record or InventoryRecord(None), inventory=inventory, applied=False))
 
     def _grant_permissions(self, api: Api, desired: DesiredState) -> None:
         """Apply the controller's roles and bindings, even if somebody changed them. Wait until they take effect."""
         client = ServerSideApply(api)
         for title, item in desired.objects.items():
-            if item["metadata"]["name"] == CONTROLLER_USER:
+            if item["metadata"]["name"] in (CONTROLLER_USER, _UPDATE_USER):
                 client.apply(item, desired.revision(title))
         for _ in range(_PERMISSION_CHECKS):
             is_authorized, _ = self._read_record()
@@ -263,51 +301,18 @@ class Applier:
                 return
             time.sleep(0.05)
 
-    def _apply_objects(self, api: Api, desired: DesiredState, record: InventoryRecord) -> None:
-        """Apply the objects that are due, and store the refused objects in the record."""
-        applied: set[str] = set()
-        refused: dict[str, str] = {}
-        client = RecordedApply(api, desired)
-        for title, item in desired.objects.items():
-            if record.applied and (title not in record.refused or self._backoff.remaining(title) > 0):
-                continue
-            try:
-                client.apply(title)
-                applied.add(title)
-            except Exception as error:  # no error of one object may delay the others
-                if is_unavailable(error):
-                    api.ready()  # raises if the API server is the cause, so that no object is blamed
-                refused[title] = _short_reason(error)
-                self._postpone(title, item, refused[title], record)
-        client.save()
-        self._store_results(api, desired.inventory, applied, refused)
-
-    def _postpone(self, title: str, item: Json, reason: str, record: InventoryRecord) -> None:
-        """Delay the next attempt for a refused object, and report the refusal."""
+    def _postpone(self, record: InventoryRecord, title: str, item: Json, error: Exception) -> str:
+        """Delay the next attempt for a refused object, report the refusal, and return its reason."""
+        reason = _short_reason(error)
         pause = self._backoff.extend(title)
         if record.refused.get(title) != reason:
             log.warning("%s; trying again", describe_refusal(title, reason))
         if pause > _EVENT_AFTER_S:
             warn(self._api, _object_reference(item), "ObjectRefused", describe_refusal(title, reason))
+        return reason
 
-    def _store_results(self, api: Api, inventory: Inventory, applied: set[str], refused: Mapping[str, str]) -> None:
-        """Mark the generation as applied in the record, and update the record's list of refused objects."""
-        while True:
-            record = inventory_configmap.get(api)
-            if record is None or not record.holds(inventory):
-                return  # another artifact has replaced the record, and all of its objects are due
-            candidates = record.refused if record.applied else refused
-            still_refused = {
-                title: refused.get(title, reason) for title, reason in candidates.items() if title not in applied
-            }
-            if record.applied and still_refused == record.refused:
-                return
-            if inventory_configmap.put(api, replace(record, applied=True, refused=still_refused)):
-                return
-
-    def _report(self, inventory: Inventory, record: InventoryRecord, pending: list[str]) -> None:
+    def _report(self, report: ApplyReport, pending: list[str]) -> None:
         """Report how this machine's artifact relates to the record: in the log, as an Event, and in a file."""
-        report = compare(inventory, record)
         report = replace(report, warnings=(*report.warnings, *pending))
         for problem in report.problems:
             warn(self._api, _RECORD_REFERENCE, "ArtifactIgnored", f"{self._config.node}: {problem}")

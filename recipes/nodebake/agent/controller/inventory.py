@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from nodebake.protocol.descent import Relation, relation
 from nodebake.protocol.generation import Lineage
+from nodebake.protocol.target import Build
 from nodebake.protocol.types import Json
 
 from ..host import generations
@@ -25,7 +26,7 @@ from ..kube.resources import ROLE
 STORAGE_LABEL = "node-restriction.kubernetes.io/storage"
 _RBAC_FILE = "00-rights.yaml"
 _OBJECTS_FILE = "10-cluster.yaml"
-_TOKENS_FILE = "90-tokens.yaml"
+TOKENS_FILE = "90-tokens.yaml"
 _FIRST_KINDS = ("Namespace", "CustomResourceDefinition")  # other objects need them
 
 
@@ -79,6 +80,11 @@ class Inventory:
         """Return the SHA-256 of the document, hexadecimal. It identifies the artifact's objects too."""
         return hashlib.sha256(self.document).hexdigest()
 
+    def is_of(self, build: Build) -> bool:
+        """Return whether this inventory belongs to a build. The rounds of a key rotation share their ID."""
+        own = self.lineage.generation
+        return own.digest == build.generation.digest if own.digest else own == build.generation
+
     def replaces(self, other: Inventory) -> bool:
         """Return whether this inventory is a later one of the same line. A fork's number never wins."""
         if self.generation <= other.generation:
@@ -91,27 +97,37 @@ class Inventory:
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """The content of the artifact that is installed on this machine.
+    """The content of a control plane's artifact.
 
     Attributes:
         inventory: The machines.
         objects: Title -> object, in the order of application. The roles that machines need to join come first.
         tokens: Token ID -> Secret.
         digests: Title -> keyed digest of the content, for the operator's objects.
+        sequence: ClusterTarget.sequence of the plan that applies the objects.
     """
 
     inventory: Inventory
     objects: Mapping[str, Json] = field(repr=False)  # the cluster operator's own objects may contain secrets
     tokens: Mapping[str, Json] = field(repr=False)
     digests: Mapping[str, str]
+    sequence: int = 0
+
+    @property
+    def own_titles(self) -> list[str]:
+        """The titles of Nodebake's own objects, including those of add-ons."""
+        return [name for name in self.objects if name not in self.digests]
 
     def revision(self, name: str) -> str:
         """Return a text that changes when the object with this title has to be applied again.
 
-        An operator's object changes with its content. Nodebake's own objects change with each generation, so that an
-        update also repairs them.
+        An operator's object changes with its content. Nodebake's own objects also change with each plan, which
+        therefore repairs them.
         """
-        return self.digests.get(name) or f"{self.inventory.generation}-{self.inventory.digest[:12]}"
+        if name in self.digests:
+            return self.digests[name]
+        digest = hashlib.sha256(json.dumps([self.sequence, self.objects[name]]).encode()).hexdigest()
+        return f"{self.inventory.generation}-{digest[:12]}"
 
 
 def parse(document: bytes) -> Inventory:
@@ -159,8 +175,13 @@ def _parse_kubelet(entry: Json) -> Kubelet:
     )
 
 
-def read_artifact(folder: Path) -> DesiredState:
-    """Read the artifact in a folder, usually /etc/nodebake.
+def read_artifact(folder: Path, *, has_tokens: bool = True) -> DesiredState:
+    """Return parse_artifact() for a folder, usually /etc/nodebake."""
+    return parse_artifact(lambda name: (folder / name).read_bytes(), has_tokens=has_tokens)
+
+
+def parse_artifact(read: Callable[[str], bytes], *, has_tokens: bool) -> DesiredState:
+    """Parse an artifact. `read` returns the content of a file, whose path is relative to /etc/nodebake.
 
     The inventory contains the digests of the object files. So objects of an earlier artifact are never applied as part
     of this one.
@@ -171,10 +192,12 @@ def read_artifact(folder: Path) -> DesiredState:
         LookupError: The inventory or an object lacks a field.
         TypeError: A field has the wrong type.
     """
-    document = (folder / "inventory.json").read_bytes()
+    document = read("inventory.json")
     lists: dict[str, Json] = {}
     for name, digest in json.loads(document)["objects"].items():
-        data = (folder / "objects" / name).read_bytes()
+        if name == TOKENS_FILE and not has_tokens:
+            continue
+        data = read(f"objects/{name}")
         if hashlib.sha256(data).hexdigest() != digest:
             raise ValueError(f"objects/{name} and inventory.json come from different builds")
         lists[name] = json.loads(data)
@@ -183,7 +206,7 @@ def read_artifact(folder: Path) -> DesiredState:
     return DesiredState(
         inventory=parse(document),
         objects={title(item): item for item in (*items[_RBAC_FILE], *cluster)},  # the last duplicate wins
-        tokens={secret["stringData"]["token-id"]: secret for secret in items[_TOKENS_FILE]},
+        tokens={secret["stringData"]["token-id"]: secret for secret in items[TOKENS_FILE]} if has_tokens else {},
         digests=lists[_OBJECTS_FILE].get("digests", {}),
     )
 
@@ -197,9 +220,9 @@ def title(item: Json) -> str:
     return f"{kind} {namespace}{metadata['name']}"
 
 
-def file_stamps(folder: Path) -> tuple[tuple[int, int, int], ...]:
-    """Return a value that changes whenever a file of the artifact is replaced."""
-    files = [folder / "inventory.json"]
-    files += [folder / "objects" / name for name in (_RBAC_FILE, _OBJECTS_FILE, _TOKENS_FILE)]
+def file_stamps(folder: Path, *others: Path) -> tuple[tuple[int, int, int], ...]:
+    """Return a value that changes whenever a file of the artifact, or one of the other files, is replaced."""
+    files = [folder / "inventory.json", *others]
+    files += [folder / "objects" / name for name in (_RBAC_FILE, _OBJECTS_FILE, TOKENS_FILE)]
     stats = [file.stat() for file in files if file.exists()]
     return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats)

@@ -1,8 +1,10 @@
 """The record: a ConfigMap that all control planes share, kube-system/nodebake-inventory.
 
     data.generation                     the inventory's generation, for administrators
-    data.applied                        the same generation after its objects were applied, "0" before
+    data.applied                        the same generation after the objects that it makes due were applied, "0" before
+    data.plan                           the sequence of the last plan whose objects were applied, "" in an empty cluster
     binaryData["inventory.json.gz"]     the inventory, unchanged from the artifact
+    binaryData["deployed.json.gz"]      the inventory of that plan's target, if it is another one
     binaryData["refused.json.gz"]       objects that the API server refused: title -> reason
 
 The admission policy own-objects.yaml lets only control planes write the ConfigMap. A damaged record is ignored, and the
@@ -18,6 +20,7 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
 from ..kube.client import Api, ApiError, get_object
@@ -26,6 +29,8 @@ from .inventory import Inventory, parse
 
 NAME = "nodebake-inventory"
 _INVENTORY = "inventory.json.gz"
+_DEPLOYED = "deployed.json.gz"
+_UNKNOWN_PLAN = "-1"  # Nodebake 0.2 has written the record
 _REFUSED = "refused.json.gz"
 _MAX_SIZE = 16 << 20  # bytes after decompression; the inventory of 5,000 machines has 1.5 MB
 _MAX_REASONS = 100  # more would not fit in a ConfigMap, so further objects have only a title
@@ -37,15 +42,19 @@ class InventoryRecord:
 
     Attributes:
         inventory: The cluster's inventory, or None if the record is not valid.
-        applied: True after every object of this generation was either applied or refused.
-        refused: Title of an object that the API server has error -> reason.
+        applied: True after a control plane with this inventory has tried the objects with credentials.
+        refused: Title of an object that the API server has refused -> reason.
         version: The ConfigMap's resourceVersion, or None if the record is new.
+        deployed: The inventory of the last target whose objects were all applied or refused. None in an empty cluster.
+        sequence: ClusterTarget.sequence of that target.
     """
 
     inventory: Inventory | None
     applied: bool = False
     refused: Mapping[str, str] = field(default_factory=dict)
     version: str | None = None
+    deployed: Inventory | None = None
+    sequence: int = 0
 
     @property
     def generation(self) -> int:
@@ -54,6 +63,10 @@ class InventoryRecord:
     def holds(self, inventory: Inventory) -> bool:
         """Return whether the record has exactly this inventory."""
         return self.inventory is not None and self.inventory.document == inventory.document
+
+    def has_deployed(self, target: ClusterTarget) -> bool:
+        """Return whether each object was applied or refused for the plan of this target."""
+        return self.deployed is not None and self.sequence == target.sequence and self.deployed.is_of(target.build)
 
     def prevails_over(self, inventory: Inventory) -> bool:
         """Return whether the record is valid, and this inventory must not replace it."""
@@ -67,10 +80,14 @@ def read(config_map: Json) -> InventoryRecord:
         applied = config_map["data"]["applied"]
         binary = dict(config_map["binaryData"])
         inventory = parse(unpack(binary[_INVENTORY]))
+        plan = config_map["data"].get("plan", _UNKNOWN_PLAN)
+        sequence = int(plan or 0)
+        deployed = parse(unpack(binary[_DEPLOYED])) if _DEPLOYED in binary else inventory
         refused = {str(title): str(reason) for title, reason in json.loads(unpack(binary[_REFUSED])).items()}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, zlib.error):
         return InventoryRecord(None, version=version)
-    return InventoryRecord(inventory, applied == str(inventory.generation), refused, version)
+    is_applied = applied == str(inventory.generation)
+    return InventoryRecord(inventory, is_applied, refused, version, deployed if plan else None, sequence)
 
 
 def config_map(record: InventoryRecord) -> Json:
@@ -85,6 +102,9 @@ def config_map(record: InventoryRecord) -> Json:
     }
     data = {"generation": str(record.generation), "applied": str(record.generation if record.applied else 0)}
     binary = {_INVENTORY: pack(record.inventory.document), _REFUSED: pack(json.dumps(reasons).encode())}
+    data["plan"] = str(record.sequence) if record.deployed else ""
+    if record.deployed and not record.holds(record.deployed):
+        binary[_DEPLOYED] = pack(record.deployed.document)
     return {
         "apiVersion": "v1",
         "kind": "ConfigMap",

@@ -26,7 +26,8 @@ from .applier import CONTROLLER_USER, Applier, ControllerConfig
 from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
 from .charts.installer import ChartInstaller
 from .csr_approver import CSRS, CachedCsr, CsrApprover, cache_csr
-from .inventory import Inventory
+from .deployment import Deployment
+from .inventory import Inventory, Kubelet
 from .inventory_configmap import InventoryRecord
 from .node_labels import CachedNode, NodeLabeller, cache_node
 from .revocations import Revocations
@@ -40,6 +41,7 @@ def main(
     authority: Path,
     authority_key: Path,
     artifact: Path,
+    target: Path,
     runtime: Path,
     node: str,
     helm: Path,
@@ -56,6 +58,7 @@ def main(
         artifact=artifact,
         runtime=runtime,
         node=node,
+        target=target,
     )
     controller = Controller(config, helm, retire_after, forfeit_after)
 
@@ -84,7 +87,7 @@ class Controller:
         self._cluster_inventory: Inventory | None = None
         self._latest_record: InventoryRecord | None = None
         self._applier = Applier(config, self._identity, self._queue_all)
-        self._charts = ChartInstaller(config, helm, self._new_api(), self._applied_inventory)
+        self._charts = ChartInstaller(config, helm, self._new_api(), self._deployed)
         self._revocations = Revocations(config)
         self._tokens = TokenManager(
             self._new_api(), self._inventory, self._applier, self._revocations.has, retire_after=retire_after
@@ -92,7 +95,7 @@ class Controller:
         self._approver = CsrApprover(
             self._new_api(), self._inventory, self._tokens.binding_age, forfeit_after=forfeit_after
         )
-        self._labeller = NodeLabeller(self._new_api(), self._inventory)
+        self._labeller = NodeLabeller(self._new_api(), self._labelled)
         self._request_quota = quotas.Quota(self._new_api(), quotas.REQUEST_QUOTA)
         self._event_quota = quotas.Quota(self._new_api(), quotas.EVENT_QUOTA)
         self._record: Informer[InventoryRecord] = Informer(
@@ -186,13 +189,19 @@ class Controller:
             return desired.inventory
         return cluster
 
-    def _applied_inventory(self) -> Inventory | None:
-        """Return this machine's inventory if it is the cluster's, and its objects were applied."""
+    def _labelled(self, name: str) -> Kubelet | None:
+        """Return a member with the labels and taints of the target. A machine that the target lacks has its own."""
+        inventory = self._inventory()
         record = self._latest_record
-        desired = self._applier.desired_state()
-        if record is None or desired is None or not record.applied or not record.holds(desired.inventory):
-            return None
-        return desired.inventory
+        member = inventory.kubelets.get(name) if inventory else None
+        planned = record.deployed.kubelets.get(name) if record and record.deployed else None
+        return planned if planned and member and planned.role == member.role else member
+
+    def _deployed(self) -> Deployment | None:
+        """Return the target's files if this machine has them, and the objects of the last plan were applied."""
+        record = self._latest_record
+        deployment = self._applier.deployment()
+        return deployment if record and deployment and record.has_deployed(deployment.target) else None
 
     def _record_changed(self, name: str, before: InventoryRecord | None, after: InventoryRecord | None) -> None:
         self._latest_record = after
@@ -202,6 +211,8 @@ class Controller:
             log.info(
                 "the cluster's inventory of machines now has generation %d (the number of its build)", after.generation
             )
+            self._queue_all()
+        elif before and after and before.deployed != after.deployed:
             self._queue_all()
         self._applier.wake()
 

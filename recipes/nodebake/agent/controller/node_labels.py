@@ -23,7 +23,7 @@ from ..kube.client import MERGE, Api, get_object
 from ..kube.informer import Informer
 from ..kube.resources import NODES, ROLE
 from ..kube.workqueue import WorkQueue
-from .inventory import STORAGE_LABEL, Inventory, Kubelet
+from .inventory import STORAGE_LABEL, Kubelet
 
 log = logging.getLogger(__name__)
 
@@ -115,16 +115,16 @@ class NodeLabeller:
 
     Args:
         api: A client for this object alone.
-        inventory: Returns the newest inventory, or None while the inventory is unknown.
+        kubelet: Returns the machine with a name, or None if the machine is unknown.
 
     Attributes:
         queue: Names of the Nodes to reconcile.
     """
 
-    def __init__(self, api: Api, inventory: Callable[[], Inventory | None]) -> None:
+    def __init__(self, api: Api, kubelet: Callable[[str], Kubelet | None]) -> None:
         self.queue = WorkQueue("label the Node")
         self._api = api
-        self._inventory = inventory
+        self._kubelet = kubelet
 
     def node_changed(self, name: str, before: CachedNode | None, after: CachedNode | None) -> None:
         if after is not None:
@@ -135,9 +135,8 @@ class NodeLabeller:
 
     def reconcile(self, nodes: Informer[CachedNode], name: str) -> None:
         """Patch the labels and taints of one Node if they differ from the inventory."""
-        inventory = self._inventory()
         node = nodes.get(name)
-        kubelet = inventory.kubelets.get(name) if inventory is not None else None
+        kubelet = self._kubelet(name)
         if kubelet is None or node is None or not node_patch(node, kubelet):
             return
         path = f"{NODES}/{name}"

@@ -51,9 +51,9 @@ class ObjectRecord:
     """The content of the record.
 
     Attributes:
-        generation: The newest generation whose objects were compared with the entries.
+        generation: The newest generation whose objects were compared with the entries. Nodebake 0.2 needs it.
         entries: Title of the stored object -> entry, in the order of the first application.
-        removed: Titles of the entries that this generation does not have.
+        removed: Titles of the entries that the target does not have.
     """
 
     generation: int = 0

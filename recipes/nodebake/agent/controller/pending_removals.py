@@ -21,7 +21,7 @@ def describe(api: Api, masters: Api, inventory: Inventory) -> list[str]:
     Args:
         api: A client that may read the records of objects and releases.
         masters: A client that may read all objects. It is used only if objects were removed.
-        inventory: The cluster's inventory, which is newer than this machine's after a rollback.
+        inventory: The inventory of the target whose objects are applied.
     """
     wanted = releases.digests(inventory.document)
     titles = [f"{consent.RELEASE}{title}" for title in ledger.get(api).releases if title not in wanted]

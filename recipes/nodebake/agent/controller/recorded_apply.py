@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from nodebake.protocol.consent import RECREATED
+from nodebake.protocol.errors import AgentError
+
 from ..kube.client import Api
-from . import object_record
+from . import data_objects, object_record, prune
+from .data_objects import DataObjects
+from .deployment import Plan
 from .inventory import DesiredState, title
 from .object_record import AppliedObject, ObjectRecord
-from .server_side_apply import ServerSideApply
+from .server_side_apply import ServerSideApply, revision_of
 
 ADDON_LABEL = "nodebake.local/addon"  # marks the objects of add-ons in the artifact
 
 
-def _is_recorded(desired: DesiredState, name: str) -> bool:
+def is_recorded(desired: DesiredState, name: str) -> bool:
+    """Return whether an object is the operator's or an add-on's. Only such objects can leave the cluster file."""
     return name in desired.digests or ADDON_LABEL in (desired.objects[name]["metadata"].get("labels") or {})
 
 
@@ -22,34 +32,61 @@ class RecordedApply:
 
     Args:
         api: A client with the permission to write the objects and the record.
-        desired: The content of the artifact.
+        desired: The objects of the target.
+        plan: The plan that has this target.
     """
 
-    def __init__(self, api: Api, desired: DesiredState) -> None:
+    def __init__(self, api: Api, desired: DesiredState, plan: Plan) -> None:
         self._api = api
-        self._desired = desired
+        self._desired = replace(desired, sequence=plan.target.sequence)
+        self._plan = plan
         self._client = ServerSideApply(api)
         self._record = object_record.get(api)
         self._changes: dict[str, AppliedObject | None] = {}  # None removes an entry
 
-    def apply(self, name: str) -> None:
-        """Apply the artifact's object with this title, unless its revision was applied before."""
+    def is_due(self, name: str) -> bool:
+        """Return whether the object with this title has to be compared with its revision, and applied if it differs."""
         item = self._desired.objects[name]
         revision = self._desired.revision(name)
-        titles = object_record.possible_titles(item)
-        if not _is_recorded(self._desired, name):
-            self._client.apply_once(item, revision)
-            self._changes |= dict.fromkeys(titles)  # the operator may have replaced this object of Nodebake before
-            return
-        if any(self._is_applied(stored_title, revision) for stored_title in titles):
-            return
-        metadata = self._client.apply_once(item, revision, must_stay=True)
-        entry = AppliedObject(self._client.path(item), metadata["uid"], revision)
-        self._changes[title({**item, "metadata": metadata})] = entry
+        if self._plan.target.is_rollback and (metadata := self._client.find(item)):
+            if data_objects.holds_data(name):
+                return False
+            if revision_of(metadata) not in ("", revision):  # the withdrawn update may have ended before save()
+                return True
+        return not any(self._is_applied(stored, revision) for stored in object_record.possible_titles(item))
 
-    def save(self) -> None:
-        """Record the applied objects, and mark the entries that the artifact does not have as removed."""
-        object_record.modify(self._api, self._with_changes)
+    def apply(self, name: str) -> None:
+        """Apply the object with this title, unless its revision was applied before."""
+        if not self.is_due(name):
+            return
+        item = self._desired.objects[name]
+        revision = self._desired.revision(name)
+        if uid := self._plan.consent.get(f"{RECREATED}{name}"):
+            prune.delete(self._api, name, AppliedObject(self._client.path(item), uid, ""), DataObjects(self._api))
+        if is_recorded(self._desired, name):
+            metadata = self._client.apply_once(item, revision, must_stay=True)
+            entry = AppliedObject(self._client.path(item), metadata["uid"], revision)
+            self._changes[title({**item, "metadata": metadata})] = entry
+        else:
+            self._client.apply_once(item, revision, must_stay=bool(uid))
+            # The operator may have replaced this object of Nodebake before.
+            self._changes |= dict.fromkeys(object_record.possible_titles(item))
+
+    def clear_the_way(self) -> None:
+        """In a rollback, begin with the webhooks, policies and APIServices, which may block all other objects."""
+        if not self._plan.target.is_rollback:
+            return
+        for name, entry in self._record.entries.items():
+            if data_objects.api_group(name) in data_objects.EXTENSIONS:
+                with suppress(AgentError):  # the regular attempt follows, and reports its error
+                    if name in self._desired.digests:
+                        self.apply(name)
+                    elif self._plan.consent.get(name) == entry.uid:
+                        prune.request_deletion(self._api, name, entry)
+
+    def save(self, *, is_complete: bool) -> None:
+        """Record the applied objects. After a complete round, mark the entries that the target lacks as removed."""
+        object_record.modify(self._api, partial(self._with_changes, is_complete=is_complete))
 
     def _is_applied(self, name: str, revision: str) -> bool:
         entry = self._changes.get(name, self._record.entries.get(name))
@@ -61,9 +98,9 @@ class RecordedApply:
             return False
         return entry.revision == revision
 
-    def _with_changes(self, record: ObjectRecord) -> ObjectRecord:
+    def _with_changes(self, record: ObjectRecord, *, is_complete: bool) -> ObjectRecord:
         entries = {name: entry for name, entry in {**record.entries, **self._changes}.items() if entry is not None}
-        generation = self._desired.inventory.generation
-        if generation < record.generation:  # an older artifact lacks the new objects, and must not remove them
+        if not is_complete:
             return ObjectRecord(record.generation, entries, [name for name in record.removed if name in entries])
+        generation = max(record.generation, self._desired.inventory.generation)
         return ObjectRecord(generation, entries, object_record.missing_from(self._desired.objects.values(), entries))

@@ -11,15 +11,14 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import NoReturn
 
-from nodebake.protocol.administrators import ADMIN_BINDING, ADMIN_USER
-from nodebake.protocol.facts import REVOKED, Facts, Topic, is_revoked
+from nodebake.protocol.administrators import ADMIN_BINDING
+from nodebake.protocol.facts import REVOKED, is_revoked
 
-from ..host import generations
-from ..host.system import System
 from ..kube.backoff import RetryLoop
 from ..kube.client import Api
 from ..kube.client_certificates import Identity
 from .applier import ControllerConfig
+from .credential_objects import read_facts, without_revoked
 from .inventory_configmap import InventoryRecord
 
 log = logging.getLogger(__name__)
@@ -33,7 +32,7 @@ class Revocations:
 
     def __init__(self, config: ControllerConfig) -> None:
         self._config = config
-        self._facts = _read_facts()
+        self._facts = read_facts()
 
     def has(self, name: str, fingerprint: str) -> bool:
         """Return whether a value of Topic.CREDENTIALS is revoked."""
@@ -44,7 +43,7 @@ class Revocations:
         retry = RetryLoop("remove the permissions of revoked administrators", maximum=60)
         handled = None
         while True:
-            self._facts = _read_facts()
+            self._facts = read_facts()
             state = record(), self._facts
             try:
                 if state != handled and self._facts.get(REVOKED):
@@ -62,23 +61,9 @@ class Revocations:
         try:
             with closing(Api(config.server, config.authority.certificate, identity)) as api:
                 binding = api.call("GET", _BINDING)
-                old = binding.get("subjects", [])
-                new = [subject | {"name": user} for subject in old if (user := self._current_user(subject["name"]))]
-                if new != old:
-                    api.call("PUT", _BINDING, binding | {"subjects": new})
+                corrected = without_revoked(binding, self._facts)
+                if corrected != binding:
+                    api.call("PUT", _BINDING, corrected)
                     log.info("removed revoked administrators from the ClusterRoleBinding %s", ADMIN_BINDING)
         finally:
             identity.remove()
-
-    def _current_user(self, user: str) -> str:
-        """Return the same user unless it is revoked. Otherwise return the user of the new key, or "" without one."""
-        name, _, fingerprint = user.removeprefix(ADMIN_USER).rpartition(":")
-        if not self.has(f"{name}.conf", fingerprint):
-            return user
-        successor = self._facts.get(Topic.CREDENTIALS, {}).get(f"{name}.conf")
-        return f"{ADMIN_USER}{name}:{successor}" if successor else ""
-
-
-def _read_facts() -> Facts:
-    head = generations.of_cluster(System())
-    return head.facts if head else {}

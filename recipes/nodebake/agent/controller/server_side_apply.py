@@ -21,6 +21,11 @@ def _group_path(api_version: str) -> str:
     return f"/apis/{api_version}" if "/" in api_version else f"/api/{api_version}"
 
 
+def revision_of(metadata: Json) -> str:
+    """Return the revision that was applied to a stored object, or ""."""
+    return str(metadata.get("annotations", {}).get(_REVISION, ""))
+
+
 class ServerSideApply:
     """A client for one round of writes. It caches API discovery, so it does not notice kinds that appear later.
 
@@ -32,6 +37,17 @@ class ServerSideApply:
         self._api = api
         self._resources: dict[str, dict[str, Json]] = {}  # API version -> kind -> APIResource
 
+    def find(self, item: Json) -> Json:
+        """Return the metadata of the stored object, or {} if the object or its kind does not exist."""
+        if item["kind"] not in self._discover(item["apiVersion"]):
+            return {}
+        return dict(get_object(self._api, self.path(item), METADATA).get("metadata", {}))
+
+    def dry_run(self, item: Json, *, force: bool) -> None:
+        """Raise ApiError if apply() would fail. Without `force`, also if it would overwrite somebody's change."""
+        options = _OPTIONS | {"dryRun": "All", "force": str(force).lower()}
+        self._api.call("PATCH", self.path(item), item, query=options, kind=APPLY)
+
     def apply_once(self, item: Json, revision: str, *, must_stay: bool = False) -> Json:
         """Apply an object, unless its annotation has this revision already. Return the stored object's metadata.
 
@@ -40,10 +56,10 @@ class ServerSideApply:
             revision: From DesiredState.revision().
             must_stay: Raise AgentError while an earlier object with this name is being deleted.
         """
-        metadata: Json = get_object(self._api, self.path(item), METADATA).get("metadata", {})
+        metadata = self.find(item)
         if must_stay and "deletionTimestamp" in metadata:  # once it counts as applied, nothing would create it again
             raise AgentError("an earlier object with this name is still being deleted")
-        if metadata.get("annotations", {}).get(_REVISION) == revision:
+        if revision_of(metadata) == revision:
             return metadata
         return self.apply(item, revision)
 

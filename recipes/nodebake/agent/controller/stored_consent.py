@@ -1,4 +1,4 @@
-"""Read from the cluster which removals an operator has confirmed. The functions raise ApiError or OSError."""
+"""Read from the cluster what an operator has confirmed. The functions raise ApiError or OSError."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from nodebake.protocol import consent
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout
+from nodebake.protocol.target import ClusterTarget
 
 from ..kube.client import METADATA_LIST, Api
 from ..kube.resources import CONFIG_MAPS
@@ -22,9 +23,25 @@ def revision(api: Api) -> int:
 
 def allowed(api: Api, pending: Mapping[str, str]) -> list[str]:
     """Return consent.allowed() for the stored rollout."""
+    return consent.allowed(*_read(api), pending)
+
+
+def rollout(api: Api) -> Rollout | None:
+    """Return the stored rollout, unless it has come back with a backup of etcd."""
+    stored, current_revision = _read(api)
+    return stored if stored and not consent.is_restored(stored, current_revision) else None
+
+
+def running(api: Api, target: ClusterTarget) -> Rollout | None:
+    """Return the stored rollout if it is carrying out this target now."""
+    stored = rollout(api)
+    return stored if stored and stored.deploys(target) else None
+
+
+def _read(api: Api) -> tuple[Rollout | None, int]:
     listing = api.call("GET", CONFIG_MAPS, query=_QUERY)
     try:
-        rollout = Rollout.parse(json.loads(listing["items"][0]["data"]["rollout"]))
+        stored = Rollout.parse(json.loads(listing["items"][0]["data"]["rollout"]))
     except (ValueError, LookupError, TypeError):
-        return []
-    return consent.allowed(rollout, int(listing["metadata"]["resourceVersion"]), pending)
+        stored = None
+    return stored, int(listing["metadata"]["resourceVersion"])

@@ -41,7 +41,7 @@ def read_report(system: System) -> ObjectsReport:
         problems = [str(line) for line in report["problems"]]
         warnings = [str(line) for line in report["warnings"]]
         charts = json.loads(system.text(paths.CHARTS_STATUS) or "{}")
-        if charts.get("artifact") == report["artifact"]:
+        if charts.get("artifact") == report.get("deployed", report["artifact"]):
             warnings += map(str, charts["warnings"])
         return ObjectsReport(str(report["state"]), problems, warnings)
     except (ValueError, LookupError, TypeError, RecursionError):
@@ -57,7 +57,7 @@ def wait_for_report(system: System) -> ObjectsReport:
             return report
         if time.monotonic() > deadline:
             return ObjectsReport(
-                "nodebake-controller has not applied this build's Kubernetes objects yet."
+                "nodebake-controller has not published this build's machines and credentials yet."
                 " To check again later: sudo nodebake status"
             )
         time.sleep(1)

@@ -28,6 +28,7 @@ from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Identity
 from .. import object_record, stored_consent
 from ..applier import ControllerConfig
+from ..deployment import Deployment
 from ..inventory import Inventory
 from . import ledger, releases
 from .helm import Helm
@@ -51,16 +52,16 @@ class ChartInstaller:
         config: Addresses and files on this machine.
         program: Path of helm.
         api: A client with the controller's regular certificate.
-        applied_inventory: Returns this machine's inventory if the cluster has applied its objects, otherwise None.
+        deployed: Returns the target's files if the cluster has applied its objects, otherwise None.
     """
 
     def __init__(
-        self, config: ControllerConfig, program: Path, api: Api, applied_inventory: Callable[[], Inventory | None]
+        self, config: ControllerConfig, program: Path, api: Api, deployed: Callable[[], Deployment | None]
     ) -> None:
         self._config = config
         self._program = program
         self._api = api
-        self._applied_inventory = applied_inventory
+        self._deployed = deployed
         self._wake = threading.Event()
         self._ledger = Ledger()
         self._unchanged_since = time.monotonic()
@@ -84,10 +85,11 @@ class ChartInstaller:
 
     def _reconcile(self) -> float:
         """Run Helm at most once. Return the seconds until the next check."""
-        inventory = self._applied_inventory()
-        if inventory is None or not releases.has_helm(inventory.document):
+        deployment = self._deployed()
+        if deployment is None or not releases.has_helm(deployment.inventory.document):
             return _RESYNC_S
-        wanted = releases.read(self._config.artifact, inventory.document)
+        inventory = deployment.inventory
+        wanted = releases.read(deployment.folder, inventory.document)
         self._read_ledger()
         if self._ledger.generation > inventory.generation:
             return _RESYNC_S

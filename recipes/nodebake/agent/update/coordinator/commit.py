@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from nodebake.protocol import consent
 from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.target import Build
 from nodebake.protocol.update_round import UpdateRound
 
 from ...controller import inventory_configmap, stored_consent
@@ -28,16 +29,22 @@ NOT_TRIED = "waiting until nodebake-controller has applied the cluster's Kuberne
 
 
 def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
-    """Return why the objects and Helm charts of a round's generation are not all applied, or "".
+    """Return why the objects and Helm charts of a rollout's target are not all applied, or "".
 
     Raises:
         ApiError: The API server has refused a request.
         OSError: The API server does not answer.
     """
-    if rollout.is_rollback and (rollout.target is None or rollout.target.keeps_objects):
+    target = rollout.target
+    build = Build(manifest.generation)
+    record = inventory_configmap.get(api) or InventoryRecord(None)
+    # Other rollbacks must not depend on a control plane that has the files of the withdrawn update.
+    needs_credentials = not rollout.is_rollback or (rollout.rotates_keys and not rollout.restores_objects)
+    if needs_credentials and (record.generation, record.applied) < (build.number, True):
+        return NOT_TRIED
+    if target.keeps_objects if target else rollout.is_rollback:
         return ""
-    record = inventory_configmap.get(api)
-    if record is None or record.generation < manifest.generation.number or not record.applied:
+    if not (record.has_deployed(target) if target else record.deployed and record.deployed.is_of(build)):
         return NOT_TRIED
     reasons = list(_unapplied(api, record).values())
     if len(reasons) > 1:
@@ -51,7 +58,7 @@ def _unapplied(api: Api, record: InventoryRecord) -> dict[str, str]:
         title: f"waiting for Kubernetes objects: {describe_refusal(title, reason)}"
         for title, reason in record.refused.items()
     }
-    if record.inventory is not None and (digests := releases.digests(record.inventory.document)):
+    if record.deployed is not None and (digests := releases.digests(record.deployed.document)):
         installed = ledger.get(api)
         for title in installed.differing(digests):
             messages[f"{consent.RELEASE}{title}"] = f"waiting for Helm: {installed.describe_unfinished(title)}"

@@ -35,7 +35,7 @@ def run(api: Api, rollout: Rollout) -> Generator[str, None, dict[str, str]]:
         OSError: The API server does not answer.
     """
     record = inventory_configmap.get(api)
-    wanted = releases.digests(record.inventory.document) if record and record.inventory else {}
+    wanted = releases.digests(record.deployed.document) if record and record.deployed else {}
     failures = yield from delete_objects(api, rollout.consent)
     yield from _forget_objects(api)
     failures |= yield from _wait_for_helm(api, rollout, wanted)

@@ -1,0 +1,117 @@
+"""Choose the objects that this control plane has to apply now, apply them, and store the result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from nodebake.protocol.types import Json
+
+from ..kube.backoff import KeyedBackoff
+from ..kube.client import Api, is_unavailable
+from . import credential_objects, inventory_configmap
+from .deployment import Plan
+from .inventory import DesiredState
+from .inventory_configmap import InventoryRecord
+from .recorded_apply import ADDON_LABEL, RecordedApply, is_recorded
+from .server_side_apply import ServerSideApply
+
+_RECHECK_S = 1.0  # between two checks that the plan still runs
+
+
+class ApplyRound:
+    """One round of writes.
+
+    Args:
+        local: This machine's artifact.
+        wanted: The target's objects, or None if this machine lacks them or the plan does not run.
+        backoff: The pauses of refused objects, by title.
+
+    Attributes:
+        delay: Seconds until an object is due. Infinite if no object waits for this control plane.
+    """
+
+    def __init__(
+        self,
+        record: InventoryRecord,
+        plan: Plan,
+        local: DesiredState,
+        wanted: DesiredState | None,
+        backoff: KeyedBackoff,
+    ) -> None:
+        self._plan = plan
+        self._local = local
+        self._wanted = wanted
+        self._is_newest = record.holds(local.inventory)
+        self._credentials = credential_objects.of(local) if self._is_newest else {}
+        self._superseded = credential_objects.of(wanted) if wanted and not self._is_newest else {}
+        self._objects = {**self._credentials, **(wanted.objects if wanted else {})}
+        self._has_new_credentials = self._is_newest and not record.applied
+        is_next_round = self._has_new_credentials and plan.target.sequence > 0  # of a key rotation
+        self._is_full = wanted is not None and (is_next_round or not record.has_deployed(plan.target))
+        delays = {name: backoff.remaining(name) for name in record.refused if name in self._objects}
+        if self._is_full or self._has_new_credentials:
+            delays |= dict.fromkeys(self._objects if self._is_full else self._credentials, 0.0)
+        self._due = [name for name in self._objects if delays.get(name) == 0]
+        self.delay = min(delays.values(), default=float("inf"))
+
+    def run(self, api: Api, read_plan: Callable[[], Plan], on_refusal: Callable[[str, Json, Exception], str]) -> None:
+        """Apply the objects that are due. Stop if the plan changes. Raise AgentError or OSError.
+
+        Args:
+            api: A client that may do everything.
+            on_refusal: Gets the title, the object and the error. Returns the reason for the record.
+        """
+        client = ServerSideApply(api)
+        recorded = RecordedApply(api, self._wanted or self._local, self._plan)
+        refused = {}
+        checked_at = time.monotonic()
+        is_complete = False
+        try:
+            if self._is_full:
+                recorded.clear_the_way()
+            for name in self._due:
+                if time.monotonic() - checked_at > _RECHECK_S:
+                    if read_plan() != self._plan:
+                        return
+                    checked_at = time.monotonic()
+                try:
+                    self._apply(name, client, recorded)
+                except Exception as error:  # no error of one object may delay the others
+                    if is_unavailable(error):
+                        api.ready()  # raises if the API server is the cause, so that no object is blamed
+                    refused[name] = on_refusal(name, self._objects[name], error)
+            is_complete = self._wanted is not None and read_plan() == self._plan
+        finally:
+            recorded.save(is_complete=is_complete)
+        while (record := inventory_configmap.get(api)) and record.inventory and read_plan() == self._plan:
+            result = self._with_results(record, refused)
+            if result == record or inventory_configmap.put(api, result):
+                return
+
+    def _apply(self, name: str, client: ServerSideApply, recorded: RecordedApply) -> None:
+        item = self._objects[name]
+        if self._wanted and name in self._wanted.objects:
+            if name not in self._superseded or not client.find(item):
+                recorded.apply(name)
+        elif not is_recorded(self._local, name) or ADDON_LABEL in client.find(item).get("labels", {}):
+            client.apply_once(item, self._local.revision(name))  # only a plan installs an add-on
+
+    def _with_results(self, record: InventoryRecord, refused: Mapping[str, str]) -> InventoryRecord:
+        """Return the next record. An object that another control plane has applied meanwhile is not refused."""
+        is_newest = self._is_newest and record.holds(self._local.inventory)
+        remaining = {
+            name: refused.get(name, reason)
+            for name, reason in record.refused.items()
+            if name in refused or name not in self._due
+        }
+        if is_newest and self._has_new_credentials and not record.applied:
+            remaining |= refused
+            record = replace(record, applied=True)
+        if self._wanted and self._is_full:
+            if not record.has_deployed(self._plan.target):
+                remaining = dict(refused)
+                record = replace(record, deployed=self._wanted.inventory, sequence=self._plan.target.sequence)
+            record = replace(record, applied=is_newest)  # otherwise the control plane with the newest inventory follows
+        return replace(record, refused=remaining)

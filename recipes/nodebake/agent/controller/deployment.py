@@ -1,0 +1,89 @@
+"""Find the target's objects on this machine, and decide whether they may be applied now."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from nodebake.protocol.rollout import Rollout, RolloutState
+from nodebake.protocol.target import Build, ClusterTarget, latest
+
+from ..kube.client import Api
+from . import stored_consent
+from .inventory import DesiredState, Inventory, read_artifact
+from .inventory_configmap import InventoryRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The last confirmed plan, or the cluster's installation.
+
+    Attributes:
+        is_running: Whether objects may change now.
+        consent: Rollout.consent while the rollout runs.
+        attempt: Rollout.attempt while the rollout runs.
+    """
+
+    target: ClusterTarget
+    is_running: bool
+    consent: Mapping[str, str] = field(default_factory=dict)
+    attempt: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """The target's files on this machine.
+
+    Attributes:
+        desired: The content of the folder.
+        folder: Has inventory.json, objects/ and charts/.
+    """
+
+    target: ClusterTarget
+    desired: DesiredState
+    folder: Path
+
+    @property
+    def inventory(self) -> Inventory:
+        """The inventory of the target's build, which lists the Helm releases."""
+        return self.desired.inventory
+
+
+def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRecord) -> Plan:
+    """Combine this machine's copy of the target with the stored rollout. Raise ApiError or OSError."""
+    rollout = stored_consent.rollout(api)
+    on_disk = ClusterTarget.parse(target_file.read_bytes()) if target_file.exists() else None
+    installed = ClusterTarget.first(Build((record.deployed or local).lineage.generation))
+    target = latest([on_disk, _confirmed_by(rollout, local)]) or installed
+    if rollout and rollout.deploys(target):
+        return Plan(target, is_running=True, consent=rollout.consent, attempt=rollout.attempt)
+    if record.deployed is None:  # the cluster is empty
+        return Plan(target, is_running=True)
+    is_installation = target.sequence == record.sequence == 0 and record.deployed.generation <= target.build.number
+    return Plan(target, is_running=is_installation and not target.is_restored)
+
+
+def find(target: ClusterTarget, local: DesiredState, artifact: Path, kept: Path) -> Deployment | None:
+    """Return None while this machine is behind the target, because new objects may need new software."""
+    if local.inventory.is_of(target.build):
+        return Deployment(target, local, artifact)
+    if local.inventory.generation > target.build.number:
+        with suppress(FileNotFoundError, ValueError):  # the update service has not unpacked the files yet
+            desired = read_artifact(kept, has_tokens=False)
+            if desired.inventory.is_of(target.build):
+                return Deployment(target, desired, kept)
+    return None
+
+
+def _confirmed_by(rollout: Rollout | None, local: Inventory) -> ClusterTarget | None:
+    if rollout is None or rollout.state == RolloutState.OFFERED:
+        return None
+    if rollout.target or rollout.is_rollback:
+        return rollout.target
+    # Nodebake 0.2 names no target, and may finish its rollout before this machine's disk has one.
+    if not 0 <= rollout.provisional_generation - local.generation < len(rollout.rounds):
+        return None
+    build = Build(local.lineage.generation._replace(number=rollout.generation))
+    return ClusterTarget(build, build, sequence=int(rollout.started))
