@@ -10,7 +10,7 @@ from tests.lab import applications, checks
 from tests.lab.checks import get
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on
-from tests.lab.updates import copy_tarball
+from tests.lab.updates import WHOLE, copy_tarball, wait_message
 
 CLUSTER = "applications"
 
@@ -85,6 +85,11 @@ def apply_kube_prometheus_and_cert_manager(lab: Lab, bake: Baker, folder: Path) 
     assert "cannot run" not in bake_folder(bake, folder)
     machine = lab.machine("control-1")
     machine.run("nodebake", "apply", copy_tarball(machine, lab.build / "nodes/control-1.tar"), timeout=BOOT)
+    assert not lab.kubectl("get", "namespace/monitoring", "--ignore-not-found").stdout, "objects wait for a plan"
+    output = machine.run("nodebake update reapply --yes --timeout=150 2>&1", check=False, timeout=WHOLE).stdout
+    assert "resume --force" in output, output  # pods with empty images never become ready
+    machine.run("nodebake update resume --force")
+    wait_message(machine, "finished")
     wait_applied(lab)
     assert get(lab, "-n=monitoring", "prometheus/k8s")["spec"]["replicas"] == 2
     assert "v1.11.5" in get(lab, "-n=cert-manager", "deploy/cert-manager")["metadata"]["labels"].values()

@@ -37,7 +37,7 @@ from tests.lab.scenario import (
     wait_healthy,
     wait_settled,
 )
-from tests.lab.updates import change_payloads, copy_tarball
+from tests.lab.updates import WHOLE, change_payloads, copy_tarball
 from tests.support import artifacts
 from tests.support.cluster_files import merged
 
@@ -261,6 +261,8 @@ def apply_on_the_other_roles(subject: Subject) -> None:
     assert status(plane)["machine"]["generation"] > generation
     for machine in (plane, worker):
         checks.wait_max_pods(lab, machine.name, 90)
+    assert RACK not in get(lab, "node", worker.name)["metadata"]["labels"], "labels wait for a plan"
+    plane.run("nodebake update reapply --yes", timeout=WHOLE)
     lab.wait(lambda: get(lab, "node", worker.name)["metadata"]["labels"].get(RACK) == "r07", 60, "the label is set")
     assert f"server: https://{NEW_VIRTUAL_IP}:6443" in worker.run("cat /var/lib/kubelet/kubeconfig").stdout
     assert worker.run(read_certificate).stdout == certificate

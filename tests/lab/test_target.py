@@ -217,7 +217,8 @@ def correct_a_failed_upgrade_with_helm(site: Site) -> None:
     [working] = [number for number, state in revisions(lab).items() if state == "deployed"]
     site.update(site.bundle(DECLINED), pauses=True)
     site.plane.run("nodebake update abort")
-    lab.wait(lambda: max(revisions(lab).items())[1] == "failed", BOOT, "Helm's last attempt has ended")
+    ledger = ("-n=kube-system", "configmap/nodebake-charts")
+    lab.wait(lambda: not get(lab, *ledger)["data"]["holder"], BOOT, "Helm's last attempt has ended")
     assert not ask_shop(lab)
 
     helm = f"{paths.CURRENT_PAYLOAD}/bin/helm --kubeconfig={carry(site.plane, lab.admin_conf)}"
@@ -226,12 +227,12 @@ def correct_a_failed_upgrade_with_helm(site: Site) -> None:
     with nothing_deployed(lab):
         site.bundle(UNREADY)
     assert ask_shop(lab) == edition(GOOD)
-    assert "shop" in str(status(site.plane)["warnings"])
+    lab.wait(lambda: "an administrator" in str(status(site.plane)["warnings"]), 60, "the status shows the correction")
 
 
 def return_with_the_previous_bundle(site: Site) -> None:
     assert_refused(site.plane, f"{site.bundle(BROKEN)} --yes", f"generation {BROKEN}")
-    site.update(site.bundle(GOOD))
+    assert "OVERWRITES" in site.update(site.bundle(GOOD)), "the plan names the administrator's revision"
     wait_deployed(site.lab, GOOD)
     wait_at_target(site.lab, GOOD)
 
@@ -245,7 +246,7 @@ def repair_dns(site: Site) -> None:
 
     output = site.update("reapply")
 
-    assert re.search("ConfigMap.*coredns", output), "the plan names the edit that it overwrites"
+    assert re.search("OVERWRITES.*ConfigMap.*coredns", output), "the plan names the edit that it overwrites"
     assert get(lab, *config_map)["data"] == original
     [pod] = checks.wait_pods(lab, "app=shop", 1)
     address = get(lab, "service/shop")["spec"]["clusterIP"]
