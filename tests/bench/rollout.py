@@ -24,6 +24,7 @@ from math import ceil, inf
 from pathlib import Path
 
 from nodebake.agent.content.client import Client, ContentError, client_context
+from nodebake.agent.controller import object_record
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.agent.update.coordinator import scheduler
 from nodebake.agent.update.machine import assessment
@@ -198,6 +199,9 @@ def _prepare_cluster(stand: plane.Stand) -> None:
     stand.machine.path(paths.SIGNING_PUBLIC_KEY).write_bytes(stand.secrets.signing.public_pem)
     with stand.daemon(artifact, flood.PATIENCE):
         stand.applied(1, 600)
+    for entry in object_record.get(stand.admin).entries.values():
+        if entry.path.startswith("/apis/apps/"):  # without kubelets, the rollout would wait for the add-ons
+            stand.remove(entry.path)
     for node in stand.cluster.nodes:
         stand.admin.call("POST", NODES, {"metadata": {"name": node.name}})
     current = stand.machine.path(overlays.CURRENT)

@@ -164,6 +164,7 @@ VALUES: dict[str, Any] = {
     "valuesFile": "a.yaml",
     "version": "2.0.0",
     "versions": {"runc": "v1.5.99"},
+    "wait": False,
     "via": "192.168.10.253",
     "virtualIP": "192.168.10.9",
     "volumes.path": "/srv/w",

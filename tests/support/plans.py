@@ -37,6 +37,7 @@ class Site:
         entries: Those of the content store.
         objects: The objects' part of each plan.
         backups: Replaces the module backups.py.
+        readiness: Replaces the module readiness.py.
     """
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
@@ -45,6 +46,7 @@ class Site:
         self.entries: dict[str, Entry] = {}
         self.objects = MagicMock(lines=[], announced={}, returning=[], revision=5)
         self.backups = Mock()
+        self.readiness = Mock()
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}
@@ -101,6 +103,7 @@ class Site:
             "update.command.control.time": Mock(),
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.main.backups": self.backups,
+            "update.command.main.readiness": self.readiness,
             "update.command.main.kept_objects": Mock(read=Mock(return_value={paths.FACTS: b"{}"})),
             "update.command.preflight.check_cluster": lambda *_, **__: [],
             "update.command.removal_plan.create": Mock(return_value=self.objects),

@@ -30,7 +30,7 @@ class RolloutState(StrEnum):
 
     OFFERED = "offered"  # machines download and check the update, and the operator has not confirmed it
     UPDATING = "updating"
-    VERIFYING = "verifying"  # all online machines are updated, and the Kubernetes objects are being applied
+    VERIFYING = "verifying"  # all online machines are updated, objects are being applied, and workloads are starting
     COMMITTING = "committing"  # the confirmed removals are carried out
     FINISHED = "finished"
     PAUSED = "paused"
@@ -165,7 +165,9 @@ class Rollout:
         workloads: "RESOURCE/NAMESPACE/NAME" -> available replicas before the drain, for workloads with evicted pods.
         blocked_drains: The machines whose drain has passed its deadline.
         has_blocked_objects: Whether the wait for refused objects or unfinished Helm releases has passed its deadline.
-        is_forced: Whether the operator has allowed deleting these machines' pods, or continuing without these objects.
+        has_unready_workloads: Whether the wait for the target's workloads has passed its deadline.
+        is_forced: Whether the operator has allowed deleting these machines' pods, or skipping these two waits.
+        most_ready_pods: The highest number of ready pods in the wait for the target's workloads, or -1 before it.
         waiting_for: The kind of the current wait.
         waited: Seconds since the last progress, measured with the leaders' monotonic clocks.
         pause_reason: Why the rollout is paused, or "".
@@ -204,7 +206,9 @@ class Rollout:
     workloads: Mapping[str, int] = field(default_factory=dict)
     blocked_drains: Sequence[str] = ()
     has_blocked_objects: bool = False
+    has_unready_workloads: bool = False
     is_forced: bool = False
+    most_ready_pods: int = -1
     waiting_for: WaitingFor = WaitingFor.NOTHING
     waited: float = 0
     pause_reason: str = ""

@@ -26,7 +26,7 @@ from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
-from ..status.target import next_bundle_advice
+from ..status.target import next_bundle_advice, pause_warnings
 from ..update.command import machine_list
 from ..update.progress import abbreviate
 from .requirements import local_content_service
@@ -77,7 +77,7 @@ def show(*, as_json: bool) -> ExitCode:
     if as_json:
         print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
     else:
-        print(text(rows), *next_bundle_advice(generations.target(System())), sep="\n")
+        print(text(rows), *pause_warnings(System()), *next_bundle_advice(generations.target(System())), sep="\n")
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 

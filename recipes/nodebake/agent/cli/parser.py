@@ -187,7 +187,11 @@ def _add_update_command(commands: _Commands) -> None:
         " or a command for the current rollout",
     )
     add("--dry-run", action="store_true", help="show the plan, but do not update any machine")
-    add("--force", action="store_true", help="with resume: delete a blocked drain's pods, or skip failed objects")
+    add(
+        "--force",
+        action="store_true",
+        help="with resume: delete a blocked drain's pods, or skip failed objects or unready workloads",
+    )
     _add_rollout_options(update, "updated")
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
 

@@ -105,7 +105,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
     status.target, deviations = target.state(system)
-    status.warnings += deviations
+    status.warnings += deviations + target.pause_warnings(system)
     _check_addons(system, status)
     if backups.TIMER in unit_names:
         status.backups, overdue = backups.state(system, now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from nodebake.protocol import paths
+from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import ClusterTarget, Position
 
 from ..host import generations
@@ -22,6 +23,15 @@ def state(system: System) -> tuple[str, list[str]]:
         warnings.append("etcd was restored, so objects and Helm releases wait for a plan: sudo nodebake update reapply")
     since = f"; next bundle: since={target.build.number}" if next_bundle_advice(target) else ""
     return f"generation {target.build.number}; this machine: {position}{since}", warnings
+
+
+def pause_warnings(system: System) -> list[str]:
+    """Return a line if the last rollout that this machine has received is paused."""
+    try:
+        rollout = Rollout.parse(json.loads(system.text(paths.LAST_ROLLOUT) or ""))
+    except (ValueError, TypeError):
+        return []
+    return [f"{rollout.title}: {rollout.pause_reason}"] if rollout.state == RolloutState.PAUSED else []
 
 
 def next_bundle_advice(target: ClusterTarget | None) -> list[str]:

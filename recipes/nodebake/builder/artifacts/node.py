@@ -339,6 +339,7 @@ def _control_plane(
     document |= {"objects": digests, "lineage": lineage.document()}
     if cluster.has_helm:
         chart_files, document["charts"] = charts.node_files(cluster, packages, secrets.serial_seed)
+        document["chartsWithoutWait"] = [chart.title for chart in cluster.helm_charts if not chart.is_awaited]
         applied += chart_files
     inventory = json.dumps(document, sort_keys=True, separators=(",", ":"))
     return [

@@ -404,6 +404,7 @@ class ChartEntry(Section):
         [], description="YAML file with the values of the release, or a list in which later files take precedence"
     )
     ignore_images: list[Text] = Field([], description="Images that the machines do not need. * matches any text")
+    wait: bool = Field(True, description="Whether an update finishes only when the release's workloads are ready")
 
 
 class ValidityEntry(Section):

@@ -800,7 +800,7 @@ class _Rules:
             where = self.document.place(*loc)
             source = (file, entry.repo, entry.version)
             yield HelmChart(
-                entry.name, entry.namespace, entry.chart, where, *source, values, tuple(entry.ignore_images)
+                entry.name, entry.namespace, entry.chart, where, *source, values, tuple(entry.ignore_images), entry.wait
             )
 
     def _local_chart(self, text: str, *loc: str | int) -> Path | None:

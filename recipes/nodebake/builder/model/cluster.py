@@ -290,6 +290,7 @@ class HelmChart:
     version: str | None = None
     values_files: tuple[Path, ...] = ()
     ignored_images: tuple[str, ...] = ()  # patterns with * and ?
+    is_awaited: bool = True  # updates wait for its workloads
 
     @property
     def title(self) -> str:

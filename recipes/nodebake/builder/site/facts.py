@@ -55,7 +55,8 @@ def declared(build: Build) -> Facts:
         Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal),
         Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},
         Topic.CHARTS: {
-            chart.title: (chart.version or "") + conceal((pinned_digest(chart, build.host), helm.values(chart)))
+            chart.title: f"{chart.version or ''} {'' if chart.is_awaited else 'wait: false'}".strip()
+            + conceal((pinned_digest(chart, build.host), helm.values(chart)))
             for chart in cluster.helm_charts
         },
     }

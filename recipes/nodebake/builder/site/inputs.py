@@ -46,7 +46,7 @@ def declared_state(build: Build) -> str:
         "cluster": portable_cluster(build),
         "versions": versions_of(build.cluster),  # another Nodebake may have other defaults
         "contents": contents(build),
-        "charts": [(chart.title, helm.values(chart)) for chart in build.cluster.helm_charts],
+        "charts": [(chart.title, helm.values(chart), chart.is_awaited) for chart in build.cluster.helm_charts],
         "shared keys": secrets.keys,
         "keys of machines and administrators": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
         "bootstrap tokens": {name: token.id for name, token in secrets.tokens.items()},

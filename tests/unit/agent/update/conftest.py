@@ -9,6 +9,7 @@ import pytest
 
 from nodebake.agent.host.system import System
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.coordinator.scheduler import Readiness
 from nodebake.agent.update.machine.convergence import Software
 from tests.support.coordinator import MANIFEST, STARTED, Cluster
 from tests.support.follower import VERSIONS, Worker
@@ -39,6 +40,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(f"{package}.coordinator.main.verify_manifest", Mock(return_value=MANIFEST))
     monkeypatch.setattr(f"{package}.coordinator.main.events", Mock())
     monkeypatch.setattr(f"{package}.coordinator.main.commit", cluster.commit)
+    monkeypatch.setattr(f"{package}.coordinator.main.WorkloadCheck.observe", Mock(return_value=Readiness()))
     config_map = RolloutConfigMap(System(tmp_path), tmp_path)
     config_map.write(STARTED)
     return cluster

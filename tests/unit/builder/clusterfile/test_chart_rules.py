@@ -53,7 +53,9 @@ def test_values_start_a_generation_and_helm_stays_until_the_last_release_is_unin
     first = host.build(file)
     assert host.build(file) == first
     host.file("values.yaml", "a: 2")
-    assert host.build(file) > first
+    second = host.build(file)
+    assert second > first
+    assert host.build(host.file("ha.yaml", file.read_text().replace("a.tgz", "a.tgz, wait: false"))) > second
     with pytest.raises(BakeErrors) as caught:
         host.build(host.file("ha.yaml"))
     assert "must first uninstall default/a" in str(caught.value)

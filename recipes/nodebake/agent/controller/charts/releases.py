@@ -40,6 +40,11 @@ def digests(inventory: bytes) -> dict[str, str]:
     return dict(json.loads(inventory).get("charts", ()))
 
 
+def awaited(inventory: bytes) -> set[str]:
+    """Return NAMESPACE/NAME of the releases for whose workloads an update waits."""
+    return set(digests(inventory)).difference(json.loads(inventory).get("chartsWithoutWait", ()))
+
+
 def read(artifact: Path, inventory: bytes) -> dict[str, HelmRelease]:
     """Return NAMESPACE/NAME -> release.
 

@@ -45,7 +45,7 @@ def halt(system: System, config_map: RolloutConfigMap) -> None:
 
 
 def resume(system: System, *, force: bool) -> None:
-    """Continue a paused rollout. Machines that failed try again. `force` overrides blocked drains or objects."""
+    """Continue a paused rollout. Machines that failed try again. `force` overrides what has blocked it."""
     _change_rollout(system, partial(transitions.resume, force=force))
 
 

@@ -27,7 +27,7 @@ from ...install import cluster_head
 from ...kube import api_servers
 from .. import progress
 from ..bundle import Bundle
-from ..coordinator import transitions
+from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from ..machine import catch_up, kept_objects, target_record
 from . import control, machine_list, plan, preflight, removal_plan, stored_bundles
@@ -258,6 +258,7 @@ def _propose(
         elif not (options.yes or needs_id):
             _ask_for_confirmation(action)
         require_offer(config_map.read(), offer)
+        readiness.record_baseline(system, _current_target(system, config_map), target)
         print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
         if proposal.fast_forward:
             proposal.fast_forward.commit(typed_id)

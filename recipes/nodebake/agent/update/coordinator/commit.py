@@ -72,6 +72,15 @@ def revoke(system: System, rollout: Rollout) -> Iterator[str]:
             yield from removals.delete_objects(api, bindings)
 
 
+def finish_keys(system: System, rollout: Rollout, manifest: UpdateRound) -> Iterator[str]:
+    """Take the first steps of run(), which shut out older credentials and therefore never wait for workloads."""
+    if rollout.rotates_keys or (rollout.has_bundle and not rollout.is_rollback):
+        yield "recording the finished generation"
+        catch_up.record_finished(system, rollout.manifest, manifest)
+    with masters.connect(system) as api:
+        yield from key_rotation.update_objects(system, api, manifest.keys)
+
+
 def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) -> Iterator[str]:
     """Take the irreversible steps of a round, with a short-lived administrator's certificate. All can be repeated.
 
@@ -87,18 +96,14 @@ def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[
         AgentError: The API server or etcd has refused a request.
         OSError: The API server or etcd does not answer.
     """
-    moves_forward = rollout.has_bundle and not rollout.is_rollback
-    if moves_forward or rollout.rotates_keys:
-        yield "recording the finished generation"
-        catch_up.record_finished(system, rollout.manifest, manifest)
+    yield from finish_keys(system, rollout, manifest)
+    if rollout.round < len(rollout.rounds):
+        return
     with masters.connect(system) as api:
-        yield from key_rotation.update_objects(system, api, manifest.keys)
-        if rollout.round < len(rollout.rounds):
-            return
         failures = yield from removals.run(api, rollout)
         record = inventory_configmap.get(api) if rollout.skips_objects else None
         skipped = _unapplied(api, record) if record else {}
-        if moves_forward:
+        if rollout.has_bundle and not rollout.is_rollback:
             yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
             failures |= _retire_members(system, api, rollout, manifest)
     if skipped:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
 from nodebake.protocol import paths
@@ -25,6 +25,7 @@ from ...host.log import printable
 from ...host.system import System
 from ...kube import events
 from . import commit, drain, key_rotation, scheduler, transitions
+from .readiness import WorkloadCheck
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
 from .scheduler import Observation
 
@@ -86,7 +87,8 @@ class Coordinator:
         self._attempt_id = ""
         self._zones: dict[str, str] | None = None
         self._drains: dict[str, drain.NodeDrain] = {}
-        self._work: Iterator[str] | None = None
+        self._work: dict[str, Iterator[str]] = {}
+        self._workloads = WorkloadCheck(system)
         self._work_state: RolloutState | None = None
         self._commit_warnings: list[str] = []
 
@@ -164,8 +166,7 @@ class Coordinator:
             self._attempt_id = rollout.attempt_id
             self._zones = None
             self._drains = {}
-            self._work = None
-            self._commit_warnings = []
+            self._work_state = None
         try:
             reports = self._reports(rollout)
             seen = Observation(self._roles, reports)
@@ -217,7 +218,8 @@ class Coordinator:
             self._drains = {name: self._drains[name] for name in draining if name in self._drains}
         if rollout.state != self._work_state:
             self._work_state = rollout.state
-            self._work = None
+            self._work = {}
+            self._workloads = WorkloadCheck(self._system)
             self._commit_warnings = []
         if rollout.state in (RolloutState.VERIFYING, RolloutState.COMMITTING):
             return self._end_round(rollout, seen)
@@ -259,20 +261,25 @@ class Coordinator:
         manifest = self._manifest[1]
         if rollout.state == RolloutState.COMMITTING:
             pending = self._continue(
-                self._work or commit.run(self._system, rollout, manifest, self._commit_warnings.append)
+                "commit", lambda: commit.run(self._system, rollout, manifest, self._commit_warnings.append)
             )
             return replace(seen, pending=pending, warning="; ".join(self._commit_warnings))
         unapplied = commit.unapplied_objects(self._api, rollout, manifest)
         if unapplied == commit.NOT_TRIED:
             return replace(seen, pending=unapplied)
-        pending = self._continue(self._work or commit.revoke(self._system, rollout))
+        pending = self._continue("revoke", lambda: commit.revoke(self._system, rollout))
         if unapplied and not rollout.skips_objects:
             return replace(seen, pending=unapplied, can_skip=True)
-        return replace(seen, pending=pending or key_rotation.blocker(self._api, manifest.keys, seen.reports))
+        if pending := pending or key_rotation.blocker(self._api, manifest.keys, seen.reports):
+            return replace(seen, pending=pending)
+        readiness = self._workloads.observe(rollout)
+        if readiness.unready:
+            pending = self._continue("keys", lambda: commit.finish_keys(self._system, rollout, manifest))
+        return replace(seen, pending=pending, readiness=readiness)
 
-    def _continue(self, work: Iterator[str]) -> str:
+    def _continue(self, name: str, begin: Callable[[], Iterator[str]]) -> str:
         """Work until the step's time is used up. Return what is left, or ""."""
-        self._work = None  # after an error, the work has to begin again
+        work = self._work.pop(name, None) or begin()  # after an error, the work has to begin again
         remaining = next((message for message in work if time.monotonic() > self._step_end), "")
-        self._work = work
+        self._work[name] = work
         return remaining

@@ -58,7 +58,24 @@ _FORCE_REMEDY = "regardless of disruption budgets and grace periods: sudo nodeba
 _SKIP_REMEDY = (
     "To continue without the unapplied objects, and still run the removals: sudo nodebake update resume --force"
 )
+_UNDO_REMEDY = "To undo the update: sudo nodebake update rollback"
+_FINISH_REMEDY = "To finish without these workloads, and still run the removals: sudo nodebake update resume --force"
 _MAX_WARNINGS = 1000  # characters
+
+
+@dataclass(frozen=True)
+class Readiness:
+    """The state of the target's workloads.
+
+    Attributes:
+        unready: Title and reason of each workload that the rollout waits for.
+        excused: The same for those that were already down, or that wait for an offline machine.
+        ready_pods: The number of updated and available pods in all workloads.
+    """
+
+    unready: Sequence[str] = ()
+    excused: Sequence[str] = ()
+    ready_pods: int = 0
 
 
 @dataclass(frozen=True)
@@ -75,6 +92,7 @@ class Observation:
         recovered: The keys of Rollout.workloads that have their replicas again.
         pending: What is left of the work in the states VERIFYING and COMMITTING, or "".
         can_skip: Whether `pending` is about refused objects or unfinished Helm releases.
+        readiness: Observed last in the state VERIFYING. With unready workloads, `pending` is about the round's keys.
         warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
         error: Why the coordinator cannot observe the cluster, or "".
         elapsed: Seconds since the stored rollout was written.
@@ -90,6 +108,7 @@ class Observation:
     recovered: Collection[str] = ()
     pending: str = ""
     can_skip: bool = False
+    readiness: Readiness = field(default_factory=Readiness)
     warning: str = ""
     error: str = ""
     elapsed: float = 0
@@ -116,7 +135,8 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
     if not result.is_active:
         return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
     has_moved = (result.state, result.assignments) != (rollout.state, rollout.assignments)
-    if has_moved or result.restores_objects != rollout.restores_objects:
+    has_more_pods = result.most_ready_pods > rollout.most_ready_pods
+    if has_moved or has_more_pods or result.restores_objects != rollout.restores_objects:
         return replace(result, waited=0)
     result = replace(result, waited=round(rollout.waited + seen.elapsed, 1))
     return _pass_deadline(result, seen) if result.waited > result.deadline else result
@@ -166,10 +186,8 @@ def _step(rollout: Rollout, seen: Observation) -> Rollout:
             return _begin_batch(rollout, seen)
         case RolloutState.VERIFYING | RolloutState.FINISHED if _candidates(rollout, seen):
             return move(rollout, Trigger.LATE_MACHINE, f"continuing with {abbreviate(_candidates(rollout, seen))}")
-        case RolloutState.VERIFYING if seen.pending:
-            return _wait(rollout, _Wait(WaitingFor.OBJECTS, seen.pending))
         case RolloutState.VERIFYING:
-            return move(rollout, Trigger.DONE, "removing what the cluster no longer needs")
+            return _verify(rollout, seen)
         case RolloutState.COMMITTING if seen.pending:
             return _wait(rollout, _Wait(WaitingFor.COMMIT, seen.pending))
         case RolloutState.COMMITTING:
@@ -178,6 +196,24 @@ def _step(rollout: Rollout, seen: Observation) -> Rollout:
             return rollout
         case _:
             return replace(rollout, message=rollout.pause_reason or rollout.message)
+
+
+def _verify(rollout: Rollout, seen: Observation) -> Rollout:
+    """Wait for the objects, and then for the workloads. A key rotation is complete before that second wait."""
+    unready = seen.readiness.unready
+    if seen.pending:
+        return _wait(rollout, _Wait(WaitingFor.COMMIT if unready else WaitingFor.OBJECTS, seen.pending))
+    if unready and not (rollout.is_forced and rollout.has_unready_workloads):
+        most_ready_pods = max(rollout.most_ready_pods, seen.readiness.ready_pods)
+        rollout = replace(_with_finished_keys(rollout), most_ready_pods=most_ready_pods)
+        return _wait(rollout, _Wait(WaitingFor.WORKLOADS, f"waiting until workloads are ready: {abbreviate(unready)}"))
+    if lines := [*unready, *seen.readiness.excused]:
+        rollout = replace(rollout, warning=_add_warning(rollout, f"not ready: {abbreviate(lines)}"))
+    return move(rollout, Trigger.DONE, "removing what the cluster no longer needs")
+
+
+def _with_finished_keys(rollout: Rollout) -> Rollout:
+    return replace(rollout, keys_finished=rollout.keys_begun) if rollout.has_bundle else rollout
 
 
 def _wait(rollout: Rollout, wait: _Wait) -> Rollout:
@@ -190,12 +226,16 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
         return move(rollout, Trigger.PROBLEM, f"aborted: the update was not started within {rollout.deadline} s")
     if rollout.restores_objects:  # the state VERIFYING waits for them again
         return replace(rollout, restores_objects=False, waited=0)
+    reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"
+    if (rollout.state, rollout.waiting_for) == (RolloutState.VERIFYING, WaitingFor.WORKLOADS):
+        rollout = replace(rollout, blocked_drains=(), has_unready_workloads=True, is_forced=False)
+        remedy = _FINISH_REMEDY if rollout.is_rollback else f"{_UNDO_REMEDY}. {_FINISH_REMEDY}"
+        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
     if rollout.waiting_for == WaitingFor.WORKLOADS:  # otherwise any tenant could stop all updates
         names = abbreviate(rollout.workloads)
         warning = f"evicted workloads were not available again after {rollout.deadline} s: {names}"
         message = f"continuing, although {warning}"
         return replace(rollout, workloads={}, waited=0, warning=_add_warning(rollout, warning), message=message)
-    reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"
     if rollout.waiting_for == WaitingFor.DRAIN:
         blocked = tuple(name for name in rollout.assigned(Assignment.DRAIN) if seen.drains.get(name) != "")
         rollout = replace(rollout, blocked_drains=blocked, has_blocked_objects=False, is_forced=False)
@@ -419,8 +459,7 @@ def _busy_worker(batch: Sequence[str], rollout: Rollout, seen: Observation) -> _
 
 def _end_round(rollout: Rollout, seen: Observation) -> Rollout:
     warning = "; ".join(filter(None, (rollout.warning, seen.warning)))
-    keys_finished = rollout.keys_begun if rollout.has_bundle else rollout.keys_finished
-    rollout = replace(rollout, keys_finished=keys_finished, warning=warning)
+    rollout = replace(_with_finished_keys(rollout), warning=warning, has_unready_workloads=False)
     if rollout.round >= len(rollout.rounds):
         outcome = "finished rolling back" if rollout.is_rollback else "finished"
         if rollout.target and rollout.target.confirmed.bundle in ("", rollout.manifest):

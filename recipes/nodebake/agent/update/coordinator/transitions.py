@@ -61,7 +61,7 @@ def pause(rollout: Rollout, trigger: Trigger = Trigger.PAUSE, reason: str = "pau
 
 
 def resume(rollout: Rollout, *, force: bool = False) -> Rollout:
-    """Continue a paused rollout. Machines that failed try again. `force` overrides blocked drains or objects.
+    """Continue a paused rollout. Machines that failed try again. `force` overrides what has blocked it.
 
     Raises:
         UpdateError: The rollout is not paused, or there is nothing to override.
@@ -69,13 +69,17 @@ def resume(rollout: Rollout, *, force: bool = False) -> Rollout:
     resumed = _next_attempt(move(rollout, Trigger.RESUME, "resuming the rollout"))
     if not force:
         return resumed
-    if not rollout.blocked_drains and not rollout.has_blocked_objects:
+    if not (rollout.blocked_drains or rollout.has_blocked_objects or rollout.has_unready_workloads):
         raise UpdateError(
-            "cannot force the rollout: no drain has passed its deadline, and no object or Helm release has paused it",
+            "cannot force the rollout: no drain has passed its deadline, and no object or workload has paused it",
             "Run the command again without --force",
         )
     return replace(
-        resumed, blocked_drains=rollout.blocked_drains, has_blocked_objects=rollout.has_blocked_objects, is_forced=True
+        resumed,
+        blocked_drains=rollout.blocked_drains,
+        has_blocked_objects=rollout.has_blocked_objects,
+        has_unready_workloads=rollout.has_unready_workloads,
+        is_forced=True,
     )
 
 
@@ -131,7 +135,9 @@ def _next_attempt(rollout: Rollout) -> Rollout:
         tried_impacts=(),
         blocked_drains=(),
         has_blocked_objects=False,
+        has_unready_workloads=False,
         is_forced=False,
+        most_ready_pods=-1,
     )
 
 

@@ -1,0 +1,146 @@
+"""Check that the workloads of the target's objects and Helm releases are ready before a rollout finishes.
+
+An update also changes a workload through its ConfigMaps, its Secrets and its machines. So every such workload has to be
+as ready as it was when the cluster left the last finished target. The ConfigMap kube-system/nodebake-workloads has that
+baseline for the target and the previous target:
+
+    data.GENERATION     JSON: title -> number of missing pods, for the workloads that were not ready
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Collection, Iterator
+from itertools import islice
+
+from nodebake.protocol import workloads
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.types import Json
+
+from ...controller import inventory_configmap, object_record
+from ...controller.charts import ledger, releases
+from ...controller.charts.stored_release import StoredRelease
+from ...controller.inventory import title
+from ...host.log import printable
+from ...host.system import System
+from ...kube.client import Api, get_object
+from ...kube.resources import CONFIG_MAPS, NODES
+from . import masters
+from .scheduler import Readiness
+
+log = logging.getLogger(__name__)
+
+_NAME = "nodebake-workloads"
+_PATH = f"{CONFIG_MAPS}/{_NAME}"
+_MAX_BASELINE = 1000  # workloads, so that two baselines fit into the ConfigMap
+_IDLE_FACTOR = 4  # the pause after a check, as a multiple of its duration, limits the load in a large cluster
+_TITLES = tuple(f"{kind}.{version.partition('/')[0]} " for kind, version in workloads.API_VERSIONS.items())
+
+
+def record_baseline(system: System, current: ClusterTarget, proposed: ClusterTarget) -> None:
+    """Record the unready workloads when a plan is confirmed. A failure stops neither an update nor a rollback."""
+    if not current.is_finished or proposed.build.number < current.build.number:
+        return  # what the current target has broken must not count as already down
+    try:
+        with masters.connect(system) as api:
+            deployed = _deployed(api, ledger.get(api).releases, {})
+            unready = ((title(item), count) for item in deployed if (count := workloads.count_pods(item).missing))
+            stored = get_object(api, _PATH)
+            previous = current.previous and str(current.previous.number)
+            data = {number: text for number, text in stored.get("data", {}).items() if number == previous}
+            data[str(current.build.number)] = json.dumps(dict(islice(unready, _MAX_BASELINE)))
+            method, path = ("PUT", _PATH) if stored else ("POST", CONFIG_MAPS)
+            api.call(method, path, {"metadata": {"name": _NAME}, "data": data})
+    except (AgentError, OSError) as error:
+        log.warning("cannot record which workloads are already down: %s. The rollout may wait for them", error)
+
+
+class WorkloadCheck:
+    """Observes the workloads during one wait. It holds only caches, so another leader gets the same results."""
+
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self._release_titles: dict[str, Collection[str]] = {}
+        self._result = Readiness()
+        self._due = 0.0  # monotonic time of the next check
+
+    def observe(self, rollout: Rollout) -> Readiness:
+        """Return the state of the workloads. An error counts as an unready workload, which the operator can skip."""
+        moves_only_machines = rollout.is_rollback and (rollout.target is None or rollout.target.keeps_objects)
+        if moves_only_machines or rollout.round < len(rollout.rounds):
+            return Readiness()
+        started = time.monotonic()
+        if started >= self._due:
+            try:
+                with masters.connect(self._system) as api:
+                    self._result = self._check(api, rollout.target)
+            except (AgentError, OSError) as error:
+                self._result = Readiness(unready=[f"cannot read the workloads: {printable(error, 300)}"])
+            self._due = time.monotonic() + _IDLE_FACTOR * (time.monotonic() - started)
+        return self._result
+
+    def _check(self, api: Api, target: ClusterTarget | None) -> Readiness:
+        record = inventory_configmap.get(api)
+        awaited = releases.awaited(record.deployed.document) if record and record.deployed else ledger.get(api).releases
+        baseline = {}  # Nodebake 0.2 records none
+        if target and target.last_finished:
+            baseline = json.loads(get_object(api, _PATH).get("data", {}).get(str(target.last_finished.number), "{}"))
+        unready = []
+        excused = []
+        ready_pods = 0
+        for workload in _deployed(api, awaited, self._release_titles):
+            name = title(workload)
+            count = workloads.count_pods(workload)
+            ready_pods += count.ready
+            if count.missing > baseline.get(name, 0):
+                pods, offline = _pods(api, workload)
+                line = f"{name} ({printable(workloads.explain(workload, pods, offline), 300)})"
+                if workloads.is_held_by(offline, workload, pods):
+                    excused.append(line)
+                else:
+                    unready.append(line)
+            elif count.missing:
+                excused.append(f"{name} (already before the update)")
+        return Readiness(unready, excused, ready_pods)
+
+
+def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Collection[str]]) -> Iterator[Json]:
+    """Yield the workloads among the applied objects, except pending removals, and those of the awaited releases.
+
+    Args:
+        release_titles: A cache: release -> titles of its objects.
+    """
+    record = object_record.get(api)
+    for name, entry in record.entries.items():
+        if name.startswith(_TITLES) and name not in record.removed and (workload := get_object(api, entry.path)):
+            yield workload
+    if not awaited:
+        return
+    for kind, version in workloads.API_VERSIONS.items():
+        for item in api.items(f"/apis/{version}/{kind.lower()}s", labelSelector="app.kubernetes.io/managed-by=Helm"):
+            workload = {**item, "apiVersion": version, "kind": kind}
+            annotations = item["metadata"].get("annotations", {})
+            namespace = annotations.get("meta.helm.sh/release-namespace")
+            release = f"{namespace}/{annotations.get('meta.helm.sh/release-name')}"
+            if release not in awaited:
+                continue
+            # Any tenant can copy the annotations. The manifest is the proof, but parsing a large one is slow.
+            needs_proof = workloads.count_pods(workload).missing or item["metadata"]["namespace"] != namespace
+            if needs_proof and release not in release_titles:
+                release_titles[release] = StoredRelease(api, release).titles
+            if not needs_proof or title(workload) in release_titles[release]:
+                yield workload
+
+
+def _pods(api: Api, workload: Json) -> tuple[list[Json], set[str]]:
+    """Return a workload's pods, and the names of their Nodes that are offline."""
+    labels = workload["spec"]["selector"].get("matchLabels", {})
+    selector = ",".join(f"{key}={value}" for key, value in labels.items())
+    selected = api.items(f"/api/v1/namespaces/{workload['metadata']['namespace']}/pods", labelSelector=selector)
+    pods = [pod for pod in selected if workloads.owns(workload, pod)]
+    nodes = {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
+    return pods, {name for name in nodes if name and workloads.is_offline(get_object(api, f"{NODES}/{name}"))}

@@ -1,0 +1,126 @@
+"""Decide whether a Deployment, StatefulSet, DaemonSet or Job is ready, and explain why it is not. No I/O.
+
+The rules follow `kubectl rollout status` (k8s.io/kubectl, pkg/polymorphichelpers/rollout_status.go). In addition, a Job
+has to complete, and nothing is expected of a paused Deployment or a suspended Job. Objects are the API server's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from .types import Json
+
+API_VERSIONS = {"Deployment": "apps/v1", "StatefulSet": "apps/v1", "DaemonSet": "apps/v1", "Job": "batch/v1"}
+
+
+class PodCount(NamedTuple):
+    """The pods of a workload that are both updated and available, and all that it wants. A Job counts as one pod."""
+
+    ready: int
+    wanted: int
+
+    @property
+    def missing(self) -> int:
+        """0 if the workload is ready."""
+        return self.wanted - self.ready
+
+
+def count_pods(workload: Json) -> PodCount:
+    """Count a workload's pods. Its status does not say which pods are available, so assume that the old pods are."""
+    kind = workload["kind"]
+    spec = workload["spec"]
+    status = workload["status"]
+    if spec.get("paused") or spec.get("suspend") or spec.get("replicas") == 0:
+        return PodCount(0, 0)
+    if kind == "Job":
+        return PodCount(1 if _condition(workload, "Complete") else 0, 1)
+    wanted = spec.get("replicas", status.get("desiredNumberScheduled", 0))
+    if status.get("observedGeneration", 0) < workload["metadata"]["generation"]:
+        return PodCount(0, max(wanted, 1))
+    available = status.get("numberAvailable" if kind == "DaemonSet" else "availableReplicas", 0)
+    updated = status.get("updatedNumberScheduled" if kind == "DaemonSet" else "updatedReplicas", 0)
+    existing = status.get("currentNumberScheduled" if kind == "DaemonSet" else "replicas", 0)
+    strategy = spec.get("updateStrategy", {})
+    kept = existing if strategy.get("type") == "OnDelete" else strategy.get("rollingUpdate", {}).get("partition", 0)
+    outdated = max(existing - kept - updated, 0)
+    return PodCount(min(max(available - outdated, 0), wanted), wanted)
+
+
+def owns(workload: Json, pod: Json) -> bool:
+    """Return whether a pod in a workload's namespace is one of its replicas, or an attempt of a Job."""
+    kind = workload["kind"]
+    name = workload["metadata"]["name"]
+    if kind == "Deployment":
+        kind = "ReplicaSet"
+        name += f"-{pod['metadata'].get('labels', {}).get('pod-template-hash')}"
+    phase = pod["status"].get("phase")
+    return _owner(pod) == (kind, name) and phase != "Succeeded" and (phase != "Failed" or kind == "Job")
+
+
+def is_serving(pod: Json) -> bool:
+    """Return whether a pod is ready, and is not terminating."""
+    return bool(_condition(pod, "Ready")) and not _is_terminating(pod)
+
+
+def is_offline(node: Json) -> bool:
+    """Return whether a Node's kubelet is silent. A kubelet that reports a broken pod network is not."""
+    return bool(_condition(node, "Ready", "Unknown"))
+
+
+def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -> bool:
+    """Return whether only the Nodes with these names keep an unready workload from becoming ready."""
+    status = workload["status"]
+    stranded = [pod for pod in pods if pod["spec"].get("nodeName") in offline]
+    failing = [pod for pod in pods if pod["spec"].get("nodeName") not in offline and not is_serving(pod)]
+    if workload["kind"] in ("StatefulSet", "DaemonSet"):  # one stranded pod can stop the update of all others
+        is_observed = status.get("observedGeneration", 0) >= workload["metadata"]["generation"]
+        has_all_pods = len(pods) >= count_pods(workload).wanted + status.get("numberMisscheduled", 0)
+        return bool(stranded) and is_observed and has_all_pods and not failing
+    # An evicted pod stays until its Node returns. It matters only if its replacement fits on no other Node.
+    evicted = [_owner(pod) for pod in stranded if _is_terminating(pod)]
+    if not all(_condition(pod, "PodScheduled", "False") and _owner(pod) in evicted for pod in failing):
+        return False
+    return count_pods(workload).missing <= len(stranded) - len(evicted) + len(failing)
+
+
+def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ()) -> str:
+    """Return why a workload is not ready. Messages of containers and webhooks are left out: they may quote secrets."""
+    if failing := [pod for pod in pods if not is_serving(pod)]:
+        pod = min(failing, key=lambda pod: (pod["spec"].get("nodeName") in offline, _is_terminating(pod)))
+        node = pod["spec"].get("nodeName")
+        reason = f"the machine {node} is offline" if node in offline else _pod_reason(pod)
+        return f"pod {pod['metadata']['name']}: {reason}"
+    if failure := _condition(workload, "ReplicaFailure") or _condition(workload, "Failed"):
+        return f"{failure.get('reason')}; `kubectl describe` shows the cause"
+    if workload["kind"] == "Job":
+        return "not complete"
+    ready, wanted = count_pods(workload)
+    return f"{ready} of {wanted} pods are updated and available"
+
+
+def _pod_reason(pod: Json) -> str:
+    status = pod["status"]
+    if _is_terminating(pod):
+        return "Terminating"
+    if unscheduled := _condition(pod, "PodScheduled", "False"):
+        return f"{unscheduled.get('reason')}: {unscheduled.get('message')}"
+    for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+        if not container["ready"]:
+            state = container["state"].get("waiting") or container["state"].get("terminated") or {}
+            return f"container {container['name']}: {state.get('reason', 'running, but not ready')}"
+    return f"{status.get('reason') or status.get('phase')}, not ready"
+
+
+def _condition(item: Json, name: str, value: str = "True") -> Json:
+    conditions = item.get("status", {}).get("conditions") or ()
+    return next((entry for entry in conditions if (entry["type"], entry["status"]) == (name, value)), {})
+
+
+def _owner(pod: Json) -> tuple[str, str] | None:
+    owners = pod["metadata"].get("ownerReferences", ())
+    return next(((owner["kind"], owner["name"]) for owner in owners if owner.get("controller")), None)
+
+
+def _is_terminating(pod: Json) -> bool:
+    return "deletionTimestamp" in pod["metadata"]

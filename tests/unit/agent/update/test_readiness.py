@@ -1,0 +1,90 @@
+"""Test how a rollout waits for the target's workloads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.host.system import System
+from nodebake.agent.status.target import pause_warnings
+from nodebake.agent.update import progress
+from nodebake.agent.update.coordinator import masters, readiness, transitions
+from nodebake.agent.update.coordinator.scheduler import Observation, Readiness, advance
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.target import Build, ClusterTarget
+from tests.support.coordinator import Cluster, reconcile
+from tests.support.generations import REKEYED
+from tests.support.plans import Site
+
+VERIFYING = Rollout("last", 2, 1.0, 10, 60, state=RolloutState.VERIFYING, provisional_generation=2, keys_begun=3)
+UNREADY = Observation(readiness=Readiness(unready=["app (pod a: Error)"]), elapsed=40)
+
+
+def settle(rollout: Rollout, seen: Observation = UNREADY) -> Rollout:
+    for _ in range(10):
+        rollout = advance(rollout, seen)
+    return rollout
+
+
+def test_a_pause_offers_both_remedies_fails_the_command_and_shows_in_status(tmp_path: Path) -> None:
+    system = System(tmp_path)
+    progress.store(system, VERIFYING)
+    assert pause_warnings(system) == []
+    progress.store(system, replace(settle(VERIFYING), sequence=1))
+    [warning] = pause_warnings(system)
+    assert all(text in warning for text in ("pod a: Error", "update rollback", "update resume --force"))
+    assert not progress.follow(system, VERIFYING)
+
+
+def test_workloads_need_their_own_force_which_keeps_that_of_the_objects() -> None:
+    paused = settle(replace(VERIFYING, has_blocked_objects=True, is_forced=True))
+    assert paused.state == settle(transitions.resume(paused)).state == RolloutState.PAUSED
+    forced = transitions.resume(paused, force=True)
+    assert forced.skips_objects
+    assert settle(forced).message == "finished; warning: not ready: app (pod a: Error)"
+
+
+@pytest.mark.parametrize(("counts", "state"), [((0, 1, 2, 3), "verifying"), ((0, 1, 0, 1), "paused")])
+def test_more_ready_pods_extend_the_deadline_but_a_flapping_pod_does_not(counts: tuple[int, ...], state: str) -> None:
+    rollout = replace(VERIFYING, waited=59)  # for Helm
+    for count in counts:
+        rollout = advance(rollout, replace(UNREADY, readiness=Readiness(["app"], ready_pods=count)))
+    assert rollout.state == state
+
+
+def test_the_keys_are_finished_after_their_steps_and_before_the_wait() -> None:
+    encrypting = settle(VERIFYING, replace(UNREADY, pending="encrypting Secrets"))
+    assert (encrypting.state, encrypting.keys_finished) == (RolloutState.VERIFYING, 0)
+    assert settle(encrypting).keys_finished == 3
+
+
+def test_only_a_confirmed_plan_records_a_baseline(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = Site(cluster, monkeypatch)
+    before = site.target
+    site.update(REKEYED, dry_run=True)
+    site.update(REKEYED)
+    site.readiness.record_baseline.assert_called_once_with(cluster.system, before, site.target)
+
+
+def test_the_coordinator_waits_between_the_keys_and_the_removals(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(readiness.WorkloadCheck, "observe", Mock(return_value=UNREADY.readiness))
+    cluster.commit.finish_keys.return_value = iter(())
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.DONE)
+    reconcile(cluster, 5)
+    cluster.commit.finish_keys.assert_called_once()
+    cluster.commit.run.assert_not_called()
+
+
+def test_an_error_stops_only_the_last_round_and_no_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(masters, "connect", Mock(side_effect=OSError("timed out")))
+    check = readiness.WorkloadCheck(System())
+    assert check.observe(VERIFYING).unready == ["cannot read the workloads: timed out"]
+    assert check.observe(replace(VERIFYING, manifest="first", rounds=("first", "last"))) == Readiness()
+    target = ClusterTarget.first(Build(Generation(1)))
+    readiness.record_baseline(System(), target, target)
