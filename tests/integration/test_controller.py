@@ -1182,8 +1182,8 @@ def test_a_controller_with_an_older_artifact_uses_the_newer_inventory(plane: Sta
     held = plane.record()
     with plane.daemon(plane.artifact(4), node="control-2") as running:
         running.until(
-            r"this machine's artifact has generation 4, but the cluster already has generation 5\. To update this"
-            r" machine, copy its newest node\.tar into a directory DIR, and run: sudo nodebake apply"
+            r"this machine's artifact has generation 4, but the cluster already has generation 5\. Unless an update"
+            r" is running, run: sudo nodebake update BUNDLE"
         )
         eventually(lambda: plane.brought() == {"control-1", "worker-2", "worker-3", "worker-4"}, "by the newer one")
         plane.ask("denied-by-now", kubelets_request(plane, "worker-1", KEY), node="worker-1")
@@ -1307,7 +1307,8 @@ def test_objects_are_applied_once_for_each_generation(plane: Stand) -> None:
         newer = plane.artifact(2)
         for name in ("objects/00-rights.yaml", "objects/10-cluster.yaml", "objects/90-tokens.yaml", "inventory.json"):
             (newer / name).replace(artifact / name)
-        plane.applied(2)
+        (newer / "target.json").replace(artifact / "target.json")
+        running.until("generation 2 of the Kubernetes objects is applied")
         assert replicas(plane) == 2 and plane.found(PRIORITY) is not None
         assert written == ["coredns"], "by generation 2 alone"
         running.until(r"loaded generation 2 .*\n(.*\n)*.*generation 2 of the Kubernetes objects is applied")

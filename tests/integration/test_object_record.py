@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import random
 import shutil
@@ -24,6 +25,7 @@ from nodebake.agent.etcd.member import removal
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.status import deleted_objects
 from nodebake.agent.update.bundle import Bundle
 from nodebake.agent.update.command import removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
@@ -37,15 +39,17 @@ from nodebake.builder.model.resources import resource
 from nodebake.builder.render import operator_objects
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol import paths
+from nodebake.protocol.administrators import ADMIN_BINDING
 from nodebake.protocol.consent import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import IMAGES, on_loopback
-from tests.support.plane import OBJECT_RECORD, Stand, begun, is_ready
-from tests.support.removals import INSTALLATION, carry_out, confirmed, plan_for, status_warnings, store
+from tests.support.plane import OBJECT_RECORD, Stand, begun, eventually, is_ready
+from tests.support.removals import INSTALLATION, carry_out, confirm_target, confirmed, plan_for, status_warnings, store
 
 pytestmark = pytest.mark.built
 CORE = "/api/v1/namespaces/default"
@@ -146,6 +150,135 @@ def test_only_changed_objects_are_applied_and_removed_ones_are_deleted(plane: St
     assert exists(plane, "/api/v1/namespaces/shop")
     assert "kubectl delete --namespace=default persistentvolumeclaim data" in str(update.lines)
     assert not object_record.get(plane.admin).removed
+
+
+def propose(plane: Stand, artifact: Path, target: ClusterTarget) -> RemovalPlan:
+    """Return the objects' part of the plan that makes an artifact the target."""
+    desired = read_artifact(artifact)
+    proposed = RemovalPlan(plane.admin)
+    proposed.add_objects(desired.objects.values())
+    proposed.add_changes(desired, target)
+    return proposed
+
+
+def install(plane: Stand, artifact: Path, folder: Path) -> None:
+    """Replace the files of a running controller as an ISO or `nodebake apply` does, and wait for its report."""
+    shutil.copytree(artifact, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target.json"))
+    digest = read_artifact(artifact).inventory.digest
+    eventually(lambda: plane.report().get("artifact") == digest, "the controller has nothing left to do")
+
+
+def wait_for_objects(plane: Stand, rollout: Rollout, expected: str = "") -> None:
+    """Wait until the coordinator is satisfied, or has the expected complaint."""
+    assert rollout.target
+    manifest = Mock(generation=rollout.target.confirmed.generation)
+
+    def has_result() -> bool:
+        reason = commit.unapplied_objects(plane.admin, rollout, manifest)
+        return expected in reason if expected else not reason
+
+    eventually(has_result, "the objects are applied")
+
+
+def password(plane: Stand, name: str) -> str:
+    return base64.b64decode(plane.admin.call("GET", f"{CORE}/secrets/{name}")["data"]["password"]).decode()
+
+
+def test_objects_wait_for_a_plan_and_go_back_without_the_credentials(plane: Stand) -> None:
+    def space(version: str) -> Json:
+        return resource("v1", "Namespace", "versioned", labels={"version": version})
+
+    def with_label(cluster: Cluster, version: str) -> Cluster:
+        return replace(cluster, nodes=(replace(cluster.nodes[0], labels=(("version", version),)),))
+
+    def is_labelled(version: str) -> bool:
+        return plane.labels(plane.cluster.nodes[0].name).get("version") == version
+
+    hook = {
+        "name": "down.nodebake.local",
+        "admissionReviewVersions": ["v1"],
+        "sideEffects": "None",
+        "clientConfig": {"url": "https://127.0.0.1:1/"},
+        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"], "operations": ["UPDATE"]}],
+    }
+    webhook = resource("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration", "down", webhooks=[hook])
+    role = resource("rbac.authorization.k8s.io/v1", "ClusterRole", "narrowed")
+    wide_role = role | {"rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]}
+    old = with_objects(plane, secret("value"), secret("same"), job("schema"), space("1"), wide_role)
+    changed = (secret("value", "second"), secret("same"), job("schema", "app:2"), space("2"), role)
+    new = replace(with_objects(plane, *changed, secret("added"), webhook), admins=())
+    first = plane.artifact(1, with_label(old, "1"))
+    second = plane.artifact(2, with_label(new, "2"))
+    folder = shutil.copytree(first, plane.folder / "installed")
+    admins = f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{ADMIN_BINDING}"
+    with plane.daemon(folder):
+        plane.applied(1)
+        install(plane, second, folder)
+        plane.register(plane.cluster.nodes[0].name)
+        eventually(lambda: is_labelled("1"), "the Node has the target's label")
+        assert password(plane, "value") == "first" and not exists(plane, f"{CORE}/secrets/added")
+        assert "subjects" not in plane.admin.call("GET", admins)
+        assert "generation 2 wait for a confirmed plan" in status_warnings(plane)
+
+        plane.admin.call("DELETE", f"{JOBS}/schema", {"propagationPolicy": "Background"})
+        update = INSTALLATION.target.moved_to(Build(Generation(2)), 0)
+        wait_for_objects(plane, confirm_target(plane, folder, update))
+        eventually(lambda: is_labelled("2"), "the label follows the plan")
+        assert password(plane, "value") == "second"
+
+        back = update.moved_to(INSTALLATION.target.build, 0)
+        proposed = propose(plane, first, back)
+        assert proposed.returning == ["Secret value", "ClusterRole.rbac.authorization.k8s.io narrowed"]
+        assert "runs: Job.batch schema" in proposed.lines
+        wait_for_objects(plane, confirm_target(plane, folder, back, proposed, first))
+        eventually(lambda: is_labelled("1"), "the label goes back")
+    assert password(plane, "value") == "first" and "app:1" in str(plane.found(f"{JOBS}/schema"))
+    assert "subjects" not in plane.admin.call("GET", admins)
+    assert plane.admin.call("GET", "/api/v1/namespaces/versioned")["metadata"]["labels"]["version"] == "2"
+    carry_out(plane, proposed)
+    assert not exists(plane, f"{CORE}/secrets/added")
+
+
+def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
+    plane: Stand, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodebake.agent.update.coordinator.masters.connect", lambda *_: nullcontext(plane.admin))
+    coredns = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
+    late = "/api/v1/namespaces/later/secrets/late"
+    folder = plane.artifact(1, with_objects(plane, secret("late", namespace="later")))
+    with plane.daemon(folder):
+        plane.applied(1, refused=1)
+        plane.remove(coredns)
+        plane.admin.call("PATCH", f"{CONFIG_MAPS}/coredns", {"data": {"Corefile": "edited"}}, kind=MERGE)
+        assert "deleted: Deployment.apps kube-system/coredns" in deleted_objects.warnings(System())[0]
+        again = INSTALLATION.target.moved_to(INSTALLATION.target.build, 0)
+        assert propose(plane, folder, again).lines == [
+            "OVERWRITES an edit of ConfigMap kube-system/coredns: .data.Corefile",
+            "created, because it is missing: Deployment.apps kube-system/coredns",
+        ]
+        rollout = confirm_target(plane, folder, again)
+        wait_for_objects(plane, rollout, "Secret later/late")
+        assert not deleted_objects.warnings(System()) and "edited" not in str(plane.found(f"{CONFIG_MAPS}/coredns"))
+
+        paused = store(plane, rollout, Trigger.PAUSE)
+        eventually(lambda: "change only while an update runs" in status_warnings(plane), "the controller has paused")
+        plane.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "later"}})
+        install(plane, plane.artifact(2), shutil.copytree(folder, folder / "target-objects").parent)
+        assert not exists(plane, late)
+        wait_for_objects(plane, store(plane, paused, Trigger.RESUME))
+        assert exists(plane, late)
+
+
+def test_a_control_plane_that_never_had_the_withdrawn_update_rolls_it_back(plane: Stand) -> None:
+    admins = f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{ADMIN_BINDING}"
+    with plane.daemon(plane.artifact(2, replace(with_objects(plane, secret("alone", "second")), admins=()))):
+        plane.applied(2)
+    folder = plane.artifact(1, with_objects(plane, secret("alone")))
+    back = ClusterTarget(Build(Generation(1)), Build(Generation(2)), sequence=7)
+    rollout = confirm_target(plane, folder, back)
+    with plane.daemon(folder):
+        wait_for_objects(plane, rollout)
+    assert password(plane, "alone") == "first" and "subjects" not in plane.admin.call("GET", admins)
 
 
 def test_another_spelling_of_the_namespace_deletes_nothing(plane: Stand) -> None:
@@ -260,9 +393,9 @@ def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeyp
     with plane.daemon(plane.artifact(2, with_objects(plane, changed))):
         plane.applied(2, refused=1)
     manifest = Mock(generation=Generation(2), keys=Keys())
-    assert "immutable" in commit.unapplied_objects(plane.admin, manifest)
+    assert "immutable" in commit.unapplied_objects(plane.admin, rollout, manifest)
 
-    store(plane, rollout, Trigger.DONE, Trigger.ROLLBACK)
+    store(plane, rollout, Trigger.DONE, Trigger.ABORT)
     list(commit.revoke(System(), rollout))
     assert exists(plane, path)
     list(commit.revoke(System(), store(plane, rollout, Trigger.DONE)))
@@ -285,14 +418,6 @@ def test_objects_that_return_after_a_rollback_exist_but_no_job_runs_again(plane:
     carry_out(plane, plan(plane))
     assert exists(plane, f"{CORE}/secrets/staying") and exists(plane, f"{CORE}/secrets/returning")
     assert not exists(plane, f"{JOBS}/finished")
-
-
-def test_a_control_plane_with_an_older_generation_removes_no_newer_object(plane: Stand) -> None:
-    apply(plane, 1, secret("older"))
-    apply(plane, 2, secret("newer"))
-    apply(plane, 1, secret("older"))
-    carry_out(plane, plan(plane))
-    assert exists(plane, f"{CORE}/secrets/newer") and not exists(plane, f"{CORE}/secrets/older")
 
 
 def test_a_damaged_record_deletes_and_resets_nothing(plane: Stand) -> None:
@@ -340,9 +465,10 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)
     with (tmp_path / "update.tar").open("rb") as file:
         bundle = Bundle(System(plane.machine.root), file)
-        earlier = removal_plan.create(System(), bundle, bundle.manifest, node.name)
+        inputs = INSTALLATION.target, bundle.node_files(bundle.manifest, node.name), removal.staying(bundle.manifest)
+        earlier = removal_plan.create(System(), *inputs)
         etcd.call("cluster/member/add", {"peerURLs": ["https://127.0.0.99:2380"], "isLearner": True})
-        later = removal_plan.create(System(), bundle, bundle.manifest, node.name)
+        later = removal_plan.create(System(), *inputs)
     uid = reference_to(plane, f"{CORE}/secrets/planned")["uid"]
     assert later.lines == [
         "removed at the end of the update: etcd member 127.0.0.99",

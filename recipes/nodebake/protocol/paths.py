@@ -147,6 +147,7 @@ METRICS_SNAPSHOT = "/run/nodebake-metrics/agent.prom"
 
 SIGNING_PUBLIC_KEY = "/etc/nodebake/signing.pub"  # verifies artifacts and update bundles
 UPDATE_KEY = "/etc/nodebake/update.key"  # decrypts this machine's node files in an update bundle; workers have none
+WORKERS_KEY = "/etc/nodebake/workers.key"  # like UPDATE_KEY, for all workers; only on control planes
 KEY_STATE = "/etc/nodebake/keys.json"  # progress of key rotations; not on workers
 VERSIONS = "/etc/nodebake/versions.json"  # name of a component or of a fixed setting -> value
 FRONT_PROXY_CA = "/etc/kubernetes/pki/front-proxy-ca.crt"

@@ -43,7 +43,7 @@ class StoreApi:
 
     def _put_entry(self, request: Request, name: str) -> None:
         digests = json.loads(request.content())
-        self._store.put(name, digests[0], digests)
+        self._store.put(name, digests[0] if digests else "", digests)  # an empty list removes the entry
         if "spread" in request.query:
             self._replication.replicate(name)
         request.answer(HTTPStatus.CREATED)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -44,6 +45,11 @@ class AppliedObject(NamedTuple):
     path: str
     uid: str
     revision: str
+
+    @property
+    def is_own(self) -> bool:
+        """True for an object of an add-on, whose revision begins with a generation."""
+        return re.match(r"\d+-", self.revision) is not None
 
 
 @dataclass(frozen=True, slots=True)

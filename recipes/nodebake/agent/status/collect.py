@@ -214,6 +214,10 @@ def _check_cluster_objects(system: System, status: Status) -> None:
     status.cluster_objects = report.state
     status.problems += report.problems
     status.warnings += report.warnings
+    if report.state and _is_healthy(status, "kube-apiserver"):
+        from . import deleted_objects  # needs `cryptography`, which only control planes have
+
+        status.warnings += deleted_objects.warnings(system)
 
 
 def _check_addons(system: System, status: Status) -> None:

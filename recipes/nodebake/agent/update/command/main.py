@@ -262,6 +262,7 @@ def _propose(
         print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
         if proposal.fast_forward:
             proposal.fast_forward.commit(typed_id)
+        kept_objects.keep(system, content, target, proposal.objects)
         stored_bundles.keep(content, target, has_peers=_has_peers(system, options))
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 

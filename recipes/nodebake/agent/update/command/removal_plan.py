@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 
@@ -15,15 +14,15 @@ from ...controller import data_objects, object_record, prune, stored_consent
 from ...controller.charts import kept_data, ledger, releases
 from ...controller.charts.stored_release import StoredRelease
 from ...controller.data_objects import DataObjects
-from ...controller.inventory import title
+from ...controller.inventory import DesiredState, title
 from ...etcd.member import removal
 from ...host.log import printable
 from ...host.system import System
 from ...install import cluster_head
 from ...kube.client import Api
 from ..coordinator import masters
-
-_OBJECTS_FOLDER = "/etc/nodebake/objects/"
+from ..machine import kept_objects
+from .object_changes import ObjectChanges
 
 
 class RemovalPlan:
@@ -87,6 +86,22 @@ class RemovalPlan:
             else:
                 self._announce(name, entry.uid)
 
+    def add_changes(self, desired: DesiredState, target: ClusterTarget) -> None:
+        """Add what the target's objects repair, overwrite, run or bring back."""
+        changes = ObjectChanges(self._api, desired, target)
+        self.returning += changes.returning
+        for line in changes.lines:
+            self._add_line(line)
+        first = [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]
+        if first and target.is_rollback:
+            self._add_line(f"removed first, so that they cannot block the rollback: {', '.join(first)}")
+        for name, metadata in changes.immutable.items():
+            if reason := self._data.reason_to_keep(name, metadata):
+                self._keep(name, f"an immutable field cannot be rolled back, and {reason}")
+            else:
+                self.announced[f"{consent.RECREATED}{name}"] = metadata["uid"]
+                self._add_line(f"deleted and created again, because an immutable field differs: {name}")
+
     @cached_property
     def _data(self) -> DataObjects:
         return DataObjects(self._api)
@@ -135,7 +150,8 @@ def create(
         if staying is not None:
             plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
         if files is not None:
-            lists = [json.loads(content) for path, content in files.items() if path.startswith(_OBJECTS_FOLDER)]
+            desired = kept_objects.parse(files)
             plan.add_releases(files[paths.INVENTORY])
-            plan.add_objects([item for listing in lists for item in listing["items"]])
+            plan.add_objects(desired.objects.values())
+            plan.add_changes(desired, target)
     return plan

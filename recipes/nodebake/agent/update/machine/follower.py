@@ -21,7 +21,7 @@ from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import ClusterTarget, Position, latest
 from nodebake.protocol.update_round import UpdateRound
 
-from ...content.client import Client, ContentError
+from ...content.client import Client, ContentError, local_client
 from ...host import generations, identity
 from ...host.crypto import verify_manifest
 from ...host.files import write_atomic
@@ -35,6 +35,7 @@ from .. import progress
 from . import activation, assessment, convergence, local_state, prepare, target_record
 from .catch_up import CatchUp
 from .convergence import Bundles, LocalState, Step
+from .kept_objects import Keeper
 from .report_clients import ReportClients
 
 log = logging.getLogger(__name__)
@@ -83,6 +84,7 @@ class Follower:
         self._background = ThreadPoolExecutor(1)
         self._diagnoses = ThreadPoolExecutor(1)  # a preparation that hangs must not block its own diagnosis
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
+        self._keeper = Keeper(system)
         self._catch_up = CatchUp(system, machine, self._end_preparation)
 
     def reconcile(self) -> float:
@@ -97,6 +99,7 @@ class Follower:
         with ThreadPoolExecutor(len(control_planes)) as pool:
             answers = list(filter(None, pool.map(self._send_report, control_planes)))
         self._remember(latest(answer.target for answer in answers))
+        self._keeper.reconcile(partial(local_client, 10))  # before an activation replaces the node files
         rollout = None
         if answers:
             newest = max(answers, key=_freshness)

@@ -1,0 +1,103 @@
+"""Test when objects may change, and that their credentials never go back."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.controller import credential_objects, deployment, inventory, inventory_configmap
+from nodebake.agent.controller.apply_round import ApplyRound
+from nodebake.agent.controller.inventory import DesiredState, Inventory
+from nodebake.agent.controller.inventory_configmap import InventoryRecord
+from nodebake.agent.kube.backoff import KeyedBackoff
+from nodebake.builder.model.resources import resource
+from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rollout import Rollout, RolloutState
+from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.types import Json
+
+
+def inventory_of(number: int, letter: str) -> Inventory:
+    lineage = Lineage(Generation(number, letter * 12)).document()
+    document = {"generation": number, "lineage": lineage, "approval": "inventory", "kubelets": []}
+    return inventory.parse(json.dumps(document).encode())
+
+
+OLD = inventory_of(1, "a")
+NEW = inventory_of(2, "b")
+FIRST = ClusterTarget.first(Build(OLD.lineage.generation))
+UPDATE = FIRST.moved_to(Build(NEW.lineage.generation), 50)
+RUNNING = Rollout(
+    "m", 2, 50, 10, 60, state=RolloutState.UPDATING, rounds=("m",), provisional_generation=2, target=UPDATE
+)
+
+
+def api_with(rollout: Rollout | None) -> Mock:
+    items = [{"data": {"rollout": json.dumps(rollout.document())}}] if rollout else []
+    return Mock(call=Mock(return_value={"items": items, "metadata": {"resourceVersion": "9"}}))
+
+
+@pytest.mark.parametrize(
+    ("on_disk", "rollout", "deployed"),
+    [
+        pytest.param(FIRST, None, 1, id="newer ISO"),
+        pytest.param(FIRST, replace(RUNNING, state=RolloutState.OFFERED), 1, id="offer"),
+        pytest.param(FIRST, RUNNING, 2, id="confirmed"),
+        pytest.param(FIRST, replace(RUNNING, target=None), 2, id="confirmed by 0.2"),
+        pytest.param(FIRST, replace(RUNNING, state=RolloutState.PAUSED), None, id="paused"),
+        pytest.param(UPDATE, replace(RUNNING, state=RolloutState.ABORTED), None, id="aborted"),
+        pytest.param(UPDATE, replace(RUNNING, provisional_generation=0), None, id="late machine"),
+        pytest.param(UPDATE, replace(RUNNING, consent_revision=-RESTORE_STEP), None, id="restored, and not noticed"),
+        pytest.param(replace(UPDATE, is_restored=True), RUNNING, None, id="restored"),
+        pytest.param(replace(FIRST, is_restored=True), None, None, id="restored before any plan"),
+        pytest.param(replace(UPDATE, keeps_objects=True), RUNNING, None, id="only machines"),
+    ],
+)
+def test_only_the_installation_and_a_running_plan_deploy(
+    tmp_path: Path, on_disk: ClusterTarget, rollout: Rollout | None, deployed: int | None
+) -> None:
+    (tmp_path / "target").write_text(on_disk.to_json())
+    plan = deployment.read_plan(api_with(rollout), tmp_path / "target", NEW, InventoryRecord(NEW, deployed=OLD))
+    assert (plan.target.build.number if plan.is_running else None) == deployed
+
+
+def test_a_cluster_of_the_previous_release_is_not_a_new_installation(tmp_path: Path) -> None:
+    stored = inventory_configmap.config_map(InventoryRecord(OLD, applied=True, version="1"))
+    del stored["data"]["plan"]
+    (tmp_path / "target").write_text(ClusterTarget.first(UPDATE.build).to_json())
+    assert not deployment.read_plan(
+        api_with(None), tmp_path / "target", NEW, inventory_configmap.read(stored)
+    ).is_running
+
+
+def state(listed: Inventory, *items: Json) -> DesiredState:
+    return DesiredState(listed, {inventory.title(item): item for item in items}, {}, {})
+
+
+def test_each_round_of_a_key_rotation_applies_the_objects_again() -> None:
+    local = state(inventory_of(3, "b"), resource("apps/v1", "Deployment", "metrics-server"))
+    record = InventoryRecord(local.inventory, deployed=NEW, sequence=UPDATE.sequence)
+    plan = deployment.Plan(UPDATE, is_running=True)
+    assert not ApplyRound(record, plan, local, local, KeyedBackoff()).delay
+    assert ApplyRound(replace(record, applied=True), plan, local, local, KeyedBackoff()).delay
+
+
+def test_an_add_on_returns_with_the_current_authorities(tmp_path: Path) -> None:
+    def objects(authority: str, bundle: str) -> list[Json]:
+        return [
+            resource("v1", "ConfigMap", "kubelet-serving-ca", namespace="kube-system", data={"ca.crt": authority}),
+            resource("v1", "ConfigMap", "kubelet-ca", namespace="metrics", data={"ca.crt": authority}),
+            resource("apps/v1", "Deployment", "metrics-server", spec=hashlib.sha256(authority.encode()).hexdigest()),
+            resource("apiregistration.k8s.io/v1", "APIService", "v1beta1.metrics.k8s.io", spec={"caBundle": bundle}),
+        ]
+
+    (tmp_path / "ca").write_text("new")
+    current = objects("new\n", "bmV3")
+    renewed = credential_objects.renewed(state(OLD, *objects("old\n", "b2xk")), state(NEW, current[0]), tmp_path / "ca")
+    assert list(renewed.values()) == current
