@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 from collections.abc import Collection, Iterable
 from fnmatch import fnmatchcase
@@ -23,10 +24,19 @@ from .artifact import Artifact, files_below
 
 # Node files that are rolled back, except for the lines with these prefixes.
 _PRESERVED_LINES = {
-    paths.NODE_ENV: ("APISERVER_AUTHORIZATION=", "APISERVER_ETCD_SERVERS="),  # denials and members
+    paths.NODE_ENV: ("APISERVER_AUTHORIZATION=",),  # denies machines
     paths.BOOTSTRAP_KUBECONFIG: ("    token:", "    certificate-authority-data:"),
 }
-_MEMBER_LISTS = (paths.API_SERVERS, "/etc/nodebake/haproxy.cfg")  # settings that stay the newest
+# Node files that are rolled back, except for the list of machines that matches the pattern.
+_MEMBER_LISTS = {
+    paths.API_SERVERS: r"(.*\n)+",
+    paths.NODE_ENV: r"APISERVER_ETCD_SERVERS=.*",
+    "/etc/nodebake/chrony.conf": r"(server .*\n)*local ",
+    "/etc/nodebake/haproxy.cfg": r"(    server .*\n)+",
+    "/etc/nodebake/keepalived.conf": r"unicast_peer {[^}]*",
+    "/etc/systemd/timesyncd.conf.d/10-nodebake.conf": r"nodebake-time.*\nNTP=.*",
+    "/usr/local/lib/nodebake/bypass-proxy": r"(direct=\$direct,[\d.]+\n)+",
+}
 _UPLOAD_UNIT = "/etc/systemd/system/nodebake-upload.service"
 _LISTINGS = (paths.SETTINGS, paths.MACHINE_SETTINGS)
 # Patterns of the node files that are rolled back, besides those that the listings name.
@@ -93,10 +103,11 @@ def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
         settings.discard(paths.BACKUP_TARGET)  # the previous file counted as a credential, so the newest file stays
     for path, source in files_below(newest.node_files.root).items():
         target = artifact.node_files.path(path)
-        if path in _MEMBER_LISTS or not _is_configuration(path, settings):
+        if not _is_configuration(path, settings):
             files.copy(source, target)
         elif path in _PRESERVED_LINES and target.exists():
             target.write_text(_replace_lines(target.read_text(), source.read_text(), _PRESERVED_LINES[path]))
+    _copy_member_lists(newest.node_files, artifact.node_files)
     if head := generations.of_node_files(newest.node_files):
         origin = head.lineage.document() | {"digest": credentials_digest(newest.node_files) or newest.digest}
         files.write_atomic(artifact.node_files.path(paths.CREDENTIALS_SOURCE), json.dumps(origin), mode=0o644)
@@ -109,6 +120,13 @@ def credentials_digest(node_files: System) -> str:
         return str(json.loads(node_files.text(paths.CREDENTIALS_SOURCE) or "")["digest"])
     except (ValueError, LookupError, TypeError):
         return ""
+
+
+def _copy_member_lists(source: System, target: System) -> None:
+    for path, pattern in _MEMBER_LISTS.items():
+        old, new = (re.search(pattern, node_files.text(path) or "") for node_files in (target, source))
+        if old and new:
+            target.path(path).write_text(old.string[: old.start()] + new[0] + old.string[old.end() :])
 
 
 def _replace_lines(old_text: str, new_text: str, prefixes: Iterable[str]) -> str:
