@@ -101,6 +101,34 @@ def test_nothing_that_happens_at_the_prompt_erases_the_last_rollout(
     assert (cluster.rollout.title, cluster.rollout.manifest) == ("rollback to generation 1", before.manifest)
 
 
+def test_a_confirmed_bundle_is_kept_although_another_was_uploaded_at_the_prompt(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hesitate() -> str:
+        uploads.append(site.entries[index.OFFERED])
+        with pytest.raises(UpdateError, match="no such machine"):
+            site.update(NEWEST, dry_run=True, absent=["typo"])
+        return "y"
+
+    uploads: list[index.Entry] = []
+    monkeypatch.setattr("sys.stdin", Mock(readline=hesitate))
+    site.update(REKEYED, yes=False)
+    assert [site.entries[index.STARTED]] == uploads
+
+
+def test_a_rollback_does_not_start_as_an_update_after_an_older_leader_has_rewritten_its_offer(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hesitate() -> str:
+        overwrite(cluster.system.root, replace(cluster.rollout, target=None, is_rollback=False, leader="control-2"))
+        return "y"
+
+    site.finish(REKEYED)
+    monkeypatch.setattr("sys.stdin", Mock(readline=hesitate))
+    site.run(command.roll_back, yes=False)
+    assert cluster.rollout.title == "rollback to generation 1"
+
+
 def test_a_later_iso_moves_no_target_and_leaves_the_bundles_on_site_usable(site: Site) -> None:
     declined = child(NEWEST, 4)
     site.finish(REKEYED, NEWEST)

@@ -61,11 +61,10 @@ def rounds(system: System, content: Client, digest: str) -> dict[str, UpdateRoun
 
 def keep(content: Client, target: ClusterTarget, *, has_peers: bool) -> None:
     """Keep the bundles that a confirmed target needs, also for its rollback."""
-    entries = parse_entries(content.send("GET", "/entries"))
     intact = content.stored_blobs()
     for name, build in ((PREVIOUS, target.way_back), (STARTED, target.confirmed)):
         if build and build.bundle in intact:
-            blobs = {blob for entry in entries.values() if entry.top == build.bundle for blob in entry.blobs}
+            blobs = parse(content.send("GET", f"/blobs/{build.bundle}")).digests  # OFFERED may be another bundle by now
             _put(content, name, [build.bundle, *sorted(blobs & intact)], has_peers=has_peers)
     if not target.build.generation.digest and (withdrawn := target.confirmed.bundle):  # Nodebake 0.2 needs this marker
         _put(content, f"update/rolled-back/{withdrawn}", [withdrawn], has_peers=has_peers)
