@@ -12,7 +12,7 @@ from nodebake.protocol import facts, rotation, update_round
 
 from ..host import generations
 from ..host.system import System
-from .index import bundles_for_catch_up
+from .index import PREVIOUS, bundles_for_catch_up
 from .request import AccessLevel, Request, Route
 from .store import Store
 
@@ -32,9 +32,9 @@ class BundleList:
 
     def _get_bundles(self, request: Request, token_digest: str) -> None:
         digests = bundles_for_catch_up(self._store.entries)
-        send_bundles(
-            request, {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
-        )
+        listing = {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
+        is_removed = listing.keys() == {PREVIOUS}
+        send_bundles(request, {} if is_removed else listing)
 
 
 def send_bundles(request: Request, digests: Mapping[str, str]) -> None:

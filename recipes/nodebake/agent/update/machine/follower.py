@@ -230,7 +230,10 @@ class Follower:
         return MachineReport(phase=Phase.ACTIVATING)
 
     def _remove_logins(self, answer: _Answer) -> None:
-        inputs = answer.generation, generation_store.installed_digest(self._system)
+        target = generations.target(self._system)
+        if target and answer.generation < target.confirmed.number:  # the answer would lack the update's new logins
+            return
+        inputs = answer.generation, generation_store.installed_digest(self._system), self._system.read(paths.ACCOUNTS)
         if answer.generation and inputs != self._checked_logins:
             removed_logins.learn_from(
                 self._system, answer.source, answer.generation, keeps_one=self._machine.role == "control-plane"
