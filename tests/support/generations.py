@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from nodebake.protocol import facts
 from nodebake.protocol.descent import Head
 from nodebake.protocol.facts import REVOKED, Topic
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.target import Build, ClusterTarget
 
 
 def child(parent: Head, number: int, admin: str = "", *, after: Head | None = None) -> Head:
@@ -24,3 +27,16 @@ REKEYED = child(FIRST, 2, "second")
 NEWEST = child(REKEYED, 3)
 FORK = child(FIRST, 9)
 ADOPTION = child(FORK, 10, "third", after=NEWEST)
+
+
+def build(number: int) -> Build:
+    """Return a build of a cluster that was installed with generation 1, which has no bundle."""
+    return Build(Generation(number, f"id-{number}"), f"bundle-{number}" if number > 1 else "")
+
+
+def target_after(plans: str) -> ClusterTarget:
+    """Return that cluster's target after plans such as "2 3? 2". A question mark means that a plan has not finished."""
+    target = ClusterTarget.first(build(1))
+    for plan in plans.split():
+        target = replace(target.moved_to(build(int(plan.rstrip("?"))), 0), is_finished="?" not in plan)
+    return target

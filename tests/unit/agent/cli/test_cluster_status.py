@@ -10,6 +10,7 @@ import pytest
 from nodebake.agent.cli import cluster_status
 from nodebake.agent.update.command import machine_list
 from nodebake.protocol.types import Json
+from tests.support.generations import target_after
 
 ROLES = {"worker-10": "worker", "worker-9": "worker", "etcd-1": "etcd", "control-1": "control-plane"}
 
@@ -64,3 +65,15 @@ def test_health_is_shown_without_an_api_server(cluster: Mock, capsys: pytest.Cap
     assert cluster_status.show(as_json=True) == 1
     plane = json.loads(capsys.readouterr().out)["machines"][0]
     assert (plane["name"], plane["health"], plane["node"]) == ("control-1", "healthy", ["unknown"])
+
+
+@pytest.mark.parametrize(("position", "exit_code"), [("behind", 1), ("ahead", 0)])
+def test_a_healthy_machine_that_is_not_at_the_target_is_named(
+    cluster: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], position: str, exit_code: int
+) -> None:
+    monkeypatch.setattr("nodebake.agent.host.generations.target", lambda system: target_after("2"))
+    cluster.positions["worker-9"] = (position, "the reason")
+    assert cluster_status.show(as_json=False) == exit_code
+    output = capsys.readouterr().out
+    assert "not at the target\n  worker-9  the reason" in output and "All machines are healthy." not in output
+    assert output.endswith("doit update since=2\n")

@@ -116,3 +116,16 @@ def test_only_the_enabled_sshd_of_our_image_follows_the_accounts(
     apply(machine)
     assert not list(machine.root.glob(pattern))
     assert [call.args[0][2] for call in run.call_args_list if "--no-block" in call.args[0]] == expected
+
+
+@pytest.mark.parametrize(("keeps_one", "expiry"), [(False, "1"), (True, "")])
+def test_a_machine_in_service_locks_a_leaver_but_a_control_plane_keeps_its_last_login(
+    machine: Machine, keeps_one: bool, expiry: str
+) -> None:
+    leaver = User("leaver", ("key",))
+    machine.write(paths.GENERATION, FIRST.lineage.to_json())
+    apply(machine, leaver)
+    removed_logins.learn_from(machine.system, Mock(send=Mock(return_value=b"[]")), 3, keeps_one=keeps_one)
+    for head, expected in ((FIRST, expiry), (REKEYED, expiry), (NEWEST, "")):
+        machine.write(paths.GENERATION, head.lineage.to_json())
+        assert apply(machine, leaver)["leaver"][1] == expected

@@ -27,6 +27,7 @@ def status() -> Status:
         units=[Unit(f"unit{number}.service", "active", "success", int(number == 7), NOW, None) for number in range(20)],
         certificates=[Certificate(f"/{days}.crt", not_after=NOW + timedelta(days)) for days in range(120, 99, -1)],
         warnings=["a warning"],
+        target="generation 3; this machine: at target; next bundle: since=3",
         cluster_objects="applied",
         addons=[Addon(f"addon{number}", "ready") for number in range(5)],
         choices=["interface a: b", "interface c: d"],

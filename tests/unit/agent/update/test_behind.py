@@ -16,7 +16,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head
-from nodebake.agent.update.machine import behind, early_keys, target_record
+from nodebake.agent.update.machine import behind, early_keys, offers, target_record
 from nodebake.agent.update.machine.behind import Installed, reason
 from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
@@ -25,6 +25,7 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
+from tests.support.follower import TARGET, VERSIONS, Worker
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})
@@ -138,3 +139,45 @@ def test_a_new_control_plane_may_start_alone(
     monkeypatch.setattr("ssl.create_default_context", Mock())
     monkeypatch.setattr("socket.create_connection", Mock(side_effect=OSError))
     assert early_keys.problem(system, Keys(["first"]), cluster) == ""
+
+
+def problem_of(worker: Worker, patch: pytest.MonkeyPatch, finished: UpdateRound) -> str:
+    """Let the machine compare itself, as a control plane, with a cluster that has finished a bundle."""
+    worker.write(paths.NODE_JSON, json.dumps({"node": "control-1", "role": "control-plane", "arch": "amd64"}))
+    worker.write(paths.KEY_STATE, json.dumps(KEYS._asdict()))
+    target = ClusterTarget.first(Build(finished.generation, kubernetes=finished.versions["kubernetes"]))
+    patch.setattr(cluster_head, "ask_etcd", lambda _: (None, Finished(finished.generation, KEYS, finished.versions)))
+    patch.setattr(cluster_head, "synchronize", Mock(return_value=Head(finished.lineage)))
+    patch.setattr(target_record, "synchronize", Mock(return_value=target))
+    patch.setattr(offers, "find", Mock(return_value=[offers.Offer(FINISHED, finished, Mock())]))
+    for name in ("run", "maintain_record"):
+        patch.setattr(f"nodebake.agent.update.machine.catch_up.{name}", Mock())
+    catch_up = CatchUp(worker.system, Machine(node="control-1", role="control-plane"), Mock())
+    catch_up.reconcile()
+    return catch_up.problem
+
+
+@pytest.mark.parametrize(
+    ("role", "arch", "kubernetes", "problem"),
+    [
+        ("etcd", "amd64", "v1.37.1", "etcd on amd64"),
+        ("control-plane", "arm64", "v1.37.1", "control-plane on arm64"),
+        ("control-plane", "amd64", "v1.39.0", "v1.37.1 to v1.39.0"),
+    ],
+)
+def test_catching_up_checks_role_and_versions_like_a_rollout(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, role: str, arch: str, kubernetes: str, problem: str
+) -> None:
+    machines = {"control-1": TARGET._replace(role=role, arch=arch)}
+    finished = replace(MANIFEST, machines=machines, versions=VERSIONS | {"kubernetes": kubernetes})
+    assert problem in problem_of(worker, monkeypatch, finished)
+
+
+@pytest.mark.parametrize(("kubernetes", "may_serve"), [("v1.37.0", True), ("v1.36.4", False)])
+def test_a_later_iso_serves_unless_it_would_upgrade_kubernetes(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, kubernetes: str, may_serve: bool
+) -> None:
+    worker.write(paths.NEW_MACHINE, "")
+    finished = replace(MANIFEST, lineage=Lineage(Generation(5)), versions=VERSIONS | {"kubernetes": kubernetes})
+    assert ("ISO has Kubernetes v1.37.1" in problem_of(worker, monkeypatch, finished)) != may_serve
+    assert worker.system.exists(paths.NEW_MACHINE) != may_serve

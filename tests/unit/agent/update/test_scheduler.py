@@ -232,3 +232,30 @@ def test_a_paused_rollout_runs_for_all_machines_until_its_assignments_have_ended
     assert busy.for_machine("w1").assignments == {"w1": Assignment.DRAIN}
     assert busy.for_machine("c0").is_running and "c0" not in busy.for_machine("c0").assignments
     assert not paused.for_machine("c0").is_running
+
+
+def test_a_rollback_waits_for_its_objects_first_but_not_for_ever() -> None:
+    rollout = replace(ROLLOUT, is_rollback=True, restores_objects=True)
+    seen = Observation(ROLES, dict.fromkeys(ROLES, READY), pending="a hook runs", elapsed=40)
+    rollout = advance(rollout, seen)
+    assert (rollout.message, rollout.assignments) == ("a hook runs", {})
+    assert advance(advance(rollout, seen), seen).assignments == {"w0": Assignment.ACTIVATE}
+
+
+def test_a_rollback_begins_with_the_servers_that_the_update_has_broken() -> None:
+    broken = replace(READY, health_problem="ill")
+    assert run(replace(ROLLOUT, is_rollback=True), c1=broken, c2=broken)[0][:3] == ["c1", "c2", "w0"]
+
+
+@pytest.mark.parametrize(("failed", "expected"), [("c1", []), ("w0", ["e", "b", "c1", "c2"])])
+def test_withdrawn_credentials_that_fail_do_not_stop_a_rollback(failed: str, expected: list[str]) -> None:
+    reports = dict.fromkeys(ROLES, replace(READY, is_optional=True))
+    reports[failed] = MachineReport(phase=Phase.FAILED, is_optional=True)
+    groups, rollout = run(replace(ROLLOUT, is_rollback=True), becomes=None, **reports)
+    assert groups == expected
+    assert rollout.state == RolloutState.FINISHED and "keeps older credentials" in rollout.message
+
+
+def test_a_dead_control_plane_does_not_hold_up_a_late_worker() -> None:
+    reports = dict.fromkeys(ROLES, DONE) | {"c2": MachineReport(phase=Phase.LOST), "w0": READY}
+    assert run(run()[1], becomes=None, **reports)[0] == ["w0"]
