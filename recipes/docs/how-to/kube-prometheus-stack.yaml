@@ -88,7 +88,7 @@ additionalPrometheusRulesMap:
             labels: {severity: warning}
             annotations:
               summary: "A rollout is paused and waiting for an administrator."
-              runbook_url: file:///opt/nodebake/runbook/update-the-cluster.md
+              runbook_url: file:///opt/nodebake/runbook/the-update-went-wrong.md
           - alert: NodebakeBackupOverdue
             expr: abs(nodebake:backup_age:seconds) > 13 * 3600 # a date in the future would hide failures
             labels: {severity: critical}

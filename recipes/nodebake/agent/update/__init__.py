@@ -1,11 +1,11 @@
-"""Update the whole cluster from one signed update bundle.
+"""Bring the whole cluster to its target: the generation of the last confirmed plan (protocol/target.py).
 
-`nodebake update` checks the bundle on one control plane, and starts a rollout. The coordinator, which runs on the
-control planes, gives assignments to the machines. The follower, which runs on every machine, prepares the machine's
-artifact, activates it when the machine has an assignment, and reports.
+Each actor has a package. `command` shows a plan on one control plane, and its confirmation moves the target and starts
+a rollout. `coordinator` runs on the control planes, and gives assignments to the machines. `machine` runs everywhere:
+it prepares what the machine lacks, activates that when the machine has an assignment, and reports.
 
 The progress of a machine is not stored: the machine reports it. The rollout only says when a machine acts. The
-manifest decides what a machine installs, and every machine verifies the manifest's signature itself.
+target's manifests decide what a machine installs, and every machine verifies their signatures itself.
 
 A bundle that rotates shared keys has several rounds. Each round is a whole update with a manifest of its own.
 """

@@ -125,7 +125,7 @@ def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
     is_complete = bundle in build.paths.update(recorded.records[-1].generation.number, is_complete=True)
     base = bundle_scope(recorded, is_complete=is_complete).base
     if is_complete or base == 1:
-        return f"{line}\nEarlier bundles are not needed once this update has finished."
+        return f"{line}\nEarlier bundles are not needed once this update has finished, unless you roll it back."
     return f"{line}\nKeep the earlier bundles too, unless all ISOs at the site are from generation {base} or later."
 
 

@@ -85,7 +85,9 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
     if snapshot:
         print(
             "The backup may be older than the last update, and revoked credentials may work again. "
-            "Apply the newest update bundle, if there is one. Run on a control plane: sudo nodebake update FILE\n"
+            "Apply the newest update bundle, unless you want to undo it or have rolled it back. "
+            "Run on a control plane: sudo nodebake update FILE\n"
+            f"For the other cases, see {paths.RUNBOOK}/restore-etcd-from-a-backup.md\n"
             "If the API server is out of service, first run there: sudo nodebake apply FILE"
         )
 

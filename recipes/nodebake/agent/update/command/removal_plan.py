@@ -122,7 +122,7 @@ class RemovalPlan:
             self.announced[name] = uid
             self._add_line(f"removed at the end of the update: {name}{f' (UID {uid})' if uid else ''}{detail}")
         else:
-            self._add_line(f"kept: {name}: the update has too many removals. Apply the bundle again afterwards")
+            self._add_line(f"kept: {name}: too many removals. Afterwards, run: sudo nodebake update reapply")
 
     def _keep(self, name: str, reason: str) -> None:
         self._add_line(f"kept: {data_objects.describe_kept(name, reason)}")
