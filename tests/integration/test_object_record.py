@@ -189,7 +189,7 @@ def test_objects_wait_for_a_plan_and_go_back_without_the_credentials(plane: Stan
         return resource("v1", "Namespace", "versioned", labels={"version": version})
 
     def with_label(cluster: Cluster, version: str) -> Cluster:
-        return replace(cluster, nodes=(replace(cluster.nodes[0], labels=(("version", version),)),))
+        return replace(cluster, nodes=(cluster.nodes[0]._replace(labels=(("version", version),)),))
 
     def is_labelled(version: str) -> bool:
         return plane.labels(plane.cluster.nodes[0].name).get("version") == version
