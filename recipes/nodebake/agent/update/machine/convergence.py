@@ -144,6 +144,10 @@ def decide(local: LocalState, target: ClusterTarget, bundles: Bundles, *, may_go
         reason = f"it lacks the credentials, accounts and network of generation {target.confirmed.number}"
         step = Step(local.software, credentials, is_optional=target.is_rollback)
         decision = Decision(Verdict.INSTALL, Position.BEHIND, reason, step)
+    is_unchecked = bundles.credentials is None and local.highest_generation < target.confirmed.number
+    if is_unchecked and decision.position == Position.AT_TARGET:
+        reason = f"it may lack the credentials of generation {target.confirmed.number} until the next update bundle"
+        return Decision(Verdict.RUN, Position.UNKNOWN, reason)
     if decision.step and local.held_under is not None and local.held_under >= target.sequence:
         reason = f"it was changed by hand, and stays so until the next plan: {_REAPPLY}"
         return Decision(Verdict.WAIT, decision.position, reason)
