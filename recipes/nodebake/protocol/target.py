@@ -59,6 +59,7 @@ class ClusterTarget:
         is_proven: Whether `build` had finished before this plan.
         is_finished: Whether the rollout of this plan has finished once.
         is_restored: Whether etcd was restored since this plan. No machine goes back then, and no object changes.
+        keys_begun: The highest Rollout.keys_begun so far. A restored cluster must not repeat an earlier round.
     """
 
     build: Build
@@ -70,6 +71,7 @@ class ClusterTarget:
     is_proven: bool = False
     is_finished: bool = False
     is_restored: bool = False
+    keys_begun: int = 0
 
     @classmethod
     def first(cls, build: Build) -> ClusterTarget:
@@ -137,6 +139,7 @@ def latest(copies: Iterable[ClusterTarget | None]) -> ClusterTarget | None:
         winner,
         is_finished=any(target.is_finished for target in same),
         is_restored=any(target.is_restored for target in same),
+        keys_begun=max(target.keys_begun for target in targets),
     )
 
 

@@ -14,6 +14,7 @@ from nodebake.protocol.rotation import RotationStep
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client
+from ...host import generations
 from ...host.system import System
 from ...kube.backoff import RetryLoop
 from ...kube.client import ApiError
@@ -46,7 +47,8 @@ def _key_progress(system: System, previous: Rollout | None) -> tuple[int, int]:
     if previous is not None and previous.keys_begun:
         return max(installed.number, previous.keys_begun), previous.keys_finished
     finished = installed.number if installed.step == RotationStep.RETIRE else 0
-    return installed.number, finished
+    target = generations.target(system)
+    return max(installed.number, target.keys_begun if target else 0), finished
 
 
 def remaining_rounds(

@@ -23,7 +23,7 @@ def of_rollout(rollout: Rollout, manifest: UpdateRound | None) -> ClusterTarget 
     """Return the target that a rollout proposes or carries out. For Nodebake 0.2's rollouts, derive it."""
     is_declined = rollout.state == RolloutState.ABORTED and not rollout.provisional_generation
     if rollout.target or manifest is None or is_declined:
-        return rollout.target
+        return rollout.target and replace(rollout.target, keys_begun=rollout.keys_begun)
     bundle = rollout.rounds[-1] if rollout.rounds else rollout.manifest
     build = Build(Generation(rollout.generation, manifest.generation.digest), bundle, manifest.versions["kubernetes"])
     before = Build(Generation(manifest.generation.number - rollout.round))
