@@ -433,6 +433,14 @@ def begin_to_catch_up(server: Server, monkeypatch: pytest.MonkeyPatch) -> Offer:
     return offer
 
 
+def test_a_new_machine_can_return_to_the_system_of_its_iso(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    installed = os_trial.running_version(server.system)
+    begin_to_catch_up(server, monkeypatch)
+    last = activation.load(server.system)
+    assert (last.os_at_previous_target, last.target_generation) == (installed, WITH_OS.generation.number)
+    assert not last.is_running
+
+
 def test_a_new_machine_commits_its_trial_before_it_joins(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     begin_to_catch_up(server, monkeypatch)
     new_machine.finish(server.system)

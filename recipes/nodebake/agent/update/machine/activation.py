@@ -197,6 +197,12 @@ def begin(system: System, activation: Activation) -> None:
     start_unit(system)
 
 
+def record_new_slot(system: System, generation: int) -> None:
+    """Record that a new machine leaves its slot for a generation's system, so that a rollback can return."""
+    last = replace(load(system), target_generation=generation, previous_os_version=os_trial.running_version(system))
+    files.write_atomic(system.path(paths.ACTIVATION_STATE), json.dumps(asdict(last)))
+
+
 def start_unit(system: System) -> None:
     """Install the unit that runs main(), and start the unit unless it is running."""
     unit = system.path(paths.ACTIVATION_UNIT)

@@ -23,7 +23,7 @@ from ...host import files, generations, slots
 from ...host.identity import Machine
 from ...host.system import System
 from ...install import cluster_head, generation_store, rollback
-from . import convergence, local_state, os_trial, prepare
+from . import activation, convergence, local_state, os_trial, prepare
 from .convergence import Bundles, LocalState, Step
 from .offers import Offer
 
@@ -94,6 +94,7 @@ def update_os(system: System, installation: Installation, control_planes: Sequen
         reason = os_trial.explain_fallback(system, current, target.files)
         raise UpdateError(f"cannot start the operating system {target.version}: {reason}")
     prepare.fetch_os(system, manifest, target, control_planes)
+    activation.record_new_slot(system, manifest.generation.number)
     os_trial.request(system, current, target.files, _TRIAL_S)
     prepare.discard(system)
     system.path(paths.REBOOT_PENDING).touch()
