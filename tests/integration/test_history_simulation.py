@@ -22,6 +22,7 @@ SITUATIONS = {
     "removal",
     "restore of an older generation",
     "revoked credential",
+    "rollback with removals",
     "skipped bundle",
     "unconfirmed adoption",
     "update",

@@ -27,6 +27,7 @@ from nodebake.protocol import consent, descent
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import TRANSITIONS, Rollout, RolloutState, Trigger
+from nodebake.protocol.target import Build, ClusterTarget
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
@@ -132,7 +133,8 @@ class Site:
         self._disk = first.head
         self._etcd = self._backup = Etcd(first.head, first.source.objects)
         self._revision = 1
-        self._payload = self._previous_payload = first.source.payload
+        self._target = ClusterTarget.first(Build(first.head.generation))
+        self._payload = first.source.payload  # of the newest confirmed build, which outlasts a rollback
         self._stored = set[str]()  # the blobs that bundles have brought, and that control planes still keep
         # The bookkeeping
         self._newest = self._finished = first
@@ -199,7 +201,11 @@ class Site:
             return
         clone.source = replace(clone.source, adopted=clone.source.adopted | {self._newest.id})
         media = self._publish(clone, after=self._head().generation)
-        if error := descent.bundle_refusal(media.head, self._head(), self._newest.id):
+        error = descent.bundle_refusal(media.head, self._head(), self._newest.id)
+        if media.credentials & self._revoked:
+            assert "doit rekey" in str(error), "a revoked credential stays refused"
+            self.outcomes["revoked credential"] += 1
+        if error:
             clone.rekey(str(error).partition("doit rekey ")[2].partition(" &&")[0].split())
             media = self._publish(clone)
         assert descent.bundle_refusal(media.head, self._head(), self._newest.id) is None
@@ -242,17 +248,16 @@ class Site:
         trigger = Trigger.REBOOTED if rollout and rollout.is_reboot else Trigger.DONE
         if rollout and (rollout.state, trigger) in TRANSITIONS:
             self._store(transitions.move(rollout, trigger, ""))
-            if rollout.state == RolloutState.COMMITTING and rollout.manifest == self._newest.id:
-                self._finished = self._newest
-                self._payload = self._previous_payload = self._newest.source.payload
-                self._stored &= {self._payload}
+            if rollout.state == RolloutState.COMMITTING and rollout.target == self._target:
+                self._target = replace(self._target, is_finished=True)
+                if not rollout.is_rollback:
+                    self._finished = self._wanted()
+                    self._stored &= {self._payload}
 
     def roll_back(self) -> None:
-        with suppress(UpdateError):
-            if self._etcd.rollout:
-                self._store(transitions.roll_back(self._etcd.rollout, []))
-                self._payload = self._previous_payload
-                self._confirmed = frozenset()
+        if self._target.way_back:
+            self._confirm(self._target.way_back)
+            self.outcomes["rollback with removals"] += bool(self._confirmed)
 
     def abort(self) -> None:
         with suppress(UpdateError):
@@ -302,13 +307,21 @@ class Site:
     def _start_update(self, media: Media) -> None:
         self._accept(media)
         self._disk = self._head().merge(media.head)
-        self._etcd = Etcd(self._disk, self._etcd.objects | media.source.objects)
-        self._previous_payload = self._payload
+        self._etcd = replace(self._etcd, head=self._disk)
         self._payload = media.source.payload
         self._stored &= {self._finished.source.payload, self._payload}
         self._stored |= {self._payload} - media.omitted
+        self._confirm(Build(media.head.generation))
+
+    def _confirm(self, build: Build) -> None:
+        self._target = self._target.moved_to(build, now=0)
+        self._etcd = replace(self._etcd, objects=self._etcd.objects | self._wanted().source.objects)
         self._confirmed = frozenset(self._pending())
-        self._store(transitions.confirm(transitions.start(self._offer(), 0), self._pending(), self._revision))
+        offer = replace(self._offer(), target=self._target, is_rollback=self._target.is_rollback)
+        self._store(transitions.confirm(transitions.start(offer, 0), self._pending(), self._revision))
+
+    def _wanted(self) -> Media:
+        return next(media for media in self._media if media.head.generation == self._target.build.generation)
 
     def _offer(self) -> Rollout:
         number, digest = self._newest.head.generation
@@ -321,10 +334,10 @@ class Site:
         return bool(self._etcd.rollout and self._etcd.rollout.is_running)
 
     def _pending(self) -> dict[str, str]:
-        return dict.fromkeys(self._etcd.objects - self._newest.source.objects, "uid")
+        return dict.fromkeys(self._etcd.objects - self._wanted().source.objects, "uid")
 
     def _prune(self) -> None:
         removed = set(consent.allowed(self._etcd.rollout, self._revision, self._pending()))
-        assert removed <= self._confirmed, "only a confirmed plan removes, and not after rollback, abort or restore"
+        assert removed <= self._confirmed, "only the last confirmed plan removes, and not after abort or restore"
         self.outcomes["removal"] += len(removed)
         self._etcd = replace(self._etcd, objects=self._etcd.objects - removed)

@@ -55,6 +55,11 @@ def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRe
     """Combine this machine's copy of the target with the stored rollout. Raise ApiError or OSError."""
     rollout = stored_consent.rollout(api)
     on_disk = ClusterTarget.parse(target_file.read_bytes()) if target_file.exists() else None
+    return plan_of(rollout, on_disk, local, record)
+
+
+def plan_of(rollout: Rollout | None, on_disk: ClusterTarget | None, local: Inventory, record: InventoryRecord) -> Plan:
+    """Decide for read_plan(). No I/O."""
     installed = ClusterTarget.first(Build((record.deployed or local).lineage.generation))
     target = latest([on_disk, _confirmed_by(rollout, local)]) or installed
     if rollout and rollout.deploys(target):

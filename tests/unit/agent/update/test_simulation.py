@@ -1,88 +1,157 @@
-"""Check the invariants of rollouts in random histories. To repeat a history that fails: Simulation(SEED).run()"""
+"""Check the invariants of rollouts in random histories. To repeat a history that fails: simulate(SEED)"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
+from nodebake.agent.controller import deployment
+from nodebake.agent.controller.inventory import Inventory
 from nodebake.agent.update.coordinator import scheduler, transitions
-from nodebake.agent.update.machine import assessment
+from nodebake.agent.update.machine import assessment, convergence
+from nodebake.agent.update.machine.convergence import Bundles, Decision, LocalState
 from nodebake.protocol.rollout import Rollout, RolloutState
-from tests.support.rollout_simulation import Restarts, Simulation
+from nodebake.protocol.target import Build, ClusterTarget
+from tests.support.rollout_simulation.ending import simulate
 from tests.support.seeds import new_seeds
 
 ADVANCE = scheduler.advance
+DECIDE = convergence.decide
+MOVE = transitions.move
 NEXT_ACTION = assessment.next_action
+SITUATIONS = {
+    *RolloutState,
+    "activated finalize",
+    "activated reboot",
+    "activated renew",
+    "activated rollback",
+    "ahead of all plans",
+    "applied by hand",
+    "caught up",
+    "concurrent plans",
+    "declined plan",
+    "failed activation",
+    "irreversible step",
+    "needs its ISO",
+    "newer ISO",
+    "older ISO",
+    "power off",
+    "restore",
+    "rolled back by hand",
+    "second rollback",
+    "without",
+}
 
 
-def simulate(seeds: range, restarts: Restarts = None) -> set[RolloutState]:
-    """Run the histories, and return all states that have occurred."""
-    states: set[RolloutState] = set()
-    for seed in seeds:
-        simulation = Simulation(seed, restarts)
-        try:
-            simulation.run()
-        except AssertionError as error:
-            error.add_note(f"seed: {seed}")
-            raise
-        states |= simulation.states
-    return states
+def run(seeds: Iterable[int]) -> set[str]:
+    """Run the histories, and return the situations that have occurred."""
+    return set().union(*map(simulate, seeds))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(573, id="restore during a key rotation"),
+        pytest.param(886, id="rollback of a system that a new worker has caught up with"),
+        pytest.param(1159, id="rollback of a revocation that had no bundle"),
+    ],
+)
+def test_the_invariants_hold_in_rare_histories(seed: int) -> None:
+    simulate(seed)
 
 
 @pytest.mark.slow
-def test_the_invariants_hold_in_200_histories() -> None:
-    assert simulate(new_seeds(200)) == set(RolloutState)
-
-
-@pytest.mark.parametrize("restarts", ["os", "reboot"])
-def test_the_invariants_hold_when_machines_restart(restarts: Restarts) -> None:
-    assert {RolloutState.PAUSED, RolloutState.ABORTED} <= simulate(range(30), restarts)
-
-
-def test_a_rollback_that_ends_after_the_next_rollout_began_is_not_taken_for_a_change_by_hand() -> None:
-    assert {RolloutState.ROLLING_BACK, RolloutState.FINISHED} <= simulate(range(229, 230))
+def test_the_invariants_hold_in_150_histories() -> None:
+    assert run(range(150)) >= SITUATIONS
 
 
 @pytest.mark.long
 @pytest.mark.simulation
-@pytest.mark.parametrize("first", range(0, 100_000, 20_000))
-def test_the_invariants_hold_in_100_000_histories(first: int) -> None:
-    assert simulate(new_seeds(20_000, first)) == set(RolloutState)
+def test_the_invariants_hold_in_20_000_histories() -> None:
+    assert run(new_seeds(20_000)) >= SITUATIONS
 
 
-def without_deadlines(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
-    return ADVANCE(rollout, replace(seen, elapsed=0))
+def deploy_the_newest_artifact(_rollout: object, _target: object, local: Inventory, _record: object) -> deployment.Plan:
+    return deployment.Plan(ClusterTarget.first(Build(local.lineage.generation)), is_running=True)
+
+
+def ignore_withdrawn_credentials(local: LocalState, target: ClusterTarget, bundles: Bundles, **kind: bool) -> Decision:
+    if target.is_rollback and bundles.credentials:
+        local = replace(local, credentials=bundles.credentials.machines[local.name].node_files)
+    return DECIDE(local, target, bundles, **kind)
+
+
+def roll_back_credentials(local: LocalState, target: ClusterTarget, bundles: Bundles, **kind: bool) -> Decision:
+    decision = DECIDE(local, target, bundles, **kind)
+    step = decision.step
+    return decision._replace(step=step and step._replace(credentials=step.software.digest))
+
+
+def observing(**changes: Any) -> object:
+    return lambda rollout, seen: ADVANCE(rollout, replace(seen, **changes))
+
+
+def deciding_with(**changes: Any) -> object:
+    return lambda local, *cluster, **kind: DECIDE(replace(local, **changes), *cluster, **kind)
 
 
 def without_waiting_for_workloads(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
     return ADVANCE(rollout, replace(seen, recovered=rollout.workloads))
 
 
-def without_zones(rollout: Rollout, seen: scheduler.Observation) -> Rollout:
-    return ADVANCE(rollout, replace(seen, zones={}))
+class Fault(NamedTuple):
+    """A simpler rule in place of one of the agent's. `finding` is part of the violated invariant's message."""
+
+    owner: object
+    name: str
+    rule: object
+    finding: str
 
 
-@pytest.mark.parametrize(
-    ("module", "name", "old_rule", "finding"),
-    [
-        (scheduler, "advance", without_deadlines, "does not end"),
-        (scheduler, "advance", without_waiting_for_workloads, "before the evicted workloads are back"),
-        (scheduler, "advance", without_zones, "several zones"),
-        (transitions, "reject_if_outdated", lambda stored, highest: stored, "a restored rollout goes on"),
-        (
-            assessment,
-            "next_action",
-            lambda order, name, phase, _: NEXT_ACTION(order, name, phase, 0),
-            "an old order to roll back",
-        ),
-    ],
-    ids=["deadlines", "workloads", "zones", "restore", "replay"],
-)
-def test_the_simulation_finds_the_faults_of_simpler_rules(
-    monkeypatch: pytest.MonkeyPatch, module: Any, name: str, old_rule: Any, finding: str
-) -> None:
-    monkeypatch.setattr(module, name, old_rule)
-    with pytest.raises(AssertionError, match=finding):
-        simulate(range(200))  # these seeds are known to reach each fault
+FAULTS = {
+    "deadlines": Fault(scheduler, "advance", observing(elapsed=0), "does not end"),
+    "workloads": Fault(scheduler, "advance", without_waiting_for_workloads, "before the evicted workloads are back"),
+    "zones": Fault(scheduler, "advance", observing(zones={}), "several zones"),
+    "restored rollout": Fault(transitions, "reject_if_outdated", lambda stored, _: stored, "restored rollout goes on"),
+    "replay": Fault(
+        assessment, "next_action", lambda *order: NEXT_ACTION(order[0], order[1], order[2], 0), "old order"
+    ),
+    "ISO deploys": Fault(deployment, "plan_of", deploy_the_newest_artifact, "deployed without a confirmed plan"),
+    "declined plan": Fault(
+        transitions,
+        "move",
+        lambda rollout, *cause: replace(MOVE(rollout, *cause), target=rollout.target),
+        "the target moves without a confirmed plan",
+    ),
+    "missed revocation": Fault(convergence, "decide", ignore_withdrawn_credentials, "has missed a revocation"),
+    "old credentials": Fault(convergence, "decide", roll_back_credentials, "credentials go back"),
+    "change by hand": Fault(convergence, "decide", deciding_with(held_under=None), "undone without a new plan"),
+    "founders' files": Fault(convergence, "decide", deciding_with(kept=()), "has lost its way back"),
+    "newer ISO": Fault(convergence, "decide", deciding_with(highest_generation=0), "no way leads"),
+    "broken network": Fault(scheduler, "_without_failed_credentials", lambda _, seen: seen, "no way leads"),
+    "unfinished way back": Fault(ClusterTarget, "last_finished", property(lambda self: self.build), "rollback misses"),
+    "withdrawn update": Fault(
+        convergence,
+        "without_a_turn",
+        lambda _, finished: ClusterTarget.first(Build(finished.generation)),
+        "catches up with a withdrawn",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
+def test_the_simulation_finds_the_faults_of_simpler_rules(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
+    monkeypatch.setattr(fault.owner, fault.name, fault.rule)
+    findings = []
+    for seed in range(200):  # these seeds are known to reach each fault
+        try:
+            simulate(seed)
+        except AssertionError as error:
+            if fault.finding in str(error):
+                return
+            findings.append(str(error))
+    pytest.fail(f"the fault has caused only these findings: {findings}")

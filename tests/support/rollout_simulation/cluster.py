@@ -1,0 +1,170 @@
+"""The state that all actors share, and the simulation's own record of what the operators have confirmed."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field, replace
+
+from nodebake.agent.controller.inventory_configmap import InventoryRecord
+from nodebake.protocol.rollout import TRANSITIONS, MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.target import ClusterTarget
+
+from .machine import Disk, Machine
+from .media import Edition, Media
+
+TICK_S = 10
+TIMEOUT_S = 60
+_OFFLINE_S = 25
+_EDGES = {(state, following) for (state, _), following in TRANSITIONS.items()}
+
+
+@dataclass
+class Etcd:
+    """The data that a backup has.
+
+    Attributes:
+        objects: The build whose Kubernetes objects and Helm releases are deployed.
+        objects_sequence: ClusterTarget.sequence of the plan that has deployed them.
+        confirmed: The last rollout that was not a mere offer.
+        by_hand: Name of a control plane -> what it has got without a rollout.
+    """
+
+    objects: Edition
+    target: ClusterTarget
+    finished: Edition
+    objects_sequence: int = 0
+    rollout: Rollout | None = None
+    confirmed: Rollout | None = None
+    by_hand: dict[str, Edition] = field(default_factory=dict)
+    cordoned: set[str] = field(default_factory=set)
+
+    @property
+    def record(self) -> InventoryRecord:
+        return InventoryRecord(None, deployed=self.objects.inventory, sequence=self.objects_sequence)
+
+    def copy(self) -> Etcd:
+        return replace(self, by_hand=dict(self.by_hand), cordoned=set(self.cordoned))
+
+
+@dataclass
+class Ledger:
+    """What the invariants expect. No decision reads it.
+
+    Attributes:
+        plans: The founders' build, and the build of each confirmed plan.
+        proven: The builds that have finished and are not withdrawn.
+        is_restored: Whether etcd was restored since the last plan.
+        may_force: The machines whose disruption budgets the operator has overridden.
+    """
+
+    plans: list[Edition]
+    proven: list[Edition]
+    is_restored: bool = False
+    may_force: set[str] = field(default_factory=set)
+
+    @property
+    def wanted(self) -> Edition:
+        return self.plans[-1]
+
+    @property
+    def newest(self) -> Edition:
+        return max(self.plans, key=lambda build: build.number)
+
+    def confirm(self, build: Edition) -> None:
+        self.plans.append(build)
+        self.proven = [proven for proven in self.proven if proven.number <= build.number]
+        self.is_restored = False
+
+
+class Cluster:
+    """A random cluster, just after its installation.
+
+    Attributes:
+        head: The newest generation, which a restore does not lower.
+        entries: The bundles in the control planes' content store.
+        evicted: Workload -> when its pod was evicted, until the pod is back.
+        written: Each rollout that etcd has had.
+        situations: What the history has reached, including the states of its rollouts.
+        log: The history, for the reader of a failure.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.random = chance = random.Random(seed)  # noqa: S311 - a history must be repeatable
+        roles = ["control-plane"] * chance.choice((1, 3)) + ["worker"] * chance.randrange(5)
+        roles += chance.choice(([], [], ["etcd"], ["load-balancer"]))
+        self.roles = {f"{role}-{number}": role for number, role in enumerate(roles)}
+        self.media = Media(chance, self.roles)
+        self.head = founders = self.media.builds[0]
+        self.etcd_id = "first"
+        target = ClusterTarget.first(founders.as_build._replace(bundle="")).found_in(self.etcd_id)
+        self.machines: dict[str, Machine] = {}
+        for name, role in self.roles.items():
+            disk = Disk(founders, founders, founders, founders.os if chance.random() < 0.8 else "", target=target)
+            self.machines[name] = Machine(name, role, chance.choice("ab"), founders, disk)
+        self.servers = [machine for machine in self.machines.values() if machine.role != "worker"]
+        self.planes = [machine for machine in self.servers if machine.role == "control-plane"]
+        self.etcd = Etcd(founders, target, founders)
+        self.ledger = Ledger([founders], [founders])
+        self.entries: dict[str, Edition] = {}
+        self.evicted: dict[str, float] = {}
+        self.are_pods_stuck = False
+        self.are_objects_refused = False
+        self.now = self.written_at = 1.0
+        self.written: list[Rollout] = []
+        self.situations: set[str] = set()
+        self.log = [f"builds: {self.media.builds}"]
+        self._inputs: dict[str, object] = {}
+
+    @property
+    def has_majority(self) -> bool:
+        return 2 * sum(plane.is_on for plane in self.planes) > len(self.planes)
+
+    @property
+    def serving(self) -> list[Machine]:
+        """The control planes whose API server answers."""
+        planes = self.planes if self.has_majority else []
+        return [plane for plane in planes if plane.is_on and not (plane.problem or plane.disk.is_new)]
+
+    def is_news(self, actor: str, *inputs: object) -> bool:
+        """Return whether an actor has other inputs than last time. Repeating its decisions would only take time."""
+        has_changed = self._inputs.get(actor) != inputs
+        self._inputs[actor] = inputs
+        return has_changed
+
+    def note(self, situation: str, details: object = "") -> None:
+        self.situations.add(situation)
+        self.log.append(f"{self.now:.0f} s: {situation} {details}")
+
+    def raise_head(self, edition: Edition) -> None:
+        if edition.number > self.head.number:
+            self.head = edition
+
+    def reports(self, rollout: Rollout) -> dict[str, MachineReport]:
+        """Return the reports as the content service passes them on."""
+        reports = {}
+        attempt_id = rollout.attempt_id
+        for name, machine in self.machines.items():
+            overdue = self.now - machine.reported_at - _OFFLINE_S
+            if overdue > 0:
+                reports[name] = MachineReport(phase=Phase.LOST if overdue > rollout.longest_silence else Phase.OFFLINE)
+            else:
+                reports[name] = machine.report if machine.report.attempt_id == attempt_id else MachineReport()
+        return reports
+
+    def change(self, before: Rollout, after: Rollout) -> None:
+        """Store the next state of a rollout."""
+        assert before.state == after.state or (before.state, after.state) in _EDGES, "a transition is not in the table"
+        if after != self.etcd.rollout:
+            self.write(after)
+
+    def write(self, rollout: Rollout) -> None:
+        stored = self.etcd.rollout
+        if stored is None or stored.state != rollout.state:
+            self.note(rollout.state, f"{rollout.title}: {rollout.summary}")
+        if rollout.state in (RolloutState.OFFERED, RolloutState.FINISHED):
+            self.evicted = {}
+        self.etcd.rollout = replace(rollout, sequence=len(self.written) + 1)
+        if rollout.state != RolloutState.OFFERED:
+            self.etcd.confirmed = self.etcd.rollout
+        self.written.append(self.etcd.rollout)
+        self.written_at = self.now
