@@ -17,12 +17,14 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
+from nodebake.agent.controller import object_record, stored_consent
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
@@ -31,24 +33,27 @@ from nodebake.agent.controller.inventory_configmap import pack, unpack
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.update.command.release_plan import render
 from nodebake.agent.update.command.removal_plan import RemovalPlan
-from nodebake.agent.update.coordinator import commit, transitions
+from nodebake.agent.update.coordinator import commit, removals, transitions
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.errors import Location
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
-from nodebake.protocol.rollout import Rollout, Trigger
+from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support import samples, upstream
 from tests.support.charts import job, package
 from tests.support.layout import Running, on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
-from tests.support.removals import carry_out, confirmed, plan_for, status_warnings, store
+from tests.support.removals import confirm_target, plan_for, status_warnings, store
 
 pytestmark = pytest.mark.built  # they need helm
 GENERATIONS = itertools.count(1)
+SEQUENCES = itertools.count(1)
 SECRET = (
     "apiVersion: v1\nkind: Secret\nmetadata: {name: app}\nstringData: {word: '{{ .Values.word | default \"none\" }}'}"
 )
@@ -77,8 +82,10 @@ def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 @pytest.fixture
-def stand(started: Stand) -> Stand:
-    started.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={ledger.NAME}"})
+def stand(started: Stand, monkeypatch: pytest.MonkeyPatch) -> Stand:
+    monkeypatch.setattr(removals, "_DELETION_S", 0)
+    for name in (ledger.NAME, object_record.NAME, CONFIG_MAP):
+        started.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={name}"})
     shutil.rmtree(started.folder / "runtime-control-1", ignore_errors=True)  # as systemd does when the unit ends
     return started
 
@@ -115,9 +122,44 @@ def chart(stand: Stand, namespace: str, archive: Path, values: str = "") -> Helm
     return HelmChart("app", namespace, archive.name, Location(file), file=archive, values_files=(file,))
 
 
-def artifact(stand: Stand, *charts: HelmChart) -> Path:
+def build(stand: Stand, *charts: HelmChart) -> Path:
     """Return the files of the next generation."""
     return stand.artifact(next(GENERATIONS), replace(stand.cluster, helm_charts=charts, has_helm=True))
+
+
+def build_of(folder: Path) -> Build:
+    return Build(Generation(json.loads((folder / "inventory.json").read_text())["generation"]))
+
+
+def confirm(stand: Stand, folder: Path, plan: RemovalPlan | None = None, back_to: Path | None = None) -> Rollout:
+    """Start the update to an artifact, or the rollback from that artifact to another."""
+    target = ClusterTarget(build_of(back_to or folder), build_of(folder), sequence=next(SEQUENCES))
+    return confirm_target(stand, folder, target, plan, back_to)
+
+
+def artifact(stand: Stand, *charts: HelmChart) -> Path:
+    """Return the files of the next generation, whose update has started."""
+    folder = build(stand, *charts)
+    confirm(stand, folder)
+    return folder
+
+
+def stored_rollout(stand: Stand) -> Rollout:
+    rollout = stored_consent.rollout(stand.admin)
+    assert rollout
+    return rollout
+
+
+def carry_out(stand: Stand, plan: RemovalPlan) -> dict[str, str]:
+    """Take the running rollout through its last step with a plan's consent. Return what still exists."""
+    rollout = transitions.confirm(stored_rollout(stand), plan.announced, plan.revision)
+    work = removals.run(stand.control_plane, store(stand, rollout, Trigger.DONE, Trigger.DONE))
+    try:
+        while True:
+            next(work)
+    except StopIteration as end:
+        store(stand, replace(rollout, consent={}))
+        return dict(end.value)
 
 
 def controller(stand: Stand, folder: Path, node: str = "control-1") -> AbstractContextManager[Running]:
@@ -169,21 +211,18 @@ def update_waits_for(stand: Stand) -> str:
     """Return what the coordinator of an update waits for, with the coordinator's own permissions."""
     identity = Identity(stand.authority, stand.folder / "update.pem", "nodebake:update")
     manifest = cast(Any, SimpleNamespace(generation=Generation(1)))
-    return commit.unapplied_objects(Api(stand.server, stand.authority.certificate, identity), manifest)
+    api = Api(stand.server, stand.authority.certificate, identity)
+    return commit.unapplied_objects(api, stored_rollout(stand), manifest)
 
 
 def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: Stand) -> None:
     deployment = "/apis/apps/v1/namespaces/web/deployments/app-podinfo"
     old, new = (chart(stand, "web", upstream.file(f"charts/podinfo-{number}.tgz")) for number in ("6.9.1", "6.9.2"))
-    first = converge(stand, old)
+    converge(stand, old)
     assert "podinfo:6.9.1" in str(stand.found(deployment))
     converge(stand, new)
     assert "podinfo:6.9.2" in str(stand.found(deployment))
     converge(stand, new)
-    with controller(stand, first) as running:  # a machine that has rolled back
-        running.until("outdated build")
-        time.sleep(1)
-        assert "Helm release" not in running.said
     assert statuses(stand, "web") == ["superseded", "deployed"] and update_waits_for(stand) == ""
 
     folder = artifact(stand)
@@ -214,15 +253,16 @@ def test_only_a_confirmed_update_uninstalls_a_release_and_its_data_stays(stand: 
     assert list(plan.announced) == ["Helm release old/app"]
     assert "DELETE DATA: ConfigMap old/farewell" in plan.lines[0]
     assert plan.lines[1].endswith("kubectl delete --namespace=old persistentvolumeclaim files")
-    update = store(stand, confirmed(plan))
+    update = confirm(stand, renamed, plan)
     with controller(stand, renamed) as running:
         running.until("installed the Helm release new/app")
-        store(stand, update, Trigger.PROBLEM, Trigger.ROLLBACK, Trigger.DONE)
+        store(stand, update, Trigger.PROBLEM, Trigger.ABORT)
         generation = json.loads((renamed / "inventory.json").read_text())["generation"]
         store(stand, transitions.start(Rollout("list", generation, 2.0, 10, 60, is_reboot=True), 0), Trigger.REBOOTED)
         time.sleep(3)
         assert "uninstalling" not in running.said
         running.until_true(lambda: "removal: Helm release old/app" in status_warnings(stand), "the status shows it")
+        store(stand, update)
         assert carry_out(stand, plan_for(stand, renamed)) == {}
     assert statuses(stand, "old") == [] and stand.found(role) is None
     for name in ("files", "logs", "owned"):
@@ -331,7 +371,9 @@ def test_another_control_plane_takes_over_from_one_that_has_crashed(stand: Stand
     assert time.monotonic() - crashed > 60 and statuses(stand, "takeover") == ["deployed"]
 
 
-def test_a_pending_revision_of_an_administrator_is_left_alone(stand: Stand, tmp_path: Path) -> None:
+def test_a_pending_revision_of_an_administrator_yields_only_to_a_rollback(
+    stand: Stand, helm: Helm, tmp_path: Path
+) -> None:
     archive = package(tmp_path / "a.tgz", SECRET, WAITING_HOOK)
     converge(stand, chart(stand, "manual", archive))
     command = helm_as(stand, ADMINISTRATOR, "manual", "upgrade", "app", str(archive), "--set=wait=true")
@@ -343,6 +385,8 @@ def test_a_pending_revision_of_an_administrator_is_left_alone(stand: Stand, tmp_
         finally:
             administrator.kill()
     assert statuses(stand, "manual") == ["deployed", "pending-upgrade"]
+    helm.install(HelmRelease("manual/app", "", archive, ""), is_rollback=True)
+    assert statuses(stand, "manual") == ["superseded", "failed", "deployed"]
 
 
 # ---- release records
@@ -352,7 +396,9 @@ def test_a_pending_revision_of_an_administrator_is_left_alone(stand: Stand, tmp_
 def helm(started: Stand) -> Helm:
     """The controller's Helm, in a cluster that has applied its objects without helmCharts."""
     generation = next(GENERATIONS)
-    with controller(started, started.artifact(generation)):
+    folder = started.artifact(generation)
+    confirm(started, folder)
+    with controller(started, folder):
         started.applied(generation)
     return Helm(upstream.helm(), started.server, started.authority, started.folder, started.control_plane, lambda: None)
 
@@ -502,6 +548,9 @@ def test_a_release_returns_after_its_delete_hook_has_failed(stand: Stand, helm: 
         helm.install(release)
     subprocess.run(helm_as(stand, ADMINISTRATOR, "returning", "rollback", "app", "1"), check=True)
     helm.install(release)
+    with pytest.raises(HelmError, match="pre-delete"):
+        helm.uninstall(release.title)
+    helm.install(release, is_rollback=True)
     assert statuses(stand, "returning")[-1] == "deployed"
 
 
@@ -570,11 +619,8 @@ def test_an_upgrade_keeps_a_claim_that_was_recreated_by_hand(stand: Stand, helm:
 
 
 def test_an_upgrade_keeps_a_definition_that_is_annotated_for_another_release(stand: Stand, helm: Helm) -> None:
-    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
-    spec = {"group": "a.test", "scope": "Cluster", "names": {"plural": "disks", "kind": "Disk"}, "versions": [version]}
-    definition = resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", "disks.a.test", spec=spec)
     path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/disks.a.test"
-    install(helm, "moved", json.dumps(definition))
+    install(helm, "moved", definition("disks", "v1"))
     annotations = {"meta.helm.sh/release-name": "other", "helm.sh/resource-policy": None}
     stand.admin.call("PATCH", path, {"metadata": {"annotations": annotations}}, kind=MERGE)
     install(helm, "moved")
@@ -664,3 +710,174 @@ def test_an_unparsable_manifest_stops_its_release_and_the_remedy_keeps_a_claim(s
     stand.admin.call("DELETE", record)
     install(helm, "damaged")
     assert is_intact(stand, claim_path("damaged")) and statuses(stand, "damaged") == ["deployed"]
+
+
+# ---- failed runs, rollbacks and corrections
+
+FAILING_HOOK = job("hook", "", "helm.sh/hook: 'post-install,post-upgrade'")
+
+
+def binding(name: str, *users: str, kind: str = "RoleBinding", hook: str = "") -> str:
+    metadata = {"name": name, "annotations": {"helm.sh/hook": hook} if hook else {}}
+    return json.dumps(role_binding(name, "cluster-admin", *users) | {"kind": kind, "metadata": metadata})
+
+
+def users_of(stand: Stand, path: str) -> list[str]:
+    """No garbage collector runs, so a deleted binding stays, without its subjects."""
+    return [subject["name"] for subject in (stand.found(path) or {}).get("subjects", ())]
+
+
+def rollback_plan(stand: Stand, helm: Helm, folder: Path) -> RemovalPlan:
+    files = {f"/etc/nodebake/{path.relative_to(folder)}": path.read_bytes() for path in folder.rglob("*.*")}
+    plan = RemovalPlan(stand.admin)
+    plan.add_releases(files["/etc/nodebake/inventory.json"], partial(render, helm, files))
+    return plan
+
+
+def test_permissions_of_discarded_runs_failed_runs_and_hooks_are_named_and_removed(stand: Stand, helm: Helm) -> None:
+    grant = partial(binding, kind="ClusterRoleBinding")
+    with pytest.raises(HelmError, match="post-install"):
+        install(helm, "left", grant("discarded", "bob"), CLAIM, FAILING_HOOK)
+    install(helm, "left", grant("deployed", "bob"), grant("hook", "bob", hook="pre-install"))
+    with pytest.raises(HelmError, match="post-upgrade"):
+        install(helm, "left", grant("deployed", "bob"), grant("failed", "bob"), FAILING_HOOK)
+    with pytest.raises(HelmError, match="post-upgrade"):
+        install(helm, "left", grant("deployed", "bob"), FAILING_HOOK)
+    ledger.put(stand.control_plane, ledger.Ledger(releases={"left/app": ledger.Outcome()}))
+    folder = artifact(stand)
+    plan = plan_for(stand, folder)
+    assert {name.split()[-1] for name in plan.announced} == {"left/app", "discarded", "failed", "hook"}
+    with controller(stand, folder):
+        eventually(lambda: not update_waits_for(stand), "the objects are applied")
+        carry_out(stand, plan)
+    for name in ("discarded", "deployed", "failed", "hook"):
+        assert not users_of(stand, f"{ROLE_BINDINGS}/{name}"), name
+    assert is_intact(stand, claim_path("left"))
+
+
+@pytest.mark.parametrize("trick", ["immutable", "occupied"])
+def test_a_tenant_who_makes_an_upgrade_fail_keeps_no_permission(stand: Stand, helm: Helm, trick: str) -> None:
+    """With an occupied name, Helm stops before it stores a revision."""
+    settings = partial(resource, "v1", "ConfigMap")
+    install(helm, trick, binding("dropped", EDITOR), binding("team", EDITOR, "bob"), json.dumps(settings("immutable")))
+    config_maps = f"/api/v1/namespaces/{trick}/configmaps"
+    stand.admin.call("PATCH", f"{config_maps}/immutable", {"immutable": True}, kind=MERGE)
+    stand.admin.call("POST", config_maps, settings("occupied"))
+    with pytest.raises(HelmError, match=trick):
+        install(helm, trick, binding("team", "bob"), json.dumps(settings(trick, data={"a": "b"})))
+    bindings = f"/apis/{RBAC}/v1/namespaces/{trick}/rolebindings"
+    assert users_of(stand, f"{bindings}/dropped") == [] and users_of(stand, f"{bindings}/team") == ["bob"]
+    subprocess.run(helm_as(stand, ADMINISTRATOR, trick, "rollback", "app", "1"), check=True)
+    assert users_of(stand, f"{bindings}/team") == [EDITOR, "bob"]
+
+
+def definition(plural: str, *names: str) -> str:
+    schema = {"openAPIV3Schema": {"type": "object"}}
+    versions = [{"name": name, "served": True, "storage": name == names[-1], "schema": schema} for name in names]
+    naming = {"plural": plural, "kind": plural.capitalize().removesuffix("s")}
+    spec = {"group": "a.test", "scope": "Cluster", "names": naming, "versions": versions}
+    return json.dumps(resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", f"{plural}.a.test", spec=spec))
+
+
+def test_a_rollback_ends_a_running_upgrade_and_keeps_newer_data(stand: Stand, helm: Helm, tmp_path: Path) -> None:
+    claim = json.dumps(resource("v1", "PersistentVolumeClaim", "files", spec=CLAIM_SPEC | {"storageClassName": "a"}))
+    storage_class = {"metadata": {"name": "a"}, "provisioner": "a.test/a", "allowVolumeExpansion": True}
+    stand.admin.call("POST", "/apis/storage.k8s.io/v1/storageclasses", storage_class)
+    shared = [SECRET, SERVICE, binding("same", "bob"), INSTALL_HOOK.replace("post-install", "pre-upgrade")]
+    old = package(tmp_path / "a.tgz", *shared, claim, definition("tapes", "v1"), binding("team", "bob", "eve"))
+    first = converge(stand, chart(stand, "undo", old, "{word: hunter2, type: ClusterIP}"))
+    bound = {"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}}
+    stand.admin.call("PATCH", f"{claim_path('undo')}/status", bound, kind=MERGE)
+    data = [claim.replace("1Gi", "2Gi"), CLAIM.replace("files", "files-2"), definition("tapes", "v1", "v2")]
+    hook = job("migration", "app:1", "helm.sh/hook: post-upgrade")
+    new = package(tmp_path / "b.tgz", *shared, *data, binding("team", "bob"), binding("added", "eve"), hook)
+    webhook = {
+        "name": "dead.a.test",
+        "admissionReviewVersions": ["v1"],
+        "sideEffects": "None",
+        "clientConfig": {"url": "https://127.0.0.1:1"},
+        "rules": [{"apiGroups": [RBAC], "apiVersions": ["*"], "operations": ["*"], "resources": ["rolebindings"]}],
+        "matchConditions": [{"name": "a", "expression": "request.name == 'team' && size(object.subjects) == 2"}],
+    }
+    blocker = resource("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration", "dead", webhooks=[webhook])
+    added = chart(stand, "added", package(tmp_path / "c.tgz", CLAIM, json.dumps(blocker)))
+    second = artifact(stand, added, chart(stand, "undo", new, "type: ClusterIP"))
+    migration = "/apis/batch/v1/namespaces/undo/jobs/migration"
+    with controller(stand, second) as running:
+        running.until_true(lambda: stand.found(migration) is not None, "the hook runs")
+        plan = rollback_plan(stand, helm, first)
+        assert plan.returning == ["Secret undo/app", f"RoleBinding.{RBAC} undo/team"]
+        assert "runs again: ConfigMap undo/installed" in str(plan.lines) and "hunter2" not in str(plan.lines)
+        assert rollback_plan(stand, replace(helm, program=tmp_path / "no"), first).returning == [
+            "Helm release undo/app"
+        ]
+
+        confirm(stand, second, plan, back_to=first)
+        running.until_true(lambda: not update_waits_for(stand), "the release is back")
+        assert not stand.found(migration), "the Job would block a hook with its name"
+        carry_out(stand, plan)
+    assert word(stand, "undo") == "hunter2" and statuses(stand, "added") == []
+    assert not users_of(stand, f"/apis/{RBAC}/v1/namespaces/undo/rolebindings/added")
+    assert stand.admin.call("GET", claim_path("undo"))["spec"]["resources"]["requests"] == {"storage": "2Gi"}
+    tapes = stand.admin.call("GET", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/tapes.a.test")
+    assert len(tapes["spec"]["versions"]) == 2
+    for path in (claim_path("undo"), f"{claim_path('undo')}-2", claim_path("added")):
+        assert is_intact(stand, path), path
+
+
+def test_a_chart_with_only_data_is_rolled_back_and_upgraded_again(stand: Stand, helm: Helm, tmp_path: Path) -> None:
+    release = HelmRelease("only/app", "", package(tmp_path / "a.tgz", CLAIM_STYLES["anchors"]), "")
+    helm.install(release)
+    patch = {"metadata": {"annotations": {"helm.sh/resource-policy": None}}}
+
+    def unprotect() -> None:
+        stand.admin.call("PATCH", claim_path("only"), patch, kind=MERGE)
+
+    replace(helm, heartbeat=unprotect).install(release, is_rollback=True)
+    helm.install(release)
+    assert is_intact(stand, claim_path("only"))
+
+
+def test_a_rollback_to_a_build_without_helm_uninstalls_before_the_machines_lose_helm(stand: Stand, helm: Helm) -> None:
+    first = stand.artifact(next(GENERATIONS))
+    second = artifact(stand, chart(stand, "first", package(stand.folder / "first.tgz", SECRET)))
+    with controller(stand, second) as running:
+        running.until("installed the Helm release")
+        store(stand, replace(confirm(stand, second, rollback_plan(stand, helm, first), first), restores_objects=True))
+        running.until_true(lambda: not update_waits_for(stand), "the machines may go back")
+        assert statuses(stand, "first") == []
+
+
+def test_a_pause_ends_helm_and_a_correction_stands_until_the_entry_changes(stand: Stand, tmp_path: Path) -> None:
+    archive = package(tmp_path / "a.tgz", SECRET, WAITING_HOOK)
+    first = converge(stand, chart(stand, "fixed", archive))
+    second = artifact(stand, chart(stand, "fixed", archive, "wait: true"))
+    with controller(stand, second) as running:
+        running.until_true(lambda: bool(stand.found("/apis/batch/v1/namespaces/fixed/jobs/hook")), "the hook runs")
+        paused = store(stand, stored_rollout(stand), Trigger.PAUSE)
+        running.until_true(lambda: "no update is running" in str(remaining(stand, second)), "Helm has ended")
+        subprocess.run(
+            helm_as(stand, ADMINISTRATOR, "fixed", "upgrade", "app", str(archive), "--set=word=a"), check=True
+        )
+        assert "keeps revision 3" in str(plan_for(stand, second).lines)
+        assert "OVERWRITES revision 3" in str(plan_for(stand, first).lines)
+
+        store(stand, transitions.resume(paused))
+        running.until_true(lambda: not update_waits_for(stand), "the update goes on")
+        running.until_true(lambda: "an administrator has" in str(remaining(stand, second)), "the status shows it")
+        assert statuses(stand, "fixed") == ["superseded", "failed", "deployed"] and word(stand, "fixed") == "a"
+
+        confirm(stand, second, back_to=first)
+        running.until_true(lambda: remaining(stand, first) == [], "the entry has changed")
+    assert word(stand, "fixed") == "none"
+
+
+def test_without_a_plan_helm_runs_only_for_the_first_installation(stand: Stand, helm: Helm, tmp_path: Path) -> None:
+    """The ledger has an upgrade that failed under Nodebake 0.2."""
+    install(helm, "legacy")
+    ledger.put(stand.control_plane, ledger.Ledger(releases={"legacy/app": ledger.Outcome(error="failed")}))
+    stand.control_plane.call("DELETE", f"{CONFIG_MAPS}/nodebake-inventory")
+    archive = package(tmp_path / "a.tgz", SECRET)
+    with controller(stand, build(stand, chart(stand, "legacy", archive), chart(stand, "founded", archive))) as running:
+        running.until("installed the Helm release founded/app")
+    assert statuses(stand, "legacy") == ["deployed"]

@@ -24,7 +24,7 @@ def find(api: Api, entry: AppliedObject) -> Json:
     return dict(get_object(api, entry.path, METADATA).get("metadata", {}))
 
 
-def _release_of(metadata: Json) -> str:
+def release_of(metadata: Json) -> str:
     """Return NAMESPACE/NAME of the Helm release that an object's annotations name, or ""."""
     annotations = metadata.get("annotations", {})
     name = annotations.get("meta.helm.sh/release-name")
@@ -37,15 +37,18 @@ def reason_to_forget(api: Api, name: str, entry: AppliedObject, metadata: Json) 
         return "it may hold data"
     if metadata["uid"] != entry.uid:
         return "someone else has recreated it"
-    release = _release_of(metadata)
+    release = release_of(metadata)
+    if not release and entry.revision.startswith(RELEASE):  # Helm does not annotate hooks
+        release = entry.revision.removeprefix(RELEASE)
     needs_proof = data_objects.is_always_removed(name) or entry.revision.startswith(RELEASE)
-    if release and (not needs_proof or _is_in_release(api, name, release)):
+    if release and (not needs_proof or is_in_release(api, name, release)):
         return "it belongs to a Helm release now"  # Helm would not create a deleted object again
     return ""
 
 
-def _is_in_release(api: Api, name: str, release: str) -> bool:
-    return release in ledger.get(api).releases and name in StoredRelease(api, release).titles
+def is_in_release(api: Api, name: str, release: str) -> bool:
+    """Return whether the trusted records of the managed release NAMESPACE/NAME list an object."""
+    return release in ledger.get(api).releases and name in StoredRelease(api, release).used
 
 
 def delete(api: Api, name: str, entry: AppliedObject, data: DataObjects) -> str:

@@ -12,26 +12,32 @@ import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from nodebake.protocol import kubeyaml
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.types import Json
 
 from ...host.log import printable
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Authority, issue
-from . import kept_data, leftovers
-from .records import HelmError, ReleaseRecords
+from ..data_objects import DataObjects, holds_data
+from ..inventory import title as title_of
+from . import kept_data, leftovers, post_renderer
+from .records import HelmError, ReleaseRecords, is_manual
 from .releases import HelmRelease
-from .stored_release import Operation, StoredRelease
+from .stored_release import Operation, StoredRelease, named_objects
 
 log = logging.getLogger(__name__)
 
 USER = "nodebake:helm"  # unlike nodebake:apply, this user cannot write Nodebake's own ConfigMaps
-HEARTBEAT_S = 5.0
+HEARTBEAT_S = 2.0
+_STOP_S = 5.0
 _LONGEST_RUN = timedelta(minutes=30)  # Helm itself waits five minutes for each hook
 _SCALAR = re.compile(r"""(?:^|: |- )\s*["']?([^\s"']{6,}?)["']?,?\s*(?:$|[,}#])""", re.MULTILINE)
 
@@ -46,7 +52,7 @@ class Helm:
         authority: The CA, which signs a certificate for each run.
         runtime: Folder in memory, for the certificate and the values.
         api: A client that may read and change all objects.
-        heartbeat: Called every HEARTBEAT_S while Helm runs. If the function raises an exception, Helm is killed.
+        heartbeat: Called before Helm starts, and then every HEARTBEAT_S. An exception from the function ends Helm.
     """
 
     program: Path
@@ -56,37 +62,46 @@ class Helm:
     api: Api
     heartbeat: Callable[[], None]
 
-    def install(self, release: HelmRelease) -> None:
+    def install(self, release: HelmRelease, *, is_rollback: bool = False) -> None:
         """Install or upgrade a release. Helm waits for the chart's hooks, but not for its pods.
+
+        A rollback leaves the existing definitions, Namespaces, claims and volumes as they are.
 
         Raises:
             HelmError: Helm has failed, or the release's records cannot be trusted.
         """
-        namespace, name = release.title.split("/")
-        records = ReleaseRecords(self.api, namespace, name)
+        records = ReleaseRecords(self.api, *release.title.split("/"))
         records.protect()
-        revision = self._discard_unfinished(records) + 1
-        before = StoredRelease(self.api, release.title)
-        command = ["install"]  # unlike an upgrade, it refuses a record that has appeared since the check
-        if revision > 1:
-            self._keep_data(before, "upgrade")
-            command = ["upgrade", "--install", "--reset-values"]  # otherwise empty values mean the last revision's
-        arguments = [
-            *command,
-            name,
-            str(release.archive),
-            f"--namespace={namespace}",
-            "--create-namespace",
-            "--values=values.yaml",
-            "--server-side=true",
-            "--force-conflicts",
-            f"--labels={REVISION_LABEL}={revision}",
-        ]
+        with self._following_up(release.title) as before:
+            revision = self._discard_unfinished(records, is_rollback=is_rollback) + 1
+            command = ["install"]  # unlike an upgrade, it refuses a record that has appeared since the check
+            options = ["--create-namespace", "--server-side=true", "--force-conflicts"]
+            data = DataObjects(self.api).objects.values() if is_rollback else ()
+            omitted = list(filter(holds_data, map(title_of, data)))
+            try:
+                if revision > 1:
+                    stored = StoredRelease(self.api, release.title)
+                    self._keep_data(stored, "upgrade")
+                    stored.disown(omitted)
+                    command = ["upgrade", "--install", "--reset-values"]  # or empty values mean the last revision's
+                self._run([*command, *options, f"--labels={REVISION_LABEL}={revision}"], release, omitted)
+            except HelmError:
+                self._revoke(release, before)
+                raise
+            finally:
+                self._prepare_rollback(release.title)
+
+    def render(self, release: HelmRelease, *, is_upgrade: bool) -> list[Json]:
+        """Return the objects and hooks that a release would have in this cluster, and change nothing.
+
+        Raises:
+            HelmError: Helm has failed.
+        """
+        options = ["--dry-run=server", "--take-ownership", "--disable-openapi-validation", f"--is-upgrade={is_upgrade}"]
         try:
-            self._run(arguments, release.values)
-        finally:
-            self._prepare_rollback(release.title)
-        leftovers.collect(self.api, release.title, before)
+            return list(named_objects(self._run(["template", *options], release), release.title.partition("/")[0]))
+        except (kubeyaml.Malformed, LookupError, TypeError, AttributeError):
+            raise HelmError("cannot parse the rendered chart") from None  # the parser may quote a secret value
 
     def uninstall(self, title: str) -> None:
         """Uninstall the release NAMESPACE/NAME, if it has a trusted record. Its data stays.
@@ -98,13 +113,30 @@ class Helm:
         records = ReleaseRecords(self.api, namespace, name)
         if records.trusted():
             records.protect()
-            before = StoredRelease(self.api, title)
-            self._keep_data(before, "delete")
-            self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"], "")
-            leftovers.collect(self.api, title, before)
+            with self._following_up(title) as before:
+                self._keep_data(before, "delete")
+                self._run(["uninstall", name, f"--namespace={namespace}", "--ignore-not-found"])
         elif records.has_untrusted():
             log.warning("keeping the Helm release %s, because Nodebake did not install it", title)
         records.unprotect()
+
+    @contextmanager
+    def _following_up(self, title: str) -> Iterator[StoredRelease]:
+        """Yield the release before a run, and record its leftovers however the run ends."""
+        before = StoredRelease(self.api, title)
+        # The run deletes records, and this machine may fail before the run ends.
+        leftovers.record(self.api, before, before.untracked(), before.settled)
+        try:
+            yield before
+        finally:
+            leftovers.collect(self.api, before)
+
+    def _revoke(self, release: HelmRelease, before: StoredRelease) -> None:
+        try:
+            if before.permissions:
+                leftovers.revoke(self.api, before, self.render(release, is_upgrade=bool(before.deployed)))
+        except HelmError as error:
+            log.warning("cannot revoke the permissions that the Helm release %s has dropped: %s", release.title, error)
 
     def _prepare_rollback(self, title: str) -> None:
         """Protect the data that Helm has just created, because an administrator may run `helm rollback` next."""
@@ -119,47 +151,60 @@ class Helm:
         except ApiError as error:
             raise HelmError(f"cannot protect the objects that hold data: {error}") from error
 
-    def _discard_unfinished(self, records: ReleaseRecords) -> int:
+    def _discard_unfinished(self, records: ReleaseRecords, *, is_rollback: bool) -> int:
         """Delete the Secrets of Nodebake's revisions that block the next run. Return the last remaining revision, or 0.
 
         Helm refuses a release whose last revision is pending, even if the Helm of that revision was killed long ago.
         After a failed installation, Helm would run the hooks of an upgrade, and never those of an installation.
         The objects of a discarded revision stay, and Helm adopts them by their annotations.
+        A rollback also ends an unfinished uninstallation, and an administrator's pending revision.
         """
         revisions = records.trusted()
         while revisions:
             labels = revisions[-1]["labels"]
-            if labels["status"] == "uninstalling":  # Helm would only say that the release is not deployed
+            is_pending = labels["status"].startswith("pending-")
+            is_uninstalling = labels["status"] == "uninstalling"
+            if is_uninstalling and not is_rollback:  # Helm would only say that the release is not deployed
                 command = f"helm -n {records.namespace} rollback {records.name} {labels['version']}"
                 raise HelmError("an earlier attempt to uninstall it has not finished", f"Restore it first: {command}")
-            is_unfinished = labels["status"].startswith("pending-") or (labels["status"], len(revisions)) == (
-                "failed",
-                1,
-            )
-            if not is_unfinished or labels.get(REVISION_LABEL) != labels["version"]:
+            is_failed_installation = labels["status"] == "failed" and len(revisions) == 1
+            if is_manual(revisions[-1]) or not (is_pending or is_failed_installation):
+                if is_rollback and (is_pending or is_uninstalling):
+                    StoredRelease(self.api, f"{records.namespace}/{records.name}").mark_as_failed()
                 return int(labels["version"])
             secret = revisions.pop()["name"]
             log.info("discarding the %s revision %s/%s", labels["status"], records.namespace, secret)
             self.api.call("DELETE", f"{records.path}/{secret}")
         return 0
 
-    def _run(self, arguments: list[str], values: str) -> None:
-        with tempfile.TemporaryDirectory(dir=self.runtime) as name:
-            folder = Path(name)
-            (folder / "values.yaml").write_text(values, encoding="utf-8")
-            environment = {"HOME": name, "TMPDIR": name, "KUBECONFIG": str(self._write_kubeconfig(folder))}
-            with (folder / "errors").open("wb") as errors:
+    def _run(self, arguments: list[str], release: HelmRelease | None = None, omitted: Collection[str] = ()) -> str:
+        """Run Helm with a release's chart and values, without the objects in `omitted`. Return the secret output."""
+        self.heartbeat()
+        with tempfile.TemporaryDirectory(dir=self.runtime) as home:
+            folder = Path(home)
+            if release:
+                namespace, name = release.title.split("/")
+                (folder / "values.yaml").write_text(release.values, encoding="utf-8")
+                arguments = [*arguments, name, str(release.archive), f"--namespace={namespace}", "--values=values.yaml"]
+                if omitted:
+                    arguments.append(post_renderer.prepare(folder, namespace, omitted))
+            environment = dict.fromkeys(("HOME", "TMPDIR", "HELM_PLUGINS"), home)
+            environment["KUBECONFIG"] = str(self._write_kubeconfig(folder))
+            environment["OPENSSL_CONF"] = "/dev/null"  # the post-renderer must not read the distribution's settings
+            with (folder / "errors").open("wb") as errors, (folder / "output").open("wb") as output:
                 process = subprocess.Popen(
                     [self.program, *arguments],
                     cwd=folder,
                     env=environment,
                     stdin=subprocess.DEVNULL,
-                    stdout=subprocess.DEVNULL,  # a chart's notes may contain passwords
+                    stdout=output,
                     stderr=errors,
                 )
             if exit_code := self._wait(process):
-                output = (folder / "errors").read_text(encoding="utf-8", errors="replace")
-                raise HelmError(_reason(output, values) or f"Helm exited with code {exit_code}")
+                messages = (folder / "errors").read_text(encoding="utf-8", errors="replace")
+                reason = _reason(messages, release.values if release else "")
+                raise HelmError(reason or f"Helm exited with code {exit_code}")
+            return (folder / "output").read_text(encoding="utf-8", errors="replace")
 
     def _wait(self, process: subprocess.Popen[bytes]) -> int:
         deadline = time.monotonic() + _LONGEST_RUN.total_seconds()
@@ -171,6 +216,9 @@ class Helm:
                     self.heartbeat()
             raise HelmError(f"Helm did not finish within {_LONGEST_RUN.seconds // 60} minutes")
         finally:
+            process.terminate()  # Helm marks its revision as failed. A pending revision would block an administrator
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_STOP_S)
             process.kill()
             process.wait()
 

@@ -1,7 +1,7 @@
 """Decide which release Helm works on next, and on which control plane.
 
-A control plane acts only while the cluster has the generation of its artifact, and after that generation's objects were
-applied. So a machine that rolls back never downgrades a release.
+Helm runs after the target's objects were applied: during the cluster's installation, and later only while a confirmed
+rollout runs. A revision that an administrator has made since the first try of an entry stands until the entry changes.
 
 Helm has no lock, so the ledger has one. The holder rewrites the ledger while Helm runs, and kills Helm as soon as a
 write fails. Another control plane takes over after it has seen no write for a minute. No clocks are compared.
@@ -13,14 +13,16 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
 from nodebake.protocol.consent import RELEASE
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.types import Json
 
 from ...host.files import write_atomic
 from ...kube.backoff import KeyedBackoff, RetryLoop
@@ -29,24 +31,28 @@ from ...kube.client_certificates import Identity
 from .. import object_record, stored_consent
 from ..applier import ControllerConfig
 from ..deployment import Deployment
-from ..inventory import Inventory
-from . import ledger, releases
+from . import ledger, leftovers, releases
 from .helm import Helm
-from .ledger import Ledger, Outcome
-from .records import HelmError
+from .ledger import Attempt, Ledger, Outcome
+from .records import HelmError, ReleaseRecords, has_succeeded, last_manual
 from .releases import HelmRelease
+from .stored_release import StoredRelease
 
 log = logging.getLogger(__name__)
 
 _TAKE_OVER_S = 60.0
 _WRITE_TIMEOUT_S = 10.0  # a holder must notice a failed write long before another control plane takes over
 _POLL_S = 2.0  # while something remains to be done
-_RESYNC_S = 60.0
+_RESYNC_S = 30.0
 _OBJECTS_FIRST_S = 40.0
 
 
+class _Interrupted(Exception):
+    """Helm has lost the permission to run."""
+
+
 class ChartInstaller:
-    """Makes the cluster's Helm releases follow this machine's artifact.
+    """Makes the cluster's Helm releases follow the target.
 
     Args:
         config: Addresses and files on this machine.
@@ -66,7 +72,9 @@ class ChartInstaller:
         self._ledger = Ledger()
         self._unchanged_since = time.monotonic()
         self._unconfirmed_at = time.monotonic()
-        self._pauses = KeyedBackoff(initial=10, maximum=600)  # by generation and title
+        self._pauses = KeyedBackoff(initial=10, maximum=600)  # by plan, attempt and title
+        self._revisions: dict[str, list[Json]] = {}  # title -> ReleaseRecords.trusted()
+        self._revisions_read_at = time.monotonic()
 
     def wake(self) -> None:
         """Check the releases now, because the cluster's inventory or this machine's artifact has changed."""
@@ -86,37 +94,54 @@ class ChartInstaller:
     def _reconcile(self) -> float:
         """Run Helm at most once. Return the seconds until the next check."""
         deployment = self._deployed()
-        if deployment is None or not releases.has_helm(deployment.inventory.document):
+        if deployment is None:
             return _RESYNC_S
-        inventory = deployment.inventory
-        wanted = releases.read(deployment.folder, inventory.document)
+        document = deployment.inventory.document
+        if not (releases.has_helm(document) or deployment.target.is_rollback):
+            return _RESYNC_S
         self._read_ledger()
-        if self._ledger.generation > inventory.generation:
-            return _RESYNC_S
-        outcomes = self._ledger.releases
-        changed = self._ledger.differing(releases.digests(inventory.document))
-        removed = [title for title in reversed(list(outcomes)) if title not in wanted]
-        self._report(inventory, changed, removed)
+        digests = releases.digests(document)
+        self._read_revisions(list(digests))
+        changed = self._ledger.differing(digests)
+        removed = [title for title in reversed(list(self._ledger.releases)) if title not in digests]
+        rollout = stored_consent.running(self._api, deployment.target)
+        due = [title for title in changed if rollout or self._is_first_installation(deployment, title, digests[title])]
+        self._report(deployment, due, removed)
         if not changed and not removed:
             return _RESYNC_S
-        if not self._program.exists():
-            raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
         if self._is_held_by_another():
             return _POLL_S
-        for title in (*self._confirmed(removed), *changed):
-            if not self._pauses.remaining(f"{inventory.generation} {title}"):
-                self._operate(title, wanted.get(title), inventory.generation)
+        for title in (*self._confirmed(deployment, rollout, removed), *due):
+            key = f"{deployment.target.sequence} {rollout.attempt if rollout else 0} {title}"
+            if not self._pauses.remaining(key):
+                release = releases.read(deployment.folder, document)[title] if title in digests else None
+                self._operate(deployment, rollout, title, release)
+                if self._ledger.releases.get(title, Outcome()).error:
+                    self._pauses.extend(key)
                 return 0.0
         return _POLL_S
 
-    def _confirmed(self, removed: Sequence[str]) -> list[str]:
+    def _is_first_installation(self, deployment: Deployment, title: str, digest: str) -> bool:
+        """Return whether a release needs no plan. A cluster of Nodebake 0.2 also has the sequence 0."""
+        target = deployment.target
+        if target.sequence or target.is_restored or self._ledger.generation > deployment.inventory.generation:
+            return False
+        return self._ledger.has_tried(title, digest) or not any(map(has_succeeded, self._revisions[title]))
+
+    def _confirmed(self, deployment: Deployment, rollout: Rollout | None, removed: Sequence[str]) -> list[str]:
         """Return the releases to uninstall now. Objects go first, because their finalizers may need a release."""
+        if rollout is None:
+            self._unconfirmed_at = time.monotonic()
+            return []
+        if not releases.has_helm(deployment.inventory.document):  # the machines are about to lose Helm in a rollback
+            return [title for title in removed if f"{RELEASE}{title}" in rollout.consent]
         allowed = stored_consent.allowed(self._api, {f"{RELEASE}{title}": "" for title in removed})
         if not allowed:
             self._unconfirmed_at = time.monotonic()
         elif time.monotonic() - self._unconfirmed_at < _OBJECTS_FIRST_S:
             record = object_record.get(self._api)
-            if stored_consent.allowed(self._api, {name: record.entries[name].uid for name in record.removed}):
+            names = [name for name in record.removed if not record.entries[name].revision.startswith(RELEASE)]
+            if stored_consent.allowed(self._api, {name: record.entries[name].uid for name in names}):
                 return []
         return [name.removeprefix(RELEASE) for name in allowed]
 
@@ -124,70 +149,133 @@ class ChartInstaller:
         stored = ledger.get(self._api)
         if stored.version != self._ledger.version:
             self._unchanged_since = time.monotonic()
+        if stored.releases != self._ledger.releases:
+            self._revisions = {}
         self._ledger = stored
+
+    def _read_revisions(self, titles: list[str]) -> None:
+        if titles and (titles != list(self._revisions) or time.monotonic() - self._revisions_read_at >= _RESYNC_S):
+            with self._masters() as api:
+                self._revisions = {title: ReleaseRecords(api, *title.split("/")).trusted() for title in titles}
+            self._revisions_read_at = time.monotonic()
 
     def _is_held_by_another(self) -> bool:
         """Return whether Helm may be running elsewhere. On this machine, systemd ends Helm with the controller."""
         is_alive = time.monotonic() - self._unchanged_since < _TAKE_OVER_S
         return self._ledger.holder not in ("", self._config.node) and is_alive
 
-    def _operate(self, title: str, release: HelmRelease | None, generation: int) -> None:
-        """Take the lock, run Helm, and record the outcome. Uninstall the release if `release` is None."""
+    @contextmanager
+    def _masters(self) -> Iterator[Api]:
         config = self._config
         identity = Identity(config.authority, config.runtime / "charts.pem", "nodebake:apply", "system:masters")
         try:
             with closing(Api(config.server, config.authority.certificate, identity, _WRITE_TIMEOUT_S)) as api:
-                # List the release before Helm creates anything, so that a crash leaves nothing unknown behind.
-                outcomes = {**self._ledger.releases}
-                outcomes[title] = outcomes.get(title, Outcome())._replace(digest="")
-                if not self._take_lock(api, generation, outcomes):
-                    return
-                if outcome := self._run_helm(api, title, release):
-                    outcomes[title] = outcome
-                else:
-                    del outcomes[title]
-                if outcome and outcome.error:
-                    self._pauses.extend(f"{generation} {title}")
-                self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
+                yield api
         finally:
             identity.remove()
 
-    def _take_lock(self, api: Api, generation: int, outcomes: Mapping[str, Outcome]) -> bool:
-        """Return False if another control plane was faster."""
-        taken = replace(self._ledger, generation=generation, holder=self._config.node, releases=dict(outcomes))
+    def _operate(
+        self, deployment: Deployment, rollout: Rollout | None, title: str, release: HelmRelease | None
+    ) -> None:
+        """Take the lock, run Helm, and record the outcome. Uninstall the release if `release` is None."""
+        if not self._program.exists():
+            raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
+        with self._masters() as api:
+            if not self._take_lock(api, deployment.inventory.generation, title, release.digest if release else ""):
+                return
+            self._revisions = {}
+            outcomes = dict(self._ledger.releases)
+            if rollout and rollout.is_rollback and rollout.consent:
+                for name in outcomes:
+                    with suppress(AgentError):  # Helm reports what still blocks it
+                        leftovers.clear_the_way(api, StoredRelease(api, name), rollout.consent)
+            if outcome := self._run_helm(api, deployment, title, release):
+                outcomes[title] = outcome
+            else:
+                del outcomes[title]
+            self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
+
+    def _take_lock(self, api: Api, generation: int, title: str, digest: str) -> bool:
+        """Return False if another control plane was faster.
+
+        The same write lists the release before Helm creates anything, so that a crash leaves nothing unknown behind.
+        """
+        outcomes = dict(self._ledger.releases)
+        attempts = dict(self._ledger.attempts)
+        records = ReleaseRecords(api, *title.split("/"))
+        error = outcomes.get(title, Outcome()).error
+        if records.has_untrusted():  # the records that an administrator adopts are no correction
+            attempts.pop(title, None)
+        elif not self._ledger.has_tried(title, digest):
+            attempts[title] = Attempt(digest, last_manual(records.trusted()).get("uid", ""))
+            error = ""
+        outcomes[title] = Outcome(error=error)
+        taken = replace(self._ledger, holder=self._config.node, releases=outcomes, attempts=attempts)
         try:
-            self._ledger = ledger.put(api, taken)
-        except ApiError as error:
-            if error.status != 409:
+            self._ledger = ledger.put(api, replace(taken, generation=max(taken.generation, generation)))
+        except ApiError as refusal:
+            if refusal.status != 409:
                 raise
             return False
         return True
 
-    def _run_helm(self, api: Api, title: str, release: HelmRelease | None) -> Outcome | None:
-        """Return the release's new entry of the ledger, or None if the release was uninstalled."""
+    def _correction(self, api: Api, release: HelmRelease) -> Json:
+        """Return the labels of an administrator's revision that Helm must not overwrite, or {}."""
+        manual = last_manual(ReleaseRecords(api, *release.title.split("/")).trusted())
+        return manual["labels"] if self._ledger.yields_to(manual, release.title, release.digest) else {}
 
-        def renew_lock() -> None:
+    def _run_helm(self, api: Api, deployment: Deployment, title: str, release: HelmRelease | None) -> Outcome | None:
+        """Return the release's new entry of the ledger, or None if the release was uninstalled."""
+        target = deployment.target
+
+        def heartbeat() -> None:
             self._ledger = ledger.put(api, self._ledger)
+            current = self._deployed()
+            is_installation = current is not None and current.target.sequence == target.sequence == 0
+            if not (is_installation or stored_consent.running(api, target)):
+                raise _Interrupted("the update was paused or ended while Helm ran")
+            if release and self._correction(api, release):
+                raise _Interrupted("an administrator has run Helm at the same time")
 
         config = self._config
-        helm = Helm(self._program, config.server, config.authority, config.runtime, api, renew_lock)
+        helm = Helm(self._program, config.server, config.authority, config.runtime, api, heartbeat)
         verb = "install" if release else "uninstall"
-        log.info("%sing the Helm release %s", verb, title)
         try:
+            if release and (correction := self._correction(api, release)):
+                if correction["status"] == "deployed":
+                    return Outcome(release.digest)
+                raise HelmError(
+                    f"an administrator's revision {correction['version']} has the status {correction['status']}",
+                    "Complete the correction with `helm rollback` or `helm upgrade`",
+                )
+            log.info("%sing the Helm release %s", verb, title)
             if release:
-                helm.install(release)
+                helm.install(release, is_rollback=target.is_rollback)
             else:
                 helm.uninstall(title)
-        except HelmError as error:
+        except (HelmError, _Interrupted) as error:
             message = f"cannot {verb} the Helm release {title}: {error}"
-            log.warning("%s; trying again", message)
+            log.warning("%s", message)
             return Outcome(error=message)
         log.info("%sed the Helm release %s", verb, title)
         return Outcome(release.digest) if release else None
 
-    def _report(self, inventory: Inventory, changed: Sequence[str], removed: Sequence[str]) -> None:
-        """Write what remains to be done, for `nodebake status`."""
-        warnings = [self._ledger.describe_unfinished(title) for title in changed]
+    def _report(self, deployment: Deployment, due: Sequence[str], removed: Sequence[str]) -> None:
+        """Write how the releases differ from the target, for `nodebake status`."""
+        warnings = []
+        for title, digest in releases.digests(deployment.inventory.document).items():
+            outcome = self._ledger.releases.get(title, Outcome())
+            manual = last_manual(self._revisions[title])
+            if manual and (outcome.digest == digest or self._ledger.yields_to(manual, title, digest)):
+                warnings.append(
+                    f"an administrator has changed the Helm release {title}. Revision {manual['labels']['version']}"
+                    f" ({manual['labels']['status']}) stays until the entry in helmCharts changes"
+                )
+            elif title in due:
+                warnings.append(self._ledger.describe_unfinished(title))
+            elif outcome.digest != digest:
+                reason = outcome.error or f"the Helm release {title} differs from the target"
+                warnings.append(f"{reason}. Helm waits, because no update is running")
         warnings += [error for title in removed if (error := self._ledger.releases[title].error)]
-        report = {"artifact": inventory.digest, "warnings": warnings}
+        report = {"artifact": deployment.inventory.digest, "warnings": warnings}
         write_atomic(self._config.runtime / "charts.json", json.dumps(report), mode=0o600)

@@ -14,15 +14,14 @@ from nodebake.protocol.types import Json
 from ...kube.client import MERGE, METADATA, Api, ApiError
 from ..data_objects import DataObjects, describe_kept, holds_data
 from ..inventory import title
-from ..object_record import possible_titles
 from ..server_side_apply import ServerSideApply
 from .records import HelmError
-from .stored_release import RESOURCE_POLICY, Operation, StoredRelease
+from .stored_release import RESOURCE_POLICY, Operation, StoredRelease, titles_of
 
 
 def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
     """Return title -> reason for the objects that Helm must not delete. The plan and protect() both use this list."""
-    titles = {name for item in objects for name in possible_titles(item)}
+    titles = titles_of(objects)
     listed = {title(item): item["metadata"] for item in data.objects.values() if title(item) in titles}
     return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 

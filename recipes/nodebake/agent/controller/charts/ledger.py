@@ -4,6 +4,7 @@
     data.holder       the control plane on which Helm runs now, or ""
     data.renewals     counts the writes, so that other control planes see that the holder is alive
     data.releases     JSON: NAMESPACE/NAME -> digest of what is installed, and the last error
+    data.attempts     JSON: NAMESPACE/NAME -> Attempt. Nodebake 0.2 drops this key, and refuses new keys in an Outcome
 
 Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
 the ConfigMap.
@@ -15,6 +16,8 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
+
+from nodebake.protocol.types import Json
 
 from ...kube.client import Api, ApiError
 from ...kube.resources import CONFIG_MAPS, NAMESPACE
@@ -34,6 +37,18 @@ class Outcome(NamedTuple):
     error: str = ""
 
 
+class Attempt(NamedTuple):
+    """The last entry of the cluster file that Nodebake has tried to install.
+
+    Attributes:
+        digest: HelmRelease.digest.
+        overwrites: UID of the administrator's last revision before the first try, or "".
+    """
+
+    digest: str = ""
+    overwrites: str = ""
+
+
 @dataclass(frozen=True, slots=True)
 class Ledger:
     """The content of the ConfigMap.
@@ -47,10 +62,19 @@ class Ledger:
     renewals: int = 0
     releases: Mapping[str, Outcome] = field(default_factory=dict)
     version: str | None = None
+    attempts: Mapping[str, Attempt] = field(default_factory=dict)
 
     def differing(self, digests: Mapping[str, str]) -> list[str]:
         """Return the releases that are not installed with these digests: NAMESPACE/NAME -> HelmRelease.digest."""
         return [title for title, digest in digests.items() if self.releases.get(title, Outcome()).digest != digest]
+
+    def has_tried(self, title: str, digest: str) -> bool:
+        """Return whether the last operation on a release was for the entry with this digest."""
+        return self.attempts.get(title, Attempt()).digest == digest
+
+    def yields_to(self, manual: Json, title: str, digest: str) -> bool:
+        """Return whether records.last_manual() stands, because it is newer than the entry with this digest."""
+        return bool(manual) and self.has_tried(title, digest) and manual["uid"] != self.attempts[title].overwrites
 
     def describe_unfinished(self, title: str) -> str:
         """Return why a release of differing() is not installed."""
@@ -67,8 +91,9 @@ def get(api: Api) -> Ledger:
         raise
     data = config_map["data"]
     releases = {title: Outcome(**entry) for title, entry in json.loads(data["releases"]).items()}
+    attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data.get("attempts", "{}")).items()}
     version = config_map["metadata"]["resourceVersion"]
-    return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version)
+    return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version, attempts)
 
 
 def put(api: Api, ledger: Ledger) -> Ledger:
@@ -84,6 +109,7 @@ def put(api: Api, ledger: Ledger) -> Ledger:
         "holder": ledger.holder,
         "renewals": str(ledger.renewals),
         "releases": json.dumps({title: outcome._asdict() for title, outcome in ledger.releases.items()}),
+        "attempts": json.dumps({title: entry for title, entry in ledger.attempts.items() if title in ledger.releases}),
     }
     config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
     if ledger.version is None:

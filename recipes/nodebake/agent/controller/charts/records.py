@@ -12,6 +12,7 @@ An admission policy (builder/render/admission.py) reserves Secrets for administr
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -28,6 +29,22 @@ _BINDING_DELAY_S = 5.0  # each API server loads new bindings once a second
 
 class HelmError(AgentError):
     """Helm has reported an error, or must not run."""
+
+
+def has_succeeded(revision: Json) -> bool:
+    """Return whether the revision with this metadata is deployed, or was deployed."""
+    return revision["labels"]["status"] in ("deployed", "superseded")
+
+
+def is_manual(revision: Json) -> bool:
+    """Return whether an administrator has made the revision with this metadata."""
+    return bool(revision["labels"][REVISION_LABEL] != revision["labels"]["version"])
+
+
+def last_manual(revisions: Sequence[Json]) -> Json:
+    """Return an administrator's last revision, or {} if there is none or Nodebake has deployed a later revision."""
+    decisive = [revision for revision in revisions if is_manual(revision) or has_succeeded(revision)]
+    return next(filter(is_manual, decisive[-1:]), {})
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,19 +10,23 @@ from __future__ import annotations
 import base64
 import json
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
 from typing import Literal
 
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, Api
+from ..data_objects import EXTENSIONS, RBAC, api_group
 from ..inventory import title
 from ..inventory_configmap import pack, unpack
 from ..object_record import possible_titles
-from .records import HelmError, ReleaseRecords
+from .records import HelmError, ReleaseRecords, has_succeeded
 
 RESOURCE_POLICY = "helm.sh/resource-policy"  # annotation
+HOOK = "helm.sh/hook"  # annotation
 Operation = Literal["upgrade", "rollback", "delete"]  # as in the names of hook events
 
 
@@ -30,8 +34,15 @@ class StoredRelease:
     """The trusted revisions of the release NAMESPACE/NAME that Helm's next run may read.
 
     Attributes:
+        title: NAMESPACE/NAME.
         objects: Title -> object, for all that Helm may delete. Each object has a namespace, even if its kind has none.
         titles: The titles that these objects can have in the cluster.
+        used: These titles, and those of the hooks.
+        permissions: The roles and bindings among the objects, preferably in their deployed form.
+        extensions: The webhooks, admission policies and APIServices among the objects.
+        last: The objects of the last revision.
+        deployed: The objects of the last deployed revision.
+        settled: The titles of that revision's objects and hooks.
 
     Raises:
         AgentError: The API server refuses a request, or a record cannot be parsed.
@@ -45,7 +56,39 @@ class StoredRelease:
         secrets = dict.fromkeys(revision["name"] for revision in deployed[-1:] + revisions[-1:])
         self._revisions = [_Revision(self._records, secret) for secret in secrets]
         self.objects = {title(item): item for revision in self._revisions for item in revision.objects}
-        self.titles = {name for item in self.objects.values() for name in possible_titles(item)}
+        self.title = release
+        self.titles = titles_of(self.objects.values())
+        self.used = {name for revision in self._revisions for name in revision.titles}
+        self.extensions = [item for name, item in self.objects.items() if api_group(name) in EXTENSIONS]
+        self.last = self._revisions[-1].objects if revisions else []
+        self.deployed = self._revisions[0].objects if deployed else []
+        self.settled = self._revisions[0].titles if deployed else set()
+        granted = self.objects | {title(item): item for item in self.deployed}
+        self.permissions = [item for name, item in granted.items() if api_group(name) == RBAC]
+        self._failed = [revision["name"] for revision in revisions if not has_succeeded(revision)]
+
+    def untracked(self) -> list[Json]:
+        """Return what Helm may never delete: the objects and Jobs of failed runs, and hooks that are permissions.
+
+        Other hooks may still be in use, such as a Secret that only the first installation renders.
+        """
+        objects = [item for revision in self._revisions for item in revision.permission_hooks]
+        for revision in self._failed_revisions:
+            objects += revision.objects + revision.permission_hooks
+        return objects + self.failed_hooks()
+
+    def failed_hooks(self) -> list[Json]:
+        """Return the Jobs and pods among the hooks of failed runs. They may still run, or occupy a hook's name."""
+        hooks = [item for revision in self._failed_revisions for _, item in revision.hooks]
+        return [item for item in hooks if title(item).startswith(("Job.batch ", "Pod "))]
+
+    @cached_property
+    def _failed_revisions(self) -> list[_Revision]:
+        revisions = []
+        for secret in self._failed:
+            with suppress(HelmError):  # Helm does not read this record, so the record must not stop the release
+                revisions.append(_Revision(self._records, secret))
+        return revisions
 
     def hooks(self, operation: Operation) -> list[Json]:
         """Return the hooks of an operation. Helm deletes each hook before it creates it."""
@@ -58,11 +101,26 @@ class StoredRelease:
         last = self._revisions[-1]
         for item in last.objects:
             if any(name in titles for name in possible_titles(item)):
-                annotations = item["metadata"].get("annotations") or {}
-                item["metadata"]["annotations"] = {**annotations, RESOURCE_POLICY: "keep"}
-        content = {**last.content, "manifest": kubeyaml.dump(last.objects)}  # Helm would not look into a List
-        patch = {"stringData": {"release": pack(json.dumps(content).encode())}}
-        self._records.api.call("PATCH", last.path, patch, kind=MERGE, accept=METADATA)
+                item["metadata"]["annotations"] = {**annotations_of(item), RESOURCE_POLICY: "keep"}
+        self._rewrite(last, {"manifest": kubeyaml.dump(last.objects)}, {})  # Helm would not look into a List
+
+    def disown(self, titles: Collection[str]) -> None:
+        """Hide objects from the next upgrade. Helm then keeps them even if a hook removes their annotation."""
+        replaced = self._revisions[0]
+        remaining = [item for item in replaced.objects if titles_of([item]).isdisjoint(titles)]
+        if remaining != replaced.objects:
+            self._rewrite(replaced, {"manifest": kubeyaml.dump(remaining)}, {})
+
+    def mark_as_failed(self) -> None:
+        """End the operation of the last revision, because Helm refuses to upgrade a release during an operation."""
+        last = self._revisions[-1]
+        status = {"status": "failed"}
+        self._rewrite(last, {"info": last.content["info"] | status}, status)
+
+    def _rewrite(self, revision: _Revision, fields: Json, labels: Json) -> None:
+        content = pack(json.dumps(revision.content | fields).encode())
+        patch = {"metadata": {"labels": labels}, "stringData": {"release": content}}
+        self._records.api.call("PATCH", revision.path, patch, kind=MERGE, accept=METADATA)
 
 
 class _Revision:
@@ -73,11 +131,11 @@ class _Revision:
         stored = records.api.call("GET", self.path)
         try:
             self.content: Json = json.loads(unpack(base64.b64decode(stored["data"]["release"]).decode()))
-            self.objects = list(_named_objects(self.content, records.namespace))
+            self.objects = list(named_objects(self.content.get("manifest", ""), records.namespace))
             self.hooks = [
                 (event, item)
                 for hook in self.content.get("hooks") or ()
-                for item in _named_objects(hook, records.namespace)
+                for item in named_objects(hook.get("manifest", ""), records.namespace)
                 for event in hook.get("events", ())
             ]
         except (kubeyaml.Malformed, ValueError, LookupError, TypeError, AttributeError, zlib.error):
@@ -85,10 +143,23 @@ class _Revision:
                 f"cannot parse its record {secret}, so Helm might delete data",
                 f"Delete the record, which keeps its objects: kubectl -n {records.namespace} delete secret {secret}",
             ) from None
+        self.titles = titles_of(self.objects) | titles_of(item for _, item in self.hooks)
+        self.permission_hooks = [item for _, item in self.hooks if api_group(title(item)) == RBAC]
 
 
-def _named_objects(record: Json, default_namespace: str) -> Iterator[Json]:
-    for _, item in kubeyaml.parse(record.get("manifest", "")).objects:
+def titles_of(objects: Iterable[Json]) -> set[str]:
+    """Return the titles that a manifest's objects can have in the cluster."""
+    return {name for item in objects for name in possible_titles(item)}
+
+
+def annotations_of(item: Json) -> Json:
+    """Return the annotations of a manifest's object."""
+    return item["metadata"].get("annotations") or {}
+
+
+def named_objects(manifest: str, default_namespace: str) -> Iterator[Json]:
+    """Yield the objects of a manifest, each with a namespace. Raise kubeyaml.Malformed if Helm would fail."""
+    for _, item in kubeyaml.parse(manifest).objects:
         metadata = item.get("metadata") or {}
         if item["apiVersion"] and item["kind"] and metadata.get("name"):
             yield {**item, "metadata": {**metadata, "namespace": metadata.get("namespace") or default_namespace}}

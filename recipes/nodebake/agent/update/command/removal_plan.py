@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 
 from nodebake.protocol import consent, paths
+from nodebake.protocol.daemons import API_PORT
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
 from ...controller import data_objects, object_record, prune, stored_consent
-from ...controller.charts import kept_data, ledger, releases
-from ...controller.charts.stored_release import StoredRelease
+from ...controller.charts.helm import Helm
 from ...controller.data_objects import DataObjects
-from ...controller.inventory import DesiredState, title
+from ...controller.inventory import DesiredState
 from ...etcd.member import removal
 from ...host.log import printable
 from ...host.system import System
 from ...install import cluster_head
 from ...kube.client import Api
+from ...kube.client_certificates import kubernetes_ca
 from ..coordinator import masters
 from ..machine import kept_objects
 from .object_changes import ObjectChanges
+from .release_plan import ReleasePlan, Renderer, render
 
 
 class RemovalPlan:
@@ -51,28 +53,19 @@ class RemovalPlan:
             if address not in staying:
                 self._announce(f"{consent.MEMBER}{address}", detail=f" ({name})" if name else "")
 
-    def add_releases(self, inventory: bytes) -> None:
-        """Add the installed releases that the update's inventory lacks or changes."""
-        wanted = releases.digests(inventory)
-        for release, outcome in ledger.get(self._api).releases.items():
-            name = f"{consent.RELEASE}{release}"
-            if not releases.has_helm(inventory):
-                self._add_line(f"kept: {name}: the update has no Helm. Write `helmCharts: []` in the cluster file")
-            elif outcome.digest != wanted.get(release):
-                try:
-                    stored = StoredRelease(self._api, release)
-                except AgentError as error:
-                    self._add_line(f"kept: {name}: {error}")
-                    continue
-                if release in wanted:
-                    self._add_upgrade(name, stored)
-                else:
-                    self._add_uninstallation(name, stored)
+    def add_releases(self, inventory: bytes, rollback: Renderer | None = None) -> None:
+        """Add the releases that the target's inventory lacks or changes, and their leftovers. See ReleasePlan."""
+        releases = ReleasePlan(self._api, inventory, rollback)
+        for name, (uid, detail) in releases.removals.items():
+            self._announce(name, uid, detail=detail)
+        for line in releases.lines:
+            self._add_line(line)
+        self.returning += releases.returning
 
     def add_objects(self, objects: Iterable[Json]) -> None:
         """Add the applied objects that are not among the update's objects."""
         entries = object_record.get(self._api).entries
-        for name in sorted(object_record.missing_from(objects, entries)):
+        for name in sorted(object_record.missing_from(objects, entries.keys() - self.announced.keys())):
             entry = entries[name]
             try:
                 metadata = prune.find(self._api, entry)
@@ -105,17 +98,6 @@ class RemovalPlan:
     @cached_property
     def _data(self) -> DataObjects:
         return DataObjects(self._api)
-
-    def _add_upgrade(self, name: str, release: StoredRelease) -> None:
-        hooks = ", ".join(kept_data.reasons(self._data, release.hooks("upgrade")))
-        detail = f". It recreates hooks, and MAY DELETE DATA: {hooks}" if hooks else ""
-        self._add_line(f"upgraded: {name}. Helm deletes what the chart no longer renders, except data{detail}")
-
-    def _add_uninstallation(self, name: str, release: StoredRelease) -> None:
-        hooks = ", ".join(map(title, release.hooks("delete")))
-        self._announce(name, detail=f". Its delete hooks run, and MAY DELETE DATA: {hooks}" if hooks else "")
-        for object_name, reason in kept_data.reasons(self._data, release.objects.values()).items():
-            self._keep(object_name, reason)
 
     def _announce(self, name: str, uid: str = "", *, detail: str = "") -> None:
         if len(self.announced) < consent.MAX_REMOVALS:
@@ -151,7 +133,10 @@ def create(
             plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
         if files is not None:
             desired = kept_objects.parse(files)
-            plan.add_releases(files[paths.INVENTORY])
+            program = system.path(f"{paths.PROGRAMS}/helm")
+            runtime = system.path(paths.UPDATE_RUNTIME)
+            helm = Helm(program, f"https://127.0.0.1:{API_PORT}", kubernetes_ca(system), runtime, api, lambda: None)
+            plan.add_releases(files[paths.INVENTORY], partial(render, helm, files) if target.is_rollback else None)
             plan.add_objects(desired.objects.values())
             plan.add_changes(desired, target)
     return plan

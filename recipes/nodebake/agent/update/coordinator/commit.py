@@ -47,6 +47,9 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
     if not (record.has_deployed(target) if target else record.deployed and record.deployed.is_of(build)):
         return NOT_TRIED
     reasons = list(_unapplied(api, record).values())
+    if rollout.restores_objects and record.deployed and not releases.has_helm(record.deployed.document):
+        names = [f"{consent.RELEASE}{title}" for title in ledger.get(api).releases]  # the machines will lose Helm
+        reasons += [f"uninstalling the {name}" for name in names if name in rollout.consent]
     if len(reasons) > 1:
         return f"{reasons[0]} (and {len(reasons) - 1} more)"
     return reasons[0] if reasons else ""

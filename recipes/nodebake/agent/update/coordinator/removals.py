@@ -11,8 +11,9 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Rollout
 
 from ...controller import data_objects, inventory_configmap, object_record, prune, stored_consent
-from ...controller.charts import ledger, releases
+from ...controller.charts import ledger, leftovers, releases
 from ...controller.charts.records import ReleaseRecords
+from ...controller.charts.stored_release import StoredRelease
 from ...controller.data_objects import DataObjects
 from ...kube.client import Api
 
@@ -36,6 +37,11 @@ def run(api: Api, rollout: Rollout) -> Generator[str, None, dict[str, str]]:
     """
     record = inventory_configmap.get(api)
     wanted = releases.digests(record.deployed.document) if record and record.deployed else {}
+    for title in ledger.get(api).releases:  # an administrator's revision may have displaced a failed revision
+        yield f"looking for leftovers of the Helm release {title}"
+        with suppress(AgentError):
+            release = StoredRelease(api, title)
+            leftovers.record(api, release, release.untracked(), release.used)
     failures = yield from delete_objects(api, rollout.consent)
     yield from _forget_objects(api)
     failures |= yield from _wait_for_helm(api, rollout, wanted)
@@ -86,9 +92,10 @@ def _wait_for_helm(api: Api, rollout: Rollout, wanted: Collection[str]) -> Gener
         if ReleaseRecords(api, *release.split("/")).has_untrusted():
             failures[title] = "it has records that a user of the namespace may have written"
     yield from _forget_objects(api)
-    for name, entry in object_record.get(api).entries.items():
-        if entry.revision in names:
-            failures[name] = "Helm left it behind"
+    left = [name for name, entry in object_record.get(api).entries.items() if entry.revision in names]
+    failures |= {name: "Helm left it behind" for name in left if name not in rollout.consent}
+    failures |= yield from delete_objects(api, rollout.consent.keys() & left)
+    yield from _forget_objects(api)
     return failures
 
 
