@@ -10,6 +10,7 @@ import json
 import logging
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from functools import lru_cache
 from http import HTTPStatus
@@ -74,9 +75,10 @@ def requested_node_files(store: Store, request: Request, name: str, workers_key:
     digest = request.query["bundle"]
     is_stored = any(entry in store.entries and store.entries[entry].top == digest for entry in entries)
     manifest = _parse_stored(store, digest) if is_stored else None
-    if manifest is None or name not in manifest.machines:
-        raise RequestError(HTTPStatus.NOT_FOUND, f"this control plane does not have the earlier node files of {name}")
-    return read_node_files(store, manifest, manifest.machines[name], workers_key)
+    if manifest and name in manifest.machines:
+        with suppress(RequestError):  # the withdrawn update may have replaced the workers' key
+            return read_node_files(store, manifest, manifest.machines[name], workers_key)
+    raise RequestError(HTTPStatus.NOT_FOUND, f"this control plane does not have the earlier node files of {name}")
 
 
 @lru_cache(maxsize=1)  # each of 5,000 workers asks for the same manifest

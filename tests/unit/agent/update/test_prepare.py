@@ -75,3 +75,15 @@ def test_a_download_is_repeated_unless_the_disk_is_the_cause(
     download.side_effect = InstallError(code, "cannot fetch", "")
     with pytest.raises(error):
         stage(tmp_path, [NEW], Mock())
+
+
+def test_unreadable_earlier_node_files_count_as_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine then stays ahead. If it retried the download, the rollback would wait for an hour."""
+    monkeypatch.setattr(prepare, "check_step", Mock())
+    system = System(tmp_path)
+    system.path(paths.UPDATE_RUNTIME).mkdir(parents=True)
+    earlier = replace(MANIFEST, payloads={TARGET.payload: Payload([NEW], "")})
+    local = LocalState("worker-1", "worker", Software("withdrawn", 8, {}), "withdrawn", Activation())
+    step = Step(Software(TARGET.node_files, 7, {}), local.credentials, goes_back=True)
+    with pytest.raises(prepare.MissingPartError, match="node files"):
+        prepare.prepare(system, local, step, Bundles(software=earlier), "digest", [EMPTY_CONTROL_PLANE])

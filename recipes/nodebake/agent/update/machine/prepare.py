@@ -90,10 +90,14 @@ def prepare(
 
     def node_files(manifest: UpdateRound) -> bytes:
         key = None if local.role == "worker" else system.path(paths.UPDATE_KEY)  # control planes decrypt for workers
-        query = "" if manifest is bundles.credentials else f"?bundle={earlier}"
-        return download(
-            control_planes, f"/update/files/{local.name}{query}", manifest.machines[local.name].node_files, key
-        )
+        path = f"/update/files/{local.name}"
+        digest = manifest.machines[local.name].node_files
+        if manifest is bundles.credentials:
+            return download(control_planes, path, digest, key)
+        try:
+            return download(control_planes, f"{path}?bundle={earlier}", digest, key)
+        except (NotFoundError, UpdateError) as error:  # for example, their key was replaced since
+            raise MissingPartError("readable node files", manifest) from error
 
     check_step(system, local, step, bundles)
     if bundles.credentials:
