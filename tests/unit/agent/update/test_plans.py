@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -177,6 +178,22 @@ def test_the_previous_bundle_is_a_rollback_and_the_withdrawn_bundle_is_an_update
     assert not cluster.rollout.is_rollback
     site.run(command.roll_back)
     assert site.target.build.generation == REKEYED.generation
+
+
+@pytest.mark.parametrize("case", ["late machine", "dry run", "newer plan"])
+def test_a_rollback_halts_only_the_rollout_that_it_was_planned_for(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    def run_again(*_: object) -> object:
+        started = cluster.rollout.started + (case == "newer plan")
+        overwrite(cluster.system.root, replace(cluster.rollout, state=RolloutState.UPDATING, started=started))
+        return site.objects
+
+    site.finish(REKEYED)
+    monkeypatch.setattr("nodebake.agent.update.command.removal_plan.create", run_again)
+    with nullcontext() if case == "late machine" else pytest.raises(UpdateError, match="is running"):
+        site.run(command.roll_back, dry_run=case == "dry run")
+    assert (cluster.rollout.state, site.target.is_rollback) == (RolloutState.UPDATING, case == "late machine")
 
 
 def test_only_a_server_can_refuse_a_rollback(site: Site, cluster: Cluster) -> None:

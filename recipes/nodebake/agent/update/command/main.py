@@ -243,7 +243,7 @@ def _propose(
     preflight.check_absent(system, rounds, rollout)
     staying = removal.staying(rounds[0]) if rollout.has_bundle and not target.is_rollback else None
     objects = removal_plan.create(system, target, proposal.objects, staying)
-    with offered(system, config_map, rollout) as offer:
+    with offered(system, config_map, rollout, may_halt=target.is_rollback and not options.dry_run) as offer:
         reports = wait_until_prepared(config_map, content, offer)
         preflight.check_machines(rounds[0], reports, offer, action)
         warnings = [*proposal.warnings, *preflight.outage_warnings(config_map.api, rounds[0], reports, offer.leader)]

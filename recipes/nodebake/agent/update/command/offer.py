@@ -21,7 +21,7 @@ from ...kube.client import ApiError
 from ..coordinator import main as coordinator
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from ..progress import abbreviate
-from .control import modify
+from .control import halt, modify
 
 _NOT_STARTED = "the machines were checked, but the rollout was not started"
 _RETRY_S = 60
@@ -68,11 +68,19 @@ def remaining_rounds(
 
 
 @contextmanager
-def offered(system: System, config_map: RolloutConfigMap, offer: Rollout) -> Iterator[Rollout]:
-    """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started."""
+def offered(
+    system: System, config_map: RolloutConfigMap, offer: Rollout, *, may_halt: bool = False
+) -> Iterator[Rollout]:
+    """Store a rollout in which machines only prepare, and yield it. Withdraw it afterwards unless it has started.
+
+    Args:
+        may_halt: Pause the last rollout if it runs again, for example because a late machine has come back.
+    """
     planned_after = config_map.confirmed and config_map.confirmed.started
 
     def cover(_: Rollout | None) -> Rollout:
+        if may_halt and config_map.confirmed and config_map.confirmed.started == planned_after:
+            halt(system, config_map)
         previous = config_map.confirmed
         check_may_replace(previous, is_reboot=offer.is_reboot)
         if previous and previous.target and previous.started != planned_after:
