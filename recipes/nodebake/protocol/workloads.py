@@ -84,6 +84,18 @@ def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -
     return count_pods(workload).missing <= len(stranded) - len(evicted) + len(failing)
 
 
+def is_held_by_cordon(workload: Json, pods: Sequence[Json]) -> bool:
+    """Return whether all failing pods of a workload wait for a cordoned Node.
+
+    The scheduler counts each Node under its first objection, and checks the cordon before taints and affinities. A lack
+    of resources on a Node that the pod may use is no excuse, because the update may have caused it.
+    """
+    messages = [_condition(pod, "PodScheduled", "False").get("message", "") for pod in pods if not is_serving(pod)]
+    if not messages or workload["status"].get("observedGeneration", 0) < workload["metadata"]["generation"]:
+        return False
+    return all("node(s) were unschedulable" in message and "Insufficient" not in message for message in messages)
+
+
 def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ()) -> str:
     """Return why a workload is not ready. Messages of containers and webhooks are left out: they may quote secrets."""
     if failing := [pod for pod in pods if not is_serving(pod)]:

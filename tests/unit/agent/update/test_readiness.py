@@ -8,6 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.controller import inventory_configmap, object_record
+from nodebake.agent.controller.charts import ledger
 from nodebake.agent.host.system import System
 from nodebake.agent.status.target import pause_warnings
 from nodebake.agent.update import progress
@@ -88,3 +90,34 @@ def test_an_error_stops_only_the_last_round_and_no_plan(monkeypatch: pytest.Monk
     assert check.observe(replace(VERIFYING, manifest="first", rounds=("first", "last"))) == Readiness()
     target = ClusterTarget.first(Build(Generation(1)))
     readiness.record_baseline(System(), target, target)
+
+
+@pytest.mark.parametrize(
+    ("revision", "reasons", "is_excused"),
+    [
+        ("2-own", "1 node(s) didn't match pod anti-affinity rules, 1 node(s) were unschedulable", True),
+        ("2-own", "1 node(s) had untolerated taint(s), 1 node(s) were unschedulable", True),
+        ("2-own", "1 Insufficient memory, 1 node(s) were unschedulable", False),
+        ("2-own", "2 node(s) had untolerated taint(s)", False),
+        ("operator", "2 node(s) were unschedulable", False),
+    ],
+)
+def test_a_cordon_excuses_only_add_ons(
+    monkeypatch: pytest.MonkeyPatch, revision: str, reasons: str, is_excused: bool
+) -> None:
+    workload = {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "dns", "generation": 1},
+        "spec": {"replicas": 1},
+        "status": {"observedGeneration": 1},
+    }
+    condition = {"type": "PodScheduled", "status": "False", "message": f"0/2 nodes are available: {reasons}."}
+    pod = {"metadata": {"name": "dns-1"}, "spec": {}, "status": {"conditions": [condition]}}
+    record = object_record.ObjectRecord(2, {"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
+    monkeypatch.setattr(object_record, "get", lambda api: record)
+    monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
+    monkeypatch.setattr(ledger, "get", lambda api: Mock(releases={}))
+    monkeypatch.setattr(readiness, "_pods", lambda *_: ([pod], set()))
+    result = readiness.WorkloadCheck(System())._check(Mock(call=Mock(return_value=workload)), None)
+    assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)

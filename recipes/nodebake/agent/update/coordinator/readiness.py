@@ -99,7 +99,8 @@ class WorkloadCheck:
             if count.missing > baseline.get(name, 0):
                 pods, offline = _pods(api, workload)
                 line = f"{name} ({printable(workloads.explain(workload, pods, offline), 300)})"
-                if workloads.is_held_by(offline, workload, pods):
+                waits_for_cordon = workloads.is_held_by_cordon(workload, pods) and _is_own(api, name)
+                if waits_for_cordon or workloads.is_held_by(offline, workload, pods):
                     excused.append(line)
                 else:
                     unready.append(line)
@@ -134,6 +135,11 @@ def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Coll
                 release_titles[release] = StoredRelease(api, release).titles
             if not needs_proof or title(workload) in release_titles[release]:
                 yield workload
+
+
+def _is_own(api: Api, name: str) -> bool:
+    entry = object_record.get(api).entries.get(name)
+    return entry is not None and entry.is_own
 
 
 def _pods(api: Api, workload: Json) -> tuple[list[Json], set[str]]:
