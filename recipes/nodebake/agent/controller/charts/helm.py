@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import kubeyaml
@@ -81,8 +82,9 @@ class Helm:
             try:
                 if revision > 1:
                     stored = StoredRelease(self.api, release.title)
-                    self._keep_data(stored, "upgrade")
-                    stored.disown(omitted)
+                    rollback = partial(self.render, release, is_upgrade=True) if is_rollback else None
+                    doubted = self._keep_data(stored, "upgrade", rollback)
+                    stored.disown({*omitted, *doubted})
                     command = ["upgrade", "--install", "--reset-values"]  # or empty values mean the last revision's
                 self._run([*command, *options, f"--labels={REVISION_LABEL}={revision}"], release, omitted)
             except HelmError:
@@ -145,9 +147,11 @@ class Helm:
         except (AgentError, OSError) as error:
             log.warning("cannot protect the data of the Helm release %s from `helm rollback`: %s", title, error)
 
-    def _keep_data(self, release: StoredRelease, operation: Operation) -> None:
+    def _keep_data(
+        self, release: StoredRelease, operation: Operation, rollback: kept_data.Renderer | None = None
+    ) -> set[str]:
         try:
-            kept_data.protect(self.api, release, operation)
+            return kept_data.protect(self.api, release, operation, rollback)
         except ApiError as error:
             raise HelmError(f"cannot protect the objects that hold data: {error}") from error
 

@@ -6,7 +6,7 @@ live object (Helm 4, pkg/kube/client.go), and `helm uninstall` in the stored man
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from http import HTTPStatus
 
 from nodebake.protocol.types import Json
@@ -16,7 +16,9 @@ from ..data_objects import DataObjects, describe_kept, holds_data
 from ..inventory import title
 from ..server_side_apply import ServerSideApply
 from .records import HelmError
-from .stored_release import RESOURCE_POLICY, Operation, StoredRelease, titles_of
+from .stored_release import HOOK, RESOURCE_POLICY, Operation, StoredRelease, annotations_of, titles_of
+
+Renderer = Callable[[], list[Json]]
 
 
 def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
@@ -26,16 +28,18 @@ def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
     return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 
 
-def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
-    """Prepare a release's data for the next run of Helm."""
+def protect(api: Api, release: StoredRelease, operation: Operation, rollback: Renderer | None = None) -> set[str]:
+    """Prepare a release's data for the next run of Helm. Return the titles that the caller has to disown.
+
+    Args:
+        rollback: Renders the chart to which a rollback returns. Without it, an unknown owner of data stops Helm.
+    """
     data = DataObjects(api)
-    for item in release.objects.values():
-        if doubt := data.doubt_about(item["kind"], item["metadata"]["namespace"]):
-            raise HelmError(doubt)
+    doubted = _doubted(api, data, release, rollback)
     kept = reasons(data, release.objects.values())
     if kept and operation == "delete":
         release.mark_as_kept(kept)
-    unprotected = release.titles - kept.keys()
+    unprotected = release.titles - kept.keys() - doubted
     removable = {uid for uid, item in data.objects.items() if title(item) in unprotected}
     client = ServerSideApply(api)
     for item in data.objects.values():
@@ -57,3 +61,25 @@ def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
     for name, reason in reasons(data, release.hooks(operation)).items():
         if not holds_data(name):  # the build has asked about hooks that are data themselves
             raise HelmError(f"Helm would delete data with the hook {describe_kept(name, reason)} --cascade=orphan")
+    return doubted
+
+
+def _doubted(api: Api, data: DataObjects, release: StoredRelease, rollback: Renderer | None) -> set[str]:
+    """Return the titles of the objects that a rollback would delete, although they may be unknown owners of data."""
+
+    def doubt(item: Json) -> str:
+        return data.doubt_about(item["kind"], item["metadata"]["namespace"])
+
+    doubted = list(filter(doubt, release.objects.values()))
+    if not doubted:
+        return set()
+    if rollback is None:
+        raise HelmError(doubt(doubted[0]))
+    remaining = set()  # if these were disowned too, an administrator's `helm rollback` would delete them
+    for item in rollback():
+        if HOOK not in annotations_of(item):
+            remaining.add(title(item))
+        elif "upgrade" in str(annotations_of(item)[HOOK]).lower() and doubt(item) and ServerSideApply(api).find(item):
+            hook = describe_kept(title(item), doubt(item))
+            raise HelmError(f"Helm may delete data with the hook {hook} --cascade=orphan")
+    return {title(item) for item in doubted} - remaining

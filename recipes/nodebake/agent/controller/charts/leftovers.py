@@ -37,7 +37,7 @@ def find(api: Api, release: StoredRelease, objects: Iterable[Json], used: Collec
         try:
             path = client.path(item)
             metadata = api.call("GET", path, accept=METADATA)["metadata"]
-        except AgentError as error:  # usually, the object is gone
+        except (AgentError, TimeoutError) as error:  # usually, the object is gone
             log.debug("cannot follow up on %s: %s", listed_name, error)
             continue
         name = title({**item, "metadata": metadata})
@@ -73,7 +73,7 @@ def collect(api: Api, before: StoredRelease) -> None:
         if data_objects.api_group(name) == data_objects.RBAC and "/namespaces/" in entry.path:
             try:
                 prune.request_deletion(api, name, entry)
-            except AgentError as error:
+            except (AgentError, TimeoutError) as error:
                 log.debug("cannot follow up on %s: %s", name, error)
 
 
@@ -81,7 +81,7 @@ def clear_the_way(api: Api, release: StoredRelease, consent: Mapping[str, str]) 
     """Delete the extensions and failed hooks that a rollback's plan has named, because they may block Helm."""
     for name, entry in find(api, release, release.extensions + release.failed_hooks(), ()).items():
         if consent.get(name) == entry.uid:
-            with suppress(AgentError):  # usually, the object is gone
+            with suppress(AgentError, TimeoutError):  # usually, the object is gone
                 prune.request_deletion(api, name, entry)
 
 
@@ -95,7 +95,7 @@ def revoke(api: Api, before: StoredRelease, rendered: Collection[Json]) -> None:
                 prune.request_deletion(api, name, dropped[name])
             if title(item) in wanted:
                 _narrow(api, item, wanted[title(item)])
-        except AgentError as error:
+        except (AgentError, TimeoutError) as error:
             log.warning("cannot revoke %s: %s", title(item), error)
 
 

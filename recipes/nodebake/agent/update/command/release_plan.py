@@ -72,7 +72,7 @@ class ReleasePlan:
                     self._add_entry(name, stored, wanted[release])
                 else:
                     self._add_uninstallation(name, stored)
-            except (AgentError, FileNotFoundError) as error:  # this machine may have no Helm
+            except (AgentError, TimeoutError, FileNotFoundError) as error:  # this machine may have no Helm
                 if rollback and release in self._ledger.differing(wanted):
                     self.returning.append(name)
                     self.lines.append(f"WARNING: the {name} may run hooks and restore Secrets or permissions: {error}")
