@@ -10,7 +10,7 @@ from nodebake.protocol.types import Json
 
 from ..kube.backoff import KeyedBackoff
 from ..kube.client import Api, is_unavailable
-from . import credential_objects, inventory_configmap
+from . import access_objects, credential_objects, inventory_configmap
 from .deployment import Plan
 from .inventory import DesiredState
 from .inventory_configmap import InventoryRecord
@@ -40,11 +40,15 @@ class ApplyRound:
         wanted: DesiredState | None,
         backoff: KeyedBackoff,
     ) -> None:
+        newest = record.inventory or local.inventory
+        target = wanted.inventory if wanted else record.deployed or newest
+        local = access_objects.restricted(local, newest, target)
+        wanted = access_objects.restricted(wanted, newest, target) if wanted else None
         self._plan = plan
         self._local = local
         self._wanted = wanted
         self._is_newest = record.holds(local.inventory)
-        self._credentials = credential_objects.of(local) if self._is_newest else {}
+        self._credentials = credential_objects.of(local) | access_objects.of(local) if self._is_newest else {}
         self._superseded = credential_objects.of(wanted) if wanted and not self._is_newest else {}
         self._objects = {**self._credentials, **(wanted.objects if wanted else {})}
         self._has_new_credentials = self._is_newest and not record.applied

@@ -20,8 +20,7 @@ _BINDING = "ClusterRoleBinding.rbac.authorization.k8s.io"
 _KUBELET_CA = "ConfigMap kube-system/kubelet-serving-ca"
 _METRICS_API = "APIService.apiregistration.k8s.io v1beta1.metrics.k8s.io"
 _TITLES = re.compile(
-    f"{_BINDING} ({ADMIN_BINDING}|nodebake:approve-node-client.*)|{_KUBELET_CA}|{_METRICS_API}"
-    "|ConfigMap .*/(kubelet-ca|nodebake-metrics)"
+    f"{_BINDING} {ADMIN_BINDING}|{_KUBELET_CA}|{_METRICS_API}|ConfigMap .*/(kubelet-ca|nodebake-metrics)"
 )
 
 

@@ -21,7 +21,7 @@ from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
-from . import inventory_configmap, quotas
+from . import access_objects, inventory_configmap, quotas
 from .applier import CONTROLLER_USER, Applier, ControllerConfig
 from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
 from .charts.installer import ChartInstaller
@@ -93,7 +93,7 @@ class Controller:
             self._new_api(), self._inventory, self._applier, self._revocations.has, retire_after=retire_after
         )
         self._approver = CsrApprover(
-            self._new_api(), self._inventory, self._tokens.binding_age, forfeit_after=forfeit_after
+            self._new_api(), self._approved, self._tokens.binding_age, forfeit_after=forfeit_after
         )
         self._labeller = NodeLabeller(self._new_api(), self._labelled)
         self._request_quota = quotas.Quota(self._new_api(), quotas.REQUEST_QUOTA)
@@ -188,6 +188,14 @@ class Controller:
         if desired is not None and (cluster is None or desired.inventory.replaces(cluster)):
             return desired.inventory
         return cluster
+
+    def _approved(self) -> Inventory | None:
+        """Return the inventory that decides about CSRs."""
+        inventory = self._inventory()
+        record = self._latest_record
+        if inventory and record and record.deployed:
+            return access_objects.with_stricter_approval(inventory, record.deployed)
+        return inventory
 
     def _labelled(self, name: str) -> Kubelet | None:
         """Return a member with the labels and taints of the target. A machine that the target lacks has its own."""

@@ -182,6 +182,7 @@ def placement(cluster: Cluster) -> list[Object]:
     drivers and node monitors need a privileged namespace anyway, so the policies do not affect these programs.
 
     A cluster without tainted control planes gets the policies too, with empty lists. They replace earlier versions.
+    agent/controller/access_objects.py rewrites the lists while the target is not the newest generation.
     """
     names = []
     keys = set()

@@ -10,7 +10,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
-from ...controller import credential_objects, data_objects
+from ...controller import access_objects, credential_objects, data_objects
 from ...controller.deployment import Plan
 from ...controller.inventory import DesiredState
 from ...controller.recorded_apply import RecordedApply
@@ -40,6 +40,7 @@ class ObjectChanges:
         self._has_dry_runs = True
         recorded = RecordedApply(api, desired, Plan(target, is_running=False))
         credentials = credential_objects.of(desired)
+        never_widened = credentials | access_objects.of(desired)
         for name, item in desired.objects.items():
             try:
                 if not recorded.is_due(name):
@@ -50,7 +51,7 @@ class ObjectChanges:
                 self._compare(name, metadata)
             except (AgentError, TimeoutError) as error:
                 self.lines.append(f"warning: cannot compare {name} with the cluster: {error}")
-            if target.is_rollback and name not in credentials and returns(api, name, item):
+            if target.is_rollback and name not in never_widened and returns(api, name, item):
                 self.returning.append(name)
                 self.lines.append(f"BROUGHT BACK: {name}")
 
