@@ -77,7 +77,8 @@ def show(*, as_json: bool) -> ExitCode:
     if as_json:
         print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
     else:
-        print(text(rows), *pause_warnings(System()), *next_bundle_advice(generations.target(System())), sep="\n")
+        pauses = [table([[warning]]) for warning in pause_warnings(System())]
+        print(text(rows), *pauses, *next_bundle_advice(generations.target(System())), sep="\n")
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 

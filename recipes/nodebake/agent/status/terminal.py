@@ -58,7 +58,7 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
     if status.boot_mirror:
         page.add_line(f"  boot mirror: {status.boot_mirror}")
     if status.healthy:
-        page.add_line("healthy", _Colour.GREEN)
+        page.add_line(f"healthy; target: {status.target}" if summarize and status.target else "healthy", _Colour.GREEN)
     elif not summarize:
         page.add_line("not healthy", _Colour.RED)
         page.add_list("problems", status.problems, _Colour.RED)
@@ -67,7 +67,7 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
     page.add_list("chosen on this machine", status.choices)
     if not summarize:
         _add_installation(page, status, now)
-    if status.target and (status.healthy or not summarize):  # a deviation is also a warning
+    if status.target and not summarize:  # a deviation is also a warning
         page.add_list("target", [status.target])
     if status.cluster_objects:
         page.add_list("cluster objects", [status.cluster_objects])

@@ -77,3 +77,12 @@ def test_a_healthy_machine_that_is_not_at_the_target_is_named(
     output = capsys.readouterr().out
     assert "not at the target\n  worker-9  the reason" in output and "All machines are healthy." not in output
     assert output.endswith("doit update since=2\n")
+
+
+@pytest.mark.usefixtures("cluster")
+def test_the_reason_of_a_pause_is_wrapped(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(cluster_status, "pause_warnings", lambda system: ["paused " * 30])
+    cluster_status.show(as_json=False)
+    output = capsys.readouterr().out
+    assert output.count("paused") == 30
+    assert max(map(len, output.splitlines())) <= 80

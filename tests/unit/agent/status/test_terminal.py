@@ -45,6 +45,7 @@ def console_rows(status: Status) -> list[str]:
 def test_a_healthy_status_fits_the_console(status: Status) -> None:
     lines = console_rows(status)
     assert len(lines) < 24
+    assert [line for line in lines if "target" in line] == [f"healthy; target: {status.target}"]
     assert {"warnings: a warning", "restarts: unit7 1"} < set(lines)
     assert "certificates: the first expires on 2027-04-11 (100 days)" in lines
 
