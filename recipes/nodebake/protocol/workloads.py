@@ -96,6 +96,26 @@ def is_held_by_cordon(workload: Json, pods: Sequence[Json]) -> bool:
     return all("node(s) were unschedulable" in message and "Insufficient" not in message for message in messages)
 
 
+def stuck_pods(workload: Json, pods: Sequence[Json]) -> list[Json]:
+    """Return the unready pods of another revision, for which a StatefulSet's rolling update may wait forever.
+
+    See https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/#forced-rollback.
+    """
+    status = workload["status"]
+    strategy = workload["spec"].get("updateStrategy", {})
+    if strategy.get("type") == "OnDelete" or status.get("observedGeneration", 0) < workload["metadata"]["generation"]:
+        return []
+    first = workload["spec"].get("ordinals", {}).get("start", 0) + strategy.get("rollingUpdate", {}).get("partition", 0)
+    stuck = []
+    for pod in pods:
+        ordinal = pod["metadata"]["name"].rpartition("-")[2]
+        is_outdated = pod["metadata"].get("labels", {}).get("controller-revision-hash") != status.get("updateRevision")
+        is_failing = not (is_serving(pod) or _is_terminating(pod))
+        if is_outdated and is_failing and ordinal.isdecimal() and int(ordinal) >= first:
+            stuck.append(pod)
+    return stuck
+
+
 def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ()) -> str:
     """Return why a workload is not ready. Messages of containers and webhooks are left out: they may quote secrets."""
     if failing := [pod for pod in pods if not is_serving(pod)]:

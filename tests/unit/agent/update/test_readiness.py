@@ -121,3 +121,29 @@ def test_a_cordon_excuses_only_add_ons(
     monkeypatch.setattr(readiness, "_pods", lambda *_: ([pod], set()))
     result = readiness.WorkloadCheck(System())._check(Mock(call=Mock(return_value=workload)), None)
     assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)
+
+
+@pytest.mark.parametrize("case", ["rollback", "update", "OnDelete", "not observed"])
+def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch: pytest.MonkeyPatch, case: str) -> None:
+    strategy = {"type": "OnDelete" if case == "OnDelete" else "RollingUpdate", "rollingUpdate": {"partition": 1}}
+    workload = {
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "metadata": {"name": "db", "generation": 4 if case == "not observed" else 3},
+        "spec": {"replicas": 5, "ordinals": {"start": 1}, "updateStrategy": strategy},
+        "status": {"observedGeneration": 3, "updateRevision": "restored"},
+    }
+    pods = []
+    for ordinal, state in enumerate(["below the partition", "stuck", "ready", "restored", "offline"], 1):
+        labels = {"controller-revision-hash": state}
+        metadata = {"name": f"db-{ordinal}", "namespace": "shop", "uid": state, "labels": labels}
+        status = {"conditions": [{"type": "Ready", "status": str(state == "ready")}]}
+        pods.append({"metadata": metadata, "spec": {"nodeName": state}, "status": status})
+    monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
+    monkeypatch.setattr(ledger, "get", Mock())
+    monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
+    monkeypatch.setattr(readiness, "_pods", lambda *_: (pods, {"offline"}))
+    api = Mock()
+    assert readiness.WorkloadCheck(System())._check(api, Mock(is_rollback=case != "update", last_finished=None)).unready
+    deletion = ("DELETE", "/api/v1/namespaces/shop/pods/db-2", {"preconditions": {"uid": "stuck"}})
+    assert [call.args for call in api.call.call_args_list] == ([deletion] if case == "rollback" else [])

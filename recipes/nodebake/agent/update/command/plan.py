@@ -49,6 +49,8 @@ def describe_target(target: ClusterTarget, withdrawn: _Files, wanted: _Files) ->
         lines += _reversible_changes(withdrawn, wanted)
         lines.append(f"credentials, accounts, members and network stay those of generation {target.confirmed.number}")
         lines.append("etcd and volumes keep their data, and migrated data stays migrated")
+        if not target.keeps_objects:
+            lines.append("unready pods that keep a StatefulSet from rolling back are deleted")
     if target.keeps_objects:
         cause = "no control plane has" if target.build.generation.digest else "Nodebake 0.2 has not kept"
         lines.append(f"WARNING: only machines change, because {cause} the objects and Helm releases of the target")

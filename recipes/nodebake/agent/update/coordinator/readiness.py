@@ -27,7 +27,7 @@ from ...controller.charts.stored_release import StoredRelease
 from ...controller.inventory import title
 from ...host.log import printable
 from ...host.system import System
-from ...kube.client import Api, get_object
+from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS, NODES
 from . import masters
 from .scheduler import Readiness
@@ -69,7 +69,10 @@ class WorkloadCheck:
         self._due = 0.0  # monotonic time of the next check
 
     def observe(self, rollout: Rollout) -> Readiness:
-        """Return the state of the workloads. An error counts as an unready workload, which the operator can skip."""
+        """Return the state of the workloads. An error counts as an unready workload, which the operator can skip.
+
+        In a rollback, also delete the pods that keep a StatefulSet from returning.
+        """
         moves_only_machines = rollout.is_rollback and (rollout.target is None or rollout.target.keeps_objects)
         if moves_only_machines or rollout.round < len(rollout.rounds):
             return Readiness()
@@ -96,6 +99,8 @@ class WorkloadCheck:
             name = title(workload)
             count = workloads.count_pods(workload)
             ready_pods += count.ready
+            if count.missing and target and target.is_rollback and workload["kind"] == "StatefulSet":
+                _delete_stuck_pods(api, workload)
             if count.missing > baseline.get(name, 0):
                 pods, offline = _pods(api, workload)
                 line = f"{name} ({printable(workloads.explain(workload, pods, offline), 300)})"
@@ -135,6 +140,18 @@ def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Coll
                 release_titles[release] = StoredRelease(api, release).titles
             if not needs_proof or title(workload) in release_titles[release]:
                 yield workload
+
+
+def _delete_stuck_pods(api: Api, workload: Json) -> None:
+    pods, offline = _pods(api, workload)
+    for pod in workloads.stuck_pods(workload, [pod for pod in pods if pod["spec"].get("nodeName") not in offline]):
+        metadata = pod["metadata"]
+        path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
+        log.info("deleting the pod %s, which blocks the rollback of %s", metadata["name"], title(workload))
+        try:
+            api.call("DELETE", path, {"preconditions": {"uid": metadata["uid"]}})
+        except ApiError as error:
+            log.warning("cannot delete the pod %s: %s", metadata["name"], printable(error, 300))
 
 
 def _is_own(api: Api, name: str) -> bool:
