@@ -242,7 +242,7 @@ def test_objects_wait_for_a_plan_and_go_back_without_the_credentials(plane: Stan
 def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
     plane: Stand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodebake.agent.update.coordinator.masters.connect", lambda *_: nullcontext(plane.admin))
+    monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda *_: nullcontext(plane.admin))
     coredns = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
     late = "/api/v1/namespaces/later/secrets/late"
     folder = plane.artifact(1, with_objects(plane, secret("late", namespace="later")))
@@ -376,9 +376,7 @@ def test_a_tenants_owner_references_block_nothing_and_keep_no_permission(plane: 
 
 
 def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "nodebake.agent.update.coordinator.masters.connect", lambda system: nullcontext(plane.control_plane)
-    )
+    monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda system: nullcontext(plane.control_plane))
     monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr(commit, "_retire_members", Mock(return_value={}))
@@ -458,9 +456,7 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     credentials = Credentials(*(plane.machine.path(str(path)) for path in astuple(API_SERVER)))
     etcd = Etcd(credentials, f"https://{node.address}:2379")
     monkeypatch.setattr("nodebake.agent.install.cluster_head.ask_etcd", lambda system: (etcd, None))
-    monkeypatch.setattr(
-        "nodebake.agent.update.coordinator.masters.connect", lambda system: nullcontext(plane.control_plane)
-    )
+    monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda system: nullcontext(plane.control_plane))
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)
     with (tmp_path / "update.tar").open("rb") as file:

@@ -53,7 +53,7 @@ def synchronize(cluster: Cluster) -> None:
     """Keep the target in etcd and on the control planes' disks in step, like target_record.synchronize()."""
     etcd = cluster.etcd
     planes = [plane for plane in cluster.planes if plane.is_on]
-    copies = [*(plane.disk.target for plane in planes), etcd.confirmed and etcd.confirmed.target]
+    copies = [*(plane.disk.target for plane in planes), etcd.confirmed.target if etcd.confirmed else None]
     if not cluster.is_news("targets", etcd.target, copies, cluster.etcd_id):
         return
     target = latest([etcd.target, *copies])

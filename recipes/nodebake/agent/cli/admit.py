@@ -16,7 +16,7 @@ def admit(name: str) -> None:
     """Let a reinstalled worker join the cluster."""
     local_content_service()  # fails unless this is root on a control plane. Other machines lack `cryptography`
     from ..controller import admission, inventory
-    from ..update.coordinator import masters
+    from ..kube import masters
 
     system = System()
     try:

@@ -7,9 +7,9 @@ import time
 from uuid import uuid4
 
 from ..content.client import ContentError
+from ..host.log import abbreviate
 from ..status.diagnose import DiagnosticArchive
 from ..status.send_diagnosis import TIMEOUT_S
-from ..update.progress import abbreviate
 from . import cluster_status
 from .requirements import local_content_service
 

@@ -22,13 +22,13 @@ from nodebake.protocol.target import Position
 from nodebake.protocol.types import Json
 
 from ..host import generations
+from ..host.log import abbreviate
 from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
 from ..status.target import next_bundle_advice, pause_warnings
 from ..update.command import machine_list
-from ..update.progress import abbreviate
 from .requirements import local_content_service
 
 log = logging.getLogger(__name__)

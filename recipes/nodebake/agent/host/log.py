@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from collections.abc import Collection
 
 from nodebake.protocol.errors import AgentError
 
@@ -18,6 +19,7 @@ DEBUG_VARIABLE = "NODEBAKE_DEBUG"
 NOTICE = 25  # the level for routine messages of units with LogLevelMax=notice
 _MAX_LINE = 2000  # characters
 _SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, NOTICE: 5, logging.WARNING: 4, logging.ERROR: 3}
+_MAX_NAMES = 5
 
 
 def configure(*, debug: bool = False, prefix: str = "") -> None:
@@ -80,3 +82,9 @@ def _is_stderr_the_journal() -> bool:
     except (OSError, ValueError):
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def abbreviate(names: Collection[str]) -> str:
+    """Return the first few names, and the number of the others."""
+    text = ", ".join(list(names)[:_MAX_NAMES])
+    return f"{text} and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else text

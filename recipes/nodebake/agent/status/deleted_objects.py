@@ -8,9 +8,9 @@ from nodebake.protocol.errors import AgentError
 
 from ..controller import object_record, prune
 from ..controller.apply_report import REAPPLY
+from ..host.log import abbreviate
 from ..host.system import System
-from ..update.coordinator import masters
-from ..update.progress import abbreviate
+from ..kube import masters
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import Phase, Rollout, RolloutState
@@ -41,7 +41,6 @@ _REBOOT_DESCRIPTIONS: Mapping[Phase, str] = {
     Phase.FAILED: "has failed to restart and become healthy",
 }
 _PENDING_PHASES = (Phase.PREPARING, Phase.READY, Phase.ACTIVATING, Phase.STALE)
-_MAX_NAMES = 5
 _OUTDATED_S = 120
 _PAUSE_REMEDY = (
     "The rollout is paused for the reason above; no more machines will be changed. On a control plane, continue with "
@@ -171,9 +170,3 @@ def _estimate(remaining: int, total: int, elapsed_seconds: float) -> str:
         seconds_each = elapsed_seconds / (total - remaining)
         text += f", about {seconds_each * remaining / 60:.0f} min"
     return text
-
-
-def abbreviate(names: Collection[str]) -> str:
-    """Return the first few names, and the number of the others."""
-    text = ", ".join(list(names)[:_MAX_NAMES])
-    return f"{text} and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else text

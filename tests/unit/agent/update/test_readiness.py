@@ -11,9 +11,10 @@ import pytest
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.host.system import System
+from nodebake.agent.kube import masters
 from nodebake.agent.status.target import pause_warnings
 from nodebake.agent.update import progress
-from nodebake.agent.update.coordinator import masters, readiness, transitions
+from nodebake.agent.update.coordinator import readiness, transitions
 from nodebake.agent.update.coordinator.scheduler import Observation, Readiness, advance
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState

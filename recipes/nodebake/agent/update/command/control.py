@@ -14,11 +14,11 @@ from pathlib import Path
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import Assignment, Rollout, RolloutState
 
+from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.client import ApiError
 from ..coordinator import drain, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from ..progress import abbreviate
 
 log = logging.getLogger(__name__)
 

@@ -15,12 +15,12 @@ from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client
 from ...host import generations
+from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.backoff import RetryLoop
 from ...kube.client import ApiError
 from ..coordinator import main as coordinator
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from ..progress import abbreviate
 from .control import halt, modify
 
 _NOT_STARTED = "the machines were checked, but the rollout was not started"

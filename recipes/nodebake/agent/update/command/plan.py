@@ -11,9 +11,9 @@ from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
+from ...host.log import abbreviate
 from ...host.system import System
 from ..coordinator.scheduler import MAX_CANARIES, is_drained
-from ..progress import abbreviate
 
 _REVERSIBLE = (Topic.SETTINGS, Topic.CONTENTS, Topic.PROGRAMS, Topic.IMAGES, Topic.CHARTS, Topic.PACKAGES)
 _Files = Mapping[str, bytes] | None  # a control plane's node files, if the cluster has them

@@ -14,13 +14,13 @@ from nodebake.protocol.rotation import RotationStep
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound
 
+from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.as_node import is_ready
 from ...kube.client import Api
 from ...kube.resources import NODES, ROLE
 from ...status import certificates
 from ..coordinator.scheduler import is_drained
-from ..progress import abbreviate
 
 
 def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:

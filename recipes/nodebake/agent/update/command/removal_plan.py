@@ -19,9 +19,9 @@ from ...etcd.member import removal
 from ...host.log import printable
 from ...host.system import System
 from ...install import cluster_head
+from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
-from ..coordinator import masters
 from ..machine import kept_objects
 from .object_changes import ObjectChanges
 from .release_plan import ReleasePlan, Renderer, render

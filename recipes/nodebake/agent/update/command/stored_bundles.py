@@ -11,10 +11,10 @@ from nodebake.protocol.update_round import UpdateRound, parse, title
 from ...content.client import Client
 from ...content.index import BUNDLES, MACHINE_LIST, OFFERED, PREVIOUS, STARTED, parse_entries
 from ...host.crypto import verify_manifest
+from ...host.log import abbreviate
 from ...host.system import System
 from ..bundle import Bundle
 from ..machine import prepare
-from ..progress import abbreviate
 
 
 def distribute(bundle: Bundle, content: Client, *, has_peers: bool) -> None:

@@ -15,13 +15,13 @@ from ...controller.apply_report import describe_refusal
 from ...controller.charts import ledger, releases
 from ...controller.inventory_configmap import InventoryRecord
 from ...etcd.member import removal
-from ...host.log import printable
+from ...host.log import abbreviate, printable
 from ...host.system import System
 from ...install import cluster_head
+from ...kube import masters
 from ...kube.client import Api
 from ..machine import catch_up
-from ..progress import abbreviate
-from . import key_rotation, masters, removals
+from . import key_rotation, removals
 
 log = logging.getLogger(__name__)
 

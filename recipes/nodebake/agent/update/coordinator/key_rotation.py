@@ -15,12 +15,11 @@ from nodebake.protocol.rollout import MachineReport, Phase
 from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys, RotationStep
 from nodebake.protocol.types import Json
 
-from ...host.log import printable
+from ...host.log import abbreviate, printable
 from ...host.system import System
 from ...kube.as_node import is_ready
 from ...kube.client import MERGE, METADATA, METADATA_LIST, Api, ApiError
 from ...kube.resources import CONFIG_MAPS, NODES
-from ..progress import abbreviate
 
 log = logging.getLogger(__name__)
 

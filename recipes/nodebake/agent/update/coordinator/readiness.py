@@ -27,9 +27,9 @@ from ...controller.charts.stored_release import StoredRelease
 from ...controller.inventory import title
 from ...host.log import printable
 from ...host.system import System
+from ...kube import masters
 from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS, NODES
-from . import masters
 from .scheduler import Readiness
 
 log = logging.getLogger(__name__)

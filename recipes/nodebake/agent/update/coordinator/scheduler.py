@@ -20,7 +20,8 @@ from nodebake.protocol.rollout import (
     WaitingFor,
 )
 
-from ..progress import abbreviate, describe_phase
+from ...host.log import abbreviate
+from ..progress import describe_phase
 from . import transitions
 from .transitions import move
 

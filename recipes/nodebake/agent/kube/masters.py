@@ -10,9 +10,9 @@ from pathlib import Path
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
 
-from ...host.system import System
-from ...kube.client import Api
-from ...kube.client_certificates import Identity, kubernetes_ca
+from ..host.system import System
+from .client import Api
+from .client_certificates import Identity, kubernetes_ca
 
 
 @contextmanager
