@@ -96,7 +96,7 @@ _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     "kube-scheduler.service": (paths.KUBERNETES_CA,),
     NETWORK_POLICIES: (paths.KUBERNETES_CA, paths.KUBE_PROXY_KUBECONFIG),
     CONTENT: (paths.CONTENT_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
-    CONTROLLER: (paths.SIGNING_PUBLIC_KEY,),
+    CONTROLLER: (paths.SIGNING_PUBLIC_KEY, paths.FRONT_PROXY_CA),
     METRICS: (paths.API_SERVERS,),
     "nodebake-update.service": (
         f"{paths.KUBERNETES_PKI}/*-ca.*",
