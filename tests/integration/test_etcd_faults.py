@@ -261,6 +261,7 @@ def test_no_acknowledged_write_is_lost_unless_a_recovery_has_named_it(members: M
                 members.set_roster(name, generation=1, members=roster)
             header = json.loads(members.ctl(PLANES[0], "member list -w json"))["header"]
             cluster = f"{header['cluster_id']:x}"
+            inherited = {write for write in set(writes) - given_up if write.cluster != cluster}
             faults = [chance.choice(OVERLAPPING + ALONE)]
             if faults[0] in OVERLAPPING and chance.random() < 0.5:
                 faults.append(chance.choice(OVERLAPPING))
@@ -280,6 +281,8 @@ def test_no_acknowledged_write_is_lost_unless_a_recovery_has_named_it(members: M
             keys = stored_keys(members)
             lost = {write for write in acknowledged if write.key not in keys}
             unnamed = {write for write in lost if not any(write.is_after(*loss) for loss in losses)}
+            if (cluster, 0) in losses:  # the operator has chosen another cluster's data, and given up all of this one's
+                unnamed -= inherited
             assert not unnamed, f"these writes are lost, but the operator has only confirmed {losses}"
             assert len(faults) > 1 or cluster not in {write.cluster for write in lost}, "one fault must lose nothing"
             given_up |= lost
