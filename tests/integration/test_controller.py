@@ -667,7 +667,8 @@ def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
             running.until("inventory of machines now has generation 1")
             running.until("generation 1 of the Kubernetes objects is applied")
             said = running.said
-        with stand.machine.running("kube-controller-manager.service") as manager:
+        # The tests reuse the names of Nodes, and set their conditions. The monitor would reset those to Unknown.
+        with stand.machine.running("kube-controller-manager.service", "--node-monitor-period=1h") as manager:
             manager.until(r"[Ss]uccessfully acquired lease")
             yield stand, said
 
