@@ -49,7 +49,8 @@ sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.
 UPDATE = """
-for name in "preflight removal_plan plan progress stored_bundles wait_until_prepared backups".split():
+names = "preflight removal_plan plan progress stored_bundles kept_objects readiness wait_until_prepared backups"
+for name in names.split():
     setattr(command, name, MagicMock())
 command.removal_plan.create.return_value = MagicMock(returning=[], announced=dict(), revision=0)
 command.progress.follow = lambda system, rollout: print("started the", rollout.title)
