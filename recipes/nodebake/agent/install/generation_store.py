@@ -103,10 +103,12 @@ def commit(system: System, artifact: Artifact, reason: Reason, *, may_return: bo
         relatives["previous"] = previous(artifact)
     elif healthy and may_return and rollback.can_return(healthy, artifact):
         relatives["previous"] = healthy
+    # A reinstalled machine catches up before it is healthy, and only its ISO has the files of the first generation.
+    outgoing = last if system.exists(paths.NEW_MACHINE) else healthy
     if reason.goes_back:
         relatives["accepted"] = _accepted(last) or last
-    elif healthy and may_return and _leaves_a_target(healthy, artifact):
-        set_link(paths.WAY_BACK_ARTIFACT, healthy)
+    elif outgoing and may_return and _leaves_a_target(outgoing, artifact):
+        set_link(paths.WAY_BACK_ARTIFACT, outgoing)
     number = max((int(folder.name) for folder in _folders(system)), default=0) + 1
     generation = artifact.copy_to(system.path(f"{paths.GENERATIONS}/{number}"))
     (generation.folder / "reason").write_text(reason)
@@ -258,10 +260,10 @@ def _collect_unless_busy(system: System) -> bool:
     return False
 
 
-def _leaves_a_target(healthy: Artifact, artifact: Artifact) -> bool:
+def _leaves_a_target(outgoing: Artifact, artifact: Artifact) -> bool:
     """Return whether an activation takes the machine beyond the target or the previous target."""
-    target = generations.target(healthy.system)
-    old = generations.running(healthy.node_files)
+    target = generations.target(outgoing.system)
+    old = generations.running(outgoing.node_files)
     new = generations.running(artifact.node_files)
     if old is None or new is None:
         return False

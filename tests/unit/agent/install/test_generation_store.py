@@ -21,6 +21,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.payload import NODE_FILES, mount_point
+from tests.support.generations import FIRST, REKEYED
 from tests.support.machine import UNITS, Machine
 
 KEY = "/etc/kubernetes/pki/node.key"
@@ -216,3 +217,11 @@ def test_an_update_waits_for_images_only_with_another_payload(
     assert machine.install(machine.artifact(release, {KEY: "renewed"}), Reason.UPDATE) == 0
     services.wait_until_healthy.assert_called_once()
     assert services.import_images.called == imports
+
+
+def test_a_new_machine_keeps_its_isos_files_although_it_was_never_healthy_with_them(machine: Machine) -> None:
+    iso = machine.artifact("a", {paths.GENERATION: FIRST.lineage.to_json()})
+    machine.install(iso)
+    machine.path(paths.INSTALLED).unlink()
+    machine.install(machine.artifact("b", {paths.GENERATION: REKEYED.lineage.to_json()}))
+    assert [generation.digest for generation in generation_store.earlier(machine.system)] == [iso.digest]

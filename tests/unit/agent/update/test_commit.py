@@ -30,3 +30,14 @@ def test_only_the_last_round_removes_anything(monkeypatch: pytest.MonkeyPatch) -
     list(commit.run(System(), Mock(round=1, rounds=["first", "second"]), Mock(), Mock()))
     vars(commit)["removals"].run.assert_not_called()
     vars(commit)["removal"].retire.assert_not_called()
+
+
+@pytest.mark.parametrize("finished", [6, 7])
+def test_a_rollback_offers_new_machines_only_a_round_that_had_finished(
+    monkeypatch: pytest.MonkeyPatch, finished: int
+) -> None:
+    for name in ("catch_up", "masters", "key_rotation"):
+        monkeypatch.setattr(commit, name, MagicMock())
+    monkeypatch.setattr(commit, "cluster_head", Mock(ask_etcd=lambda system: (None, Mock(generation=finished))))
+    list(commit.finish_keys(System(), Rollout("digest", 7, 1.0, 10, 60, is_rollback=True), Mock(generation=7)))
+    assert vars(commit)["catch_up"].record_finished.called == (finished == 7)

@@ -307,3 +307,11 @@ def test_a_worker_that_was_off_gets_its_turn_after_two_reboots(
     reconcile(cluster, 2)
     assert cluster.rollout.assignments == {"worker-1": "activate"}
     assert not cluster.rollout.deploys(site.target)
+
+
+def test_a_restored_site_keeps_the_withdrawn_bundle_for_its_credentials(site: Site) -> None:
+    site.finish(REKEYED, NEWEST, REKEYED)
+    withdrawn = site.entries[index.STARTED]
+    site.entries = {index.OFFERED: withdrawn}  # as after a total loss and `nodebake apply`
+    site.finish(REKEYED)
+    assert site.target.confirmed.bundle == withdrawn.top

@@ -94,6 +94,8 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
         build = Build(manifest.generation, bundle.digest, manifest.versions["kubernetes"])
         target = current.moved_to(build, time.time())
         if target.is_rollback:
+            # At a restored site, the withdrawn bundle is only in the entry that distribute() would overwrite.
+            stored_bundles.keep(content, current, has_peers=_has_peers(system, options))
             stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
             proposal = _from_store(system, config_map, content, target, options, bundle.node_files(manifest, node))
         else:

@@ -77,11 +77,17 @@ def revoke(system: System, rollout: Rollout) -> Iterator[str]:
 
 def finish_keys(system: System, rollout: Rollout, manifest: UpdateRound) -> Iterator[str]:
     """Take the first steps of run(), which shut out older credentials and therefore never wait for workloads."""
-    if rollout.rotates_keys or (rollout.has_bundle and not rollout.is_rollback):
+    if rollout.rotates_keys or (rollout.has_bundle and (not rollout.is_rollback or _has_finished(system, manifest))):
         yield "recording the finished generation"
         catch_up.record_finished(system, rollout.manifest, manifest)
     with masters.connect(system) as api:
         yield from key_rotation.update_objects(system, api, manifest.keys)
+
+
+def _has_finished(system: System, manifest: UpdateRound) -> bool:
+    """Return whether a withdrawn round had finished. New machines need its entry, which a restored site has lost."""
+    _, finished = cluster_head.ask_etcd(system)
+    return finished is not None and finished.generation == manifest.generation
 
 
 def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[[str], None]) -> Iterator[str]:
