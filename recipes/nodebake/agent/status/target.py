@@ -21,8 +21,8 @@ def state(system: System) -> tuple[str, list[str]]:
     warnings = [f"this machine is {position}: {reason}"] if reason else []
     if target.is_restored and system.exists(paths.INVENTORY):
         warnings.append(
-            "etcd was restored, so objects and Helm releases wait for a plan. To deploy generation"
-            f" {target.build.number}, run `sudo nodebake update reapply`; to undo the last update, `update rollback`"
+            "etcd was restored, so objects and Helm releases wait for a plan. To deploy those of the control"
+            " planes, run `sudo nodebake update reapply`; to undo the last update, `update rollback`"
         )
     since = f"; next bundle: since={target.build.number}" if next_bundle_advice(target) else ""
     return f"generation {target.build.number}; this machine: {position}{since}", warnings

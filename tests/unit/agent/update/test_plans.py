@@ -315,3 +315,13 @@ def test_a_restored_site_keeps_the_withdrawn_bundle_for_its_credentials(site: Si
     site.entries = {index.OFFERED: withdrawn}  # as after a total loss and `nodebake apply`
     site.finish(REKEYED)
     assert site.target.confirmed.bundle == withdrawn.top
+
+
+def test_reapply_ignores_a_declined_generation_that_was_rolled_back_by_hand(site: Site) -> None:
+    first = site.target.build
+    site.write(paths.API_SERVERS, "control-1 192.0.2.1\n")
+    site.write(paths.GENERATION, REKEYED.to_json())
+    site.run(command.reapply, dry_run=True)
+    site.write(paths.GENERATION, FIRST.to_json())
+    site.run(command.reapply)
+    assert site.target.build == first

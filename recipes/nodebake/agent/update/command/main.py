@@ -21,7 +21,7 @@ from nodebake.protocol.update_round import UpdateRound
 from ...content.client import Client
 from ...etcd import backups
 from ...etcd.member import removal
-from ...host import identity
+from ...host import generations, identity
 from ...host.system import System
 from ...install import cluster_head
 from ...kube import api_servers
@@ -103,7 +103,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
             files = bundle.node_files(next(iter(rounds.values())), node)
             changes = fast_forward.plan(files)
             if current.is_rollback:
-                changes += plan.describe_return(current.build, kept_objects.read(system, content, current.build), files)
+                changes += plan.describe_since(current.build, kept_objects.read(system, content, current.build), files)
             warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
             stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
             warnings += stored_bundles.thin_media_warnings(manifest, content)
@@ -135,6 +135,10 @@ def reapply(system: System, content: Client, options: Options) -> bool:
         current = _current_target(system, config_map)
         target = current.moved_to(unconfirmed_build(system) or current.build, time.time())
         proposal = _from_store(system, config_map, content, target, options)
+        changes = plan.describe_since(
+            current.build, kept_objects.read(system, content, current.build), proposal.objects
+        )
+        proposal = replace(proposal, changes=[*proposal.changes, *changes])
         rollout = _propose(system, config_map, content, proposal, options)
     return rollout is None or progress.follow(system, rollout)
 
@@ -143,7 +147,9 @@ def unconfirmed_build(system: System) -> Build | None:
     """Return the generation that all control planes have from ISOs or `nodebake apply`, unless a plan has named it."""
     catch_up.maintain_record(system, *cluster_head.ask_etcd(system))  # the installation may have ended just now
     member, installed = cluster_head.ask_etcd(system)
-    if installed is None or installed.generation.number <= target_record.synchronize(system, member).confirmed.number:
+    if installed is None or installed.generation != generations.running(system):  # the record never goes back
+        return None
+    if installed.generation.number <= target_record.synchronize(system, member).confirmed.number:
         return None
     return Build(installed.generation, kubernetes=installed.versions["kubernetes"])
 

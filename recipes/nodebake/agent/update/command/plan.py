@@ -57,10 +57,10 @@ def describe_target(target: ClusterTarget, withdrawn: _Files, wanted: _Files) ->
     return lines
 
 
-def describe_return(build: Build, running: _Files, wanted: _Files) -> list[str]:
-    """Return the lines of a plan that follows a rollback to a build. The update may repeat withdrawn changes."""
+def describe_since(build: Build, running: _Files, wanted: _Files) -> list[str]:
+    """Return what a plan changes in the present target's build, which may be older than the installed files."""
     lines = [f"  {line}" for line in _reversible_changes(running, wanted)]
-    return [f"compared with generation {build.number}, to which the cluster was rolled back:", *lines] if lines else []
+    return [f"compared with the present target, generation {build.number}:", *lines] if lines else []
 
 
 def describe_reboot(
