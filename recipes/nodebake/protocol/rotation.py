@@ -81,11 +81,6 @@ class Keys(NamedTuple):
         return None
 
 
-def step_of(number: int) -> RotationStep:
-    """Return the step of the state with this Keys.number."""
-    return _STEPS[(number - 1) % len(_STEPS)]
-
-
 def read(file: Path = Path(paths.KEY_STATE)) -> Keys:
     """Read the state of the keys from the node files. Workers do not have it."""
     keys = Keys(**json.loads(file.read_text()))

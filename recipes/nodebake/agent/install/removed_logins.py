@@ -46,15 +46,16 @@ def refresh(system: System) -> bool:
         return _add(system, set().union(*pool.map(partial(_ask_unverified, system), hosts)))
 
 
-def learn_from(system: System, control_plane: Client, generation: int, *, keeps_one: bool) -> bool:
-    """Like refresh(), for a machine in service. Raise OSError if the control plane does not answer.
+def learn_from(system: System, control_plane: Client, generation: int, *, keeps_one: bool) -> None:
+    """Record the removed logins of a machine in service. Raise OSError if the control plane does not answer.
 
     Args:
         generation: Number of the cluster's newest generation.
         keeps_one: Remove nothing if no login would remain, because then nobody could install the new logins.
     """
     removed = _ask(system, control_plane)
-    return not (keeps_one and removed == _logins(system)) and _add(system, removed, generation)
+    if not (keeps_one and removed == _logins(system)):
+        _add(system, removed, generation)
 
 
 def _logins(system: System) -> set[str]:

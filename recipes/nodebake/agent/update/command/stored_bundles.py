@@ -9,7 +9,7 @@ from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound, parse, title
 
 from ...content.client import Client
-from ...content.index import BUNDLES, MACHINE_LIST, OFFERED, PREVIOUS, STARTED, parse_entries
+from ...content.index import MACHINE_LIST, OFFERED, PREVIOUS, STARTED, bundles_for_catch_up, parse_entries
 from ...host.crypto import verify_manifest
 from ...host.log import abbreviate
 from ...host.system import System
@@ -45,7 +45,7 @@ def distribute_list(machines: UpdateRound, content: Client, *, has_peers: bool) 
 def available(system: System, content: Client, build: Build) -> Build:
     """Return a build with the bundle that the control planes have of its generation, or without a bundle."""
     entries = parse_entries(content.send("GET", "/entries"))
-    stored = [entries[name].top for name in BUNDLES if name in entries]
+    stored = bundles_for_catch_up(entries).values()
     intact = content.stored_blobs()
     for digest in sorted(intact.intersection(stored), key=lambda digest: digest != build.bundle):
         if verify_manifest(system, content.send("GET", f"/blobs/{digest}")).generation == build.generation:
