@@ -150,7 +150,7 @@ def site(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
         monkeypatch.setattr(f"{package}.main.commit", commit)
         monkeypatch.setattr(f"{package}.main.verify_manifest", Mock(return_value=Mock(machines={}, keys=Keys())))
         monkeypatch.setattr(f"{package}.rollout_configmap.Api", Mock(return_value=stand.control_plane))
-        monkeypatch.setattr(f"{package}.masters.connect", lambda _: nullcontext(stand.control_plane))
+        monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(stand.control_plane))
         options = ("--secure-port=0", "--leader-elect=false", CONTROLLERS)
         with stand.machine.running("kube-controller-manager.service", *options):
             yield Site(stand, system, commit)
