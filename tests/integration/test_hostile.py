@@ -264,6 +264,7 @@ DOCUMENTS = st.recursive(
 
 @few
 @given(document=DOCUMENTS, other=DOCUMENTS)
+@pytest.mark.slow
 def test_any_documents_in_an_image_archive(document: Any, other: Any, work_dir: Path) -> None:
     inner = json.dumps(other).encode()
     name = f"blobs/sha256/{hashlib.sha256(inner).hexdigest()}"

@@ -18,6 +18,7 @@ def host(tmp_path: Path) -> BuildHost:
     return host
 
 
+@pytest.mark.slow
 def test_a_valid_cluster_file_passes_and_gets_no_store_and_no_lock_file(host: BuildHost) -> None:
     code, document = host.json("validate")
     assert (code, document["errors"]) == (0, [])

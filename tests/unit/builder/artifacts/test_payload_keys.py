@@ -174,6 +174,7 @@ def ingredients(cluster: Cluster, parts: artifacts.Parts) -> list[object]:
     ]
 
 
+@pytest.mark.slow
 def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new key needs a value in VALUES, or an entry in CHOICES."""
     one_module = overlays.agent_modules()[:1]
