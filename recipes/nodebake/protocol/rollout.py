@@ -178,6 +178,7 @@ class Rollout:
         sequence: Increases with each change, also from one rollout to the next.
         is_reboot: Whether machines only restart.
         batch_reboots: Whether machines of the last batch restart.
+        batch_goes_back: Whether the last batch's turn excludes optional steps, which may restart more.
         target: What the plan proposes or has confirmed. None in a restart, and if Nodebake 0.2 wrote the rollout.
         is_rollback: Whether the target is older than the manifest.
         restores_objects: Whether a rollback still waits for its objects and releases, which go back first.
@@ -219,6 +220,7 @@ class Rollout:
     sequence: int = 0
     is_reboot: bool = False
     batch_reboots: bool = False
+    batch_goes_back: bool = False
     target: ClusterTarget | None = None
     is_rollback: bool = False
     restores_objects: bool = False

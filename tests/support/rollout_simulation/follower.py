@@ -36,7 +36,13 @@ def reconcile(cluster: Cluster, machine: Machine) -> None:
     order = None
     if rollout:
         machine.highest_sequence = max(machine.highest_sequence, rollout.sequence)
-        order = rollout.started, rollout.attempt, rollout.state, rollout.assignments.get(machine.name)
+        order = (
+            rollout.started,
+            rollout.attempt,
+            rollout.state,
+            rollout.assignments.get(machine.name),
+            rollout.batch_goes_back,
+        )
     inputs = order, machine.disk, machine.is_healthy, etcd.target, etcd.finished, cluster.etcd_id
     if not cluster.is_news(machine.name, inputs) and machine.report.phase != Phase.PREPARING:
         return
@@ -89,7 +95,7 @@ def _follow(cluster: Cluster, machine: Machine, rollout: Rollout) -> MachineRepo
         rollout = rollout.for_machine(machine.name)
     if rollout.is_reboot:
         report = assessment.assess_reboot(rollout, machine.local)
-        if assessment.next_action(rollout, machine.name, report.phase, machine.highest_sequence):
+        if assessment.next_action(rollout, machine.name, report.phase, machine.highest_sequence, report.is_optional):
             return _begin(cluster, machine, report, assessment.plan_reboot(rollout, machine.local))
         return report
     if machine.remaining_ticks:
@@ -119,7 +125,7 @@ def _converge(cluster: Cluster, machine: Machine, rollout: Rollout, target: Clus
             report = assessment.prepared(step, local, _prepare(cluster, machine, step, bundles))
         except AgentError as error:
             return replace(report, phase=Phase.REFUSED, reason=str(error))
-    action = assessment.next_action(rollout, machine.name, report.phase, machine.highest_sequence)
+    action = assessment.next_action(rollout, machine.name, report.phase, machine.highest_sequence, report.is_optional)
     if action is None:
         return report
     if step is None:

@@ -282,7 +282,7 @@ def _continue_batch(rollout: Rollout, seen: Observation) -> Rollout:
         if report.phase in (Phase.FAILED, Phase.REFUSED, Phase.LOST):
             failure = f"paused at {name}: {report.reason or 'the machine has stopped answering during its update'}"
             assignments[name] = Assignment.RELEASE
-        elif _has_completed(assignment, report):
+        elif _has_completed(assignment, report) or (rollout.batch_goes_back and report.is_optional):
             assignments[name] = Assignment.RELEASE
         elif assignment == Assignment.DRAIN and seen.drains.get(name) == "" and blocker is None:
             assignments[name] = Assignment.ACTIVATE
@@ -343,7 +343,8 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
         message = f"waiting until evicted workloads are available again: {abbreviate(workloads)}"
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, message))
     batch_reboots = any(seen.reports[name].needs_reboot for name in batch)
-    rollout = replace(rollout, assignments=assignments, batch_reboots=batch_reboots)
+    goes_back = rollout.is_rollback and _goes_back(seen.reports[batch[0]])
+    rollout = replace(rollout, assignments=assignments, batch_reboots=batch_reboots, batch_goes_back=goes_back)
     if _needs_canary(batch[0], rollout, seen):
         rollout = replace(
             rollout, canary=batch[0], tried_impacts=(*rollout.tried_impacts, seen.reports[batch[0]].impact)

@@ -83,7 +83,9 @@ def _obstacle(rollout: Rollout, local: LocalState) -> MachineReport | None:
     return None
 
 
-def next_action(rollout: Rollout, name: str, phase: Phase, highest_sequence: int) -> Action | None:
+def next_action(
+    rollout: Rollout, name: str, phase: Phase, highest_sequence: int, is_optional: bool = False
+) -> Action | None:
     """Return the activation that a machine has to begin now, if any.
 
     Args:
@@ -91,9 +93,10 @@ def next_action(rollout: Rollout, name: str, phase: Phase, highest_sequence: int
         name: The machine's name.
         phase: The machine's phase.
         highest_sequence: The highest Rollout.sequence that the machine has ever received.
+        is_optional: From the machine's report.
     """
     assignment = rollout.assignments.get(name)
-    if assignment is None or assignment != NEXT_ASSIGNMENTS.get(phase):
+    if assignment is None or assignment != NEXT_ASSIGNMENTS.get(phase) or (is_optional and rollout.batch_goes_back):
         return None
     if (rollout.is_rollback or rollout.is_reboot) and rollout.sequence < highest_sequence:
         return None  # against old orders to update, the signed generation protects

@@ -220,7 +220,8 @@ class Follower:
             staged = generation_store.prepared(self._system)
             if staged and rollout.is_started and step.credentials != local.credentials:
                 accounts.take_from(self._system, staged.node_files)  # a replaced key stops working before the turn
-        action = assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence(self._system))
+        sequence = progress.highest_sequence(self._system)
+        action = assessment.next_action(rollout, local.name, report.phase, sequence, report.is_optional)
         if action is None:
             return report
         if step:
