@@ -69,6 +69,11 @@ def test_the_invariants_hold_in_150_histories() -> None:
     assert run(range(150)) >= SITUATIONS
 
 
+@pytest.mark.slow
+def test_the_invariants_hold_in_30_new_histories() -> None:
+    assert run(new_seeds(30))
+
+
 @pytest.mark.long
 @pytest.mark.simulation
 def test_the_invariants_hold_in_20_000_histories() -> None:
