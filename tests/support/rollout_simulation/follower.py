@@ -211,11 +211,11 @@ def _catch_up(cluster: Cluster, machine: Machine) -> None:
 
 
 def _check_control_plane(cluster: Cluster, machine: Machine) -> None:
-    machine.problem = behind.too_far_ahead(machine.system, cluster.etcd.target)
+    finished = cluster.etcd.finished.as_finished
+    machine.problem = behind.too_far_ahead(machine.system, cluster.etcd.target, finished)
     if machine.problem:
         return
     local = behind.Installed(Head(machine.disk.highest.manifest.lineage), machine.disk.credentials.manifest.keys)
-    finished = cluster.etcd.finished.as_finished
     machine.problem = behind.reason(local, finished)
     if not machine.problem:
         _maintain_record(cluster, machine)

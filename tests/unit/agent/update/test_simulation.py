@@ -58,6 +58,7 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(886, id="rollback of a system that a new worker has caught up with"),
         pytest.param(1159, id="rollback of a revocation that had no bundle"),
         pytest.param(324604700137, id="control planes go back together, and then need new keys"),
+        pytest.param(872335476255, id="new control planes after a minor upgrade by hand"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:

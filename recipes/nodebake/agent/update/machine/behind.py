@@ -21,7 +21,7 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.target import Build, ClusterTarget
 
 from ...etcd import client as etcd
 from ...etcd.finished import Finished
@@ -77,17 +77,20 @@ def refusal(system: System, cluster: Head | None) -> str:
     return f"this machine is out of service: {error}. {descent.REPAIR}" if error else ""
 
 
-def too_far_ahead(system: System, target: ClusterTarget) -> str:
+def too_far_ahead(system: System, target: ClusterTarget, cluster: Finished | None) -> str:
     """Return why a new control plane would upgrade the cluster's data without a plan, with the remedy, or ""."""
     if not system.exists(paths.NEW_MACHINE) or target.is_restored or not target.build.kubernetes:
         return ""
     version = versions.installed(system.path(paths.VERSIONS))["kubernetes"]
-    if versions.distance(target.build.kubernetes, version) <= 0:
+    accepted = target.build
+    if cluster and cluster.generation.number > target.confirmed.number:  # all control planes have got it by hand
+        accepted = Build(cluster.generation, kubernetes=cluster.versions["kubernetes"])
+    if versions.distance(accepted.kubernetes, version) <= 0:
         return ""
     return (
-        f"the API server is out of service: this machine's ISO has Kubernetes {version}, and the cluster's target has"
-        f" {target.build.kubernetes}. Update the cluster from another control plane,"
-        f" or reinstall this machine from an ISO of generation {target.build.number} or earlier"
+        f"the API server is out of service: this machine's ISO has Kubernetes {version}, and the cluster has"
+        f" {accepted.kubernetes}. Update the cluster from another control plane,"
+        f" or reinstall this machine from an ISO of generation {accepted.number} or earlier"
     )
 
 
@@ -123,7 +126,7 @@ def wait_until_current() -> None:
             member, cluster = cluster_head.ask_etcd(system)
             problem = refusal(system, cluster_head.synchronize(system, member)) or reason(local, cluster)
             problem = problem or early_keys.problem(system, local.keys, cluster)
-            problem = problem or too_far_ahead(system, target_record.synchronize(system, member))
+            problem = problem or too_far_ahead(system, target_record.synchronize(system, member), cluster)
         except (etcd.EtcdError, OSError) as error:
             time.sleep(retries.failed(error))
             continue

@@ -186,7 +186,7 @@ class CatchUp:
         except etcd.EtcdError as error:
             self._continue_without_etcd(local, error)
             return
-        refusal = behind.refusal(self._system, head) or behind.too_far_ahead(self._system, target)
+        refusal = behind.refusal(self._system, head) or behind.too_far_ahead(self._system, target, cluster)
         if refusal := refusal or early_keys.problem(self._system, local.keys, cluster):
             self._stop_serving()
             self._report(refusal)
