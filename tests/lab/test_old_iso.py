@@ -97,8 +97,7 @@ def check_the_worker(lab: Lab) -> None:
     output(lab, f"test -e {paths.INSTALLED} -a ! -e {paths.NEW_MACHINE} && nodebake status >&2")
     assert "nodebake.slot=b" in output(lab, "cat /proc/cmdline")
     assert output(lab, "find /usr/bin -name tree")
-    watchdog = "$(dirname $(grep -l Software /sys/class/watchdog/*/identity))"
-    assert output(lab, f"cat {watchdog}/state") == "inactive\n", "the trial has ended"
+    assert "softdog" not in output(lab, "cat /proc/modules"), "the trial has ended"
     assert updates.releases(lab) == updates.built_releases(lab)
     checks.check_nothing_was_sent_outside(lab)
 
