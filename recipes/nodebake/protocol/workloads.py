@@ -6,7 +6,7 @@ has to complete, and nothing is expected of a paused Deployment or a suspended J
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from .types import Json
@@ -84,8 +84,8 @@ def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -
     return count_pods(workload).missing <= len(stranded) - len(evicted) + len(failing)
 
 
-def is_held_by_cordon(workload: Json, pods: Sequence[Json]) -> bool:
-    """Return whether all failing pods of a workload wait for a cordoned Node.
+def waits_for_node(workload: Json, pods: Sequence[Json], expects_node: Callable[[], bool]) -> bool:
+    """Return whether all failing pods of a workload wait for a cordoned Node, or for a machine that has yet to join.
 
     The scheduler counts each Node under its first objection, and checks the cordon before taints and affinities. A lack
     of resources on a Node that the pod may use is no excuse, because the update may have caused it.
@@ -93,7 +93,11 @@ def is_held_by_cordon(workload: Json, pods: Sequence[Json]) -> bool:
     messages = [_condition(pod, "PodScheduled", "False").get("message", "") for pod in pods if not is_serving(pod)]
     if not messages or workload["status"].get("observedGeneration", 0) < workload["metadata"]["generation"]:
         return False
-    return all("node(s) were unschedulable" in message and "Insufficient" not in message for message in messages)
+    if not all(message and "Insufficient" not in message for message in messages):
+        return False
+    if all("node(s) were unschedulable" in message for message in messages):
+        return True
+    return any(map(is_serving, pods)) and expects_node()  # a spare machine must not hide an outage
 
 
 def stuck_pods(workload: Json, pods: Sequence[Json]) -> list[Json]:

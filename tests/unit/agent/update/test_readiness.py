@@ -101,11 +101,19 @@ def test_an_error_stops_only_the_last_round_and_no_plan(monkeypatch: pytest.Monk
         ("2-own", "1 Insufficient memory, 1 node(s) were unschedulable", False),
         ("2-own", "2 node(s) had untolerated taint(s)", False),
         ("operator", "2 node(s) were unschedulable", False),
+        ("2-own", "1 node(s) didn't match pod topology spread constraints", True),
+        ("2-own", "2 node(s) didn't match pod topology spread constraints", False),
+        ("2-own", "1 node(s) had untolerated taint(s)", False),
+        ("operator", "1 node(s) didn't match pod topology spread constraints", False),
     ],
 )
-def test_a_cordon_excuses_only_add_ons(
+def test_a_cordon_or_a_machine_that_has_not_joined_excuses_only_add_ons(
     monkeypatch: pytest.MonkeyPatch, revision: str, reasons: str, is_excused: bool
 ) -> None:
+    """The cluster file has two machines. The scheduler counts those that have joined."""
+    kubelets = dict.fromkeys(("control-1", "worker-1"), Mock(denied=False))
+    joined = sum(int(reason[0]) for reason in reasons.split(", "))
+    nodes = [{"metadata": {"name": name}} for name in kubelets][:joined]
     workload = {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -113,14 +121,16 @@ def test_a_cordon_excuses_only_add_ons(
         "spec": {"replicas": 1},
         "status": {"observedGeneration": 1},
     }
-    condition = {"type": "PodScheduled", "status": "False", "message": f"0/2 nodes are available: {reasons}."}
+    condition = {"type": "PodScheduled", "status": "False", "message": f"0/{joined} nodes are available: {reasons}."}
     pod = {"metadata": {"name": "dns-1"}, "spec": {}, "status": {"conditions": [condition]}}
+    serving = {"metadata": {}, "spec": {}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    pods = [pod, serving] if "didn't match pod" in reasons else [pod]
     record = object_record.ObjectRecord(2, {"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
     monkeypatch.setattr(object_record, "get", lambda api: record)
-    monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
-    monkeypatch.setattr(ledger, "get", lambda api: Mock(releases={}))
-    monkeypatch.setattr(readiness, "_pods", lambda *_: ([pod], set()))
-    result = readiness.WorkloadCheck(System())._check(Mock(call=Mock(return_value=workload)), None)
+    monkeypatch.setattr(inventory_configmap, "get", lambda api: Mock(deployed=Mock(kubelets=kubelets, document=b"{}")))
+    monkeypatch.setattr(readiness, "_pods", lambda *_: (pods, set()))
+    api = Mock(call=Mock(return_value=workload), items=Mock(return_value=nodes))
+    result = readiness.WorkloadCheck(System())._check(api, None)
     assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)
 
 
@@ -142,6 +152,7 @@ def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch:
         pods.append({"metadata": metadata, "spec": {"nodeName": state}, "status": status})
     monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
     monkeypatch.setattr(ledger, "get", Mock())
+    monkeypatch.setattr(object_record, "get", lambda api: Mock(entries={}))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
     monkeypatch.setattr(readiness, "_pods", lambda *_: (pods, {"offline"}))
     api = Mock()

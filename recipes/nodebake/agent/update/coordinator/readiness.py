@@ -92,6 +92,7 @@ class WorkloadCheck:
         baseline = {}  # Nodebake 0.2 records none
         if target and target.last_finished:
             baseline = json.loads(get_object(api, _PATH).get("data", {}).get(str(target.last_finished.number), "{}"))
+        own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
         unready = []
         excused = []
         ready_pods = 0
@@ -104,8 +105,8 @@ class WorkloadCheck:
             if count.missing > baseline.get(name, 0):
                 pods, offline = _pods(api, workload)
                 line = f"{name} ({printable(workloads.explain(workload, pods, offline), 300)})"
-                waits_for_cordon = workloads.is_held_by_cordon(workload, pods) and _is_own(api, name)
-                if waits_for_cordon or workloads.is_held_by(offline, workload, pods):
+                lacks_node = name in own and workloads.waits_for_node(workload, pods, lambda: _expects_node(api))
+                if lacks_node or workloads.is_held_by(offline, workload, pods):
                     excused.append(line)
                 else:
                     unready.append(line)
@@ -154,9 +155,12 @@ def _delete_stuck_pods(api: Api, workload: Json) -> None:
             log.warning("cannot delete the pod %s: %s", metadata["name"], printable(error, 300))
 
 
-def _is_own(api: Api, name: str) -> bool:
-    entry = object_record.get(api).entries.get(name)
-    return entry is not None and entry.is_own
+def _expects_node(api: Api) -> bool:
+    """Return whether a machine has not joined. A new worker joins after the update that adds replicas for it."""
+    record = inventory_configmap.get(api)
+    kubelets = record.deployed.kubelets if record and record.deployed else {}
+    joined = {node["metadata"]["name"] for node in api.items(NODES)}
+    return any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
 
 
 def _pods(api: Api, workload: Json) -> tuple[list[Json], set[str]]:

@@ -70,7 +70,7 @@ class Readiness:
 
     Attributes:
         unready: Title and reason of each workload that the rollout waits for.
-        excused: The same for those that were already down, or that wait for an offline or cordoned machine.
+        excused: The same for those that were already down, or that wait for an offline, cordoned or new machine.
         ready_pods: The number of updated and available pods in all workloads.
     """
 
