@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -51,15 +50,15 @@ def test_a_replaced_control_plane_gets_the_founders_objects(tmp_path: Path, monk
 
     founder = System(tmp_path / "founder")
     replaced = System(tmp_path / "replaced")
-    rekeyed = files_of(second) | {paths.WORKERS_KEY: subprocess.check_output(["age-keygen"])}
+    updated = files_of(second)
     update = ClusterTarget.first(first).moved_to(second, 0)
     with serving(machine):
         follow(founder, files_of(first), ClusterTarget.first(first))
-        kept_objects.keep(founder, content, update, rekeyed)
+        kept_objects.keep(founder, content, update, updated)
         follow(founder, {}, update)
-        assert shared() == [first.generation.digest], "the replaced key must not reveal the update's objects"
-        follow(founder, rekeyed, update)
-        follow(replaced, rekeyed, update.moved_to(first, 0))
+        assert sorted(shared()) == [first.generation.digest, second.generation.digest]
+        follow(founder, updated, update)
+        follow(replaced, updated, update.moved_to(first, 0))
         folder = replaced.path(paths.TARGET_OBJECTS)
         assert read_artifact(folder, has_tokens=False).inventory.is_of(first)
         kept = b"".join((kept_objects.read(replaced, content, first) or {}).values())

@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 from .generation import Generation
 from .types import Json
 
+REAPPLY = "sudo nodebake update reapply"  # confirms the target again
+
 
 class Position(StrEnum):
     """A machine's position relative to the target."""

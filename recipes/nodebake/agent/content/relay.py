@@ -76,7 +76,7 @@ def requested_node_files(store: Store, request: Request, name: str, workers_key:
     is_stored = any(entry in store.entries and store.entries[entry].top == digest for entry in entries)
     manifest = _parse_stored(store, digest) if is_stored else None
     if manifest and name in manifest.machines:
-        with suppress(RequestError):  # the withdrawn update may have replaced the workers' key
+        with suppress(RequestError):  # damaged files count as missing, or the rollback would wait for them
             return read_node_files(store, manifest, manifest.machines[name], workers_key)
     raise RequestError(HTTPStatus.NOT_FOUND, f"this control plane does not have the earlier node files of {name}")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from nodebake.protocol.descent import REPAIR
+from nodebake.protocol.target import REAPPLY
 
 from .deployment import Plan
 from .inventory import Inventory
@@ -12,7 +13,6 @@ from .inventory_configmap import InventoryRecord
 
 _MAX_WARNINGS = 20  # about refused objects
 _OBJECTS = "the Kubernetes objects"
-REAPPLY = "sudo nodebake update reapply"
 
 
 @dataclass(frozen=True, slots=True)

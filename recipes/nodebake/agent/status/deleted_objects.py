@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.target import REAPPLY
 
 from ..controller import object_record, prune
-from ..controller.apply_report import REAPPLY
 from ..host.log import abbreviate
 from ..host.system import System
 from ..kube import masters

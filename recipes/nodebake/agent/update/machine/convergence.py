@@ -12,12 +12,10 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from nodebake.protocol import paths, versions
-from nodebake.protocol.target import Build, ClusterTarget, Position
+from nodebake.protocol.target import REAPPLY, Build, ClusterTarget, Position
 from nodebake.protocol.update_round import SlotTarget, UpdateRound
 
 from .activation import Activation
-
-_REAPPLY = "sudo nodebake update reapply"
 
 
 class Software(NamedTuple):
@@ -138,7 +136,7 @@ def decide(local: LocalState, target: ClusterTarget, bundles: Bundles, *, may_go
         with_software = bundles.software.machines[local.name].node_files if is_older else local.credentials
     decision = _compare_software(local, target, bundles, with_software)
     if decision.step and decision.step.goes_back and (target.is_restored or not may_go_back):
-        reason = f"{decision.reason}, and goes back only after a new plan: {_REAPPLY}"
+        reason = f"{decision.reason}, and goes back only after a new plan: {REAPPLY}"
         decision = Decision(Verdict.RUN, Position.AHEAD, reason)
     if credentials != local.credentials and decision.verdict == Verdict.RUN:
         reason = f"it lacks the credentials, accounts and network of generation {target.confirmed.number}"
@@ -149,7 +147,7 @@ def decide(local: LocalState, target: ClusterTarget, bundles: Bundles, *, may_go
         reason = f"it may lack the credentials of generation {target.confirmed.number} until the next update bundle"
         return Decision(Verdict.RUN, Position.UNKNOWN, reason)
     if decision.step and local.held_under is not None and local.held_under >= target.sequence:
-        reason = f"it was changed by hand, and stays so until the next plan: {_REAPPLY}"
+        reason = f"it was changed by hand, and stays so until the next plan: {REAPPLY}"
         return Decision(Verdict.WAIT, decision.position, reason)
     return decision
 

@@ -2,7 +2,7 @@
 
 Each control plane has a ZIP archive for each of them, without bootstrap tokens and keys. The content store replicates
 the archives. Anybody who knows a digest can read a blob, so the blobs are encrypted with the workers' key, which only
-control planes have. After that key was replaced, the control planes encrypt their own archives again.
+control planes have. No rotation replaces that key.
 
 The functions raise AgentError or OSError.
 """
@@ -35,7 +35,7 @@ from ...kube.backoff import RetryLoop
 _ROOT = "/etc/nodebake/"
 _KEPT = (paths.INVENTORY, paths.FACTS, f"{_ROOT}objects/", f"{paths.CHARTS}/")
 _ARCHIVES = f"{paths.UPDATE_FOLDER}/objects"
-_ENTRY = "update/objects/"  # followed by the generation's ID and the key's fingerprint
+_ENTRY = "update/objects/"  # followed by the generation's ID
 _GRACE_S = 3600  # the command writes an archive before the target moves
 _RESYNC_S = 60
 
@@ -66,7 +66,7 @@ def read(system: System, content: Client, build: Build) -> dict[str, bytes] | No
     """Return path -> content of a build's inventory, facts, objects and charts, or None if the cluster lacks them."""
     if files := _installed(system, build) or _saved(system, build):
         return files
-    if digest := _entries(content).get(_entry(system, build)):
+    if digest := _entries(content).get(_entry(build)):
         with suppress(NotFoundError):
             return _unzip(crypto.decrypt(content.send("GET", f"/blobs/{digest}"), system.path(paths.WORKERS_KEY)))
     return None
@@ -81,14 +81,12 @@ def keep(system: System, content: Client, target: ClusterTarget, files: Mapping[
     """Keep the files of a target that is being confirmed. Remove what neither it nor the present target needs."""
     needed = {build.generation.digest for build in (*_builds(target), *_builds(generations.target(system) or target))}
     for name in _entries(content):
-        if name.removeprefix(_ENTRY).partition("/")[0] not in needed:
+        if name.removeprefix(_ENTRY) not in needed:
             content.call("PUT", f"/entries/{name}", [])
     if files:
         _save(system, target.build, files)
-        key = system.path(paths.WORKERS_KEY).read_bytes()
-        if files.get(paths.WORKERS_KEY, key) == key:  # a key that the update replaces may be stolen
-            with suppress(ContentError):  # a full store must not stop a rollback
-                _share(system, content, target.build)
+        with suppress(ContentError):  # a full store must not stop a rollback
+            _share(system, content, target.build)
 
 
 def _maintain(system: System, content: Client, target: ClusterTarget) -> bool:
@@ -105,7 +103,7 @@ def _maintain(system: System, content: Client, target: ClusterTarget) -> bool:
         if time.time() - archive.stat().st_mtime > _GRACE_S:
             archive.unlink()
     for build in builds:
-        if build.number <= installed.generation and _saved(system, build):  # a later build may replace the key
+        if _saved(system, build):
             _share(system, content, build)
     return bool(files) or not is_ahead or target.is_finished or target.keeps_objects
 
@@ -153,9 +151,8 @@ def _unzip(packed: bytes) -> dict[str, bytes] | None:
     return None
 
 
-def _entry(system: System, build: Build) -> str:
-    fingerprint = hashlib.sha256(system.path(paths.WORKERS_KEY).read_bytes()).hexdigest()[:12]
-    return f"{_ENTRY}{build.generation.digest}/{fingerprint}"
+def _entry(build: Build) -> str:
+    return f"{_ENTRY}{build.generation.digest}"
 
 
 def _entries(content: Client) -> dict[str, str]:
@@ -164,7 +161,7 @@ def _entries(content: Client) -> dict[str, str]:
 
 
 def _share(system: System, content: Client, build: Build) -> None:
-    name = _entry(system, build)
+    name = _entry(build)
     if _entries(content).get(name) not in content.stored_blobs():
         blob = crypto.encrypt(_archive(system, build).read_bytes(), system.path(paths.WORKERS_KEY))
         digest = hashlib.sha256(blob).hexdigest()

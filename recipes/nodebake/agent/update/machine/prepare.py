@@ -96,7 +96,7 @@ def prepare(
             return download(control_planes, path, digest, key)
         try:
             return download(control_planes, f"{path}?bundle={earlier}", digest, key)
-        except (NotFoundError, UpdateError) as error:  # for example, their key was replaced since
+        except (NotFoundError, UpdateError) as error:  # a damaged copy cannot be decrypted
             raise MissingPartError("readable node files", manifest) from error
 
     check_step(system, local, step, bundles)
