@@ -111,7 +111,7 @@ def _reach(cluster: Cluster, build: Edition, command: Callable[[Cluster], Plan])
 
 def _update_to_newest(cluster: Cluster) -> None:
     newest = cluster.media.builds[-1]
-    for server in _broken_servers(cluster):  # no rollback could repair them, and an update would wait for them
+    for server in _broken_servers(cluster)[1:]:  # no rollback could repair them, and an update repairs only one
         keys = server.disk.credentials.manifest.keys
         rounds = [edition for edition in cluster.media.rounds(newest) if edition.manifest.keys.number >= keys.number]
         commands.apply(cluster, server, rounds[0])

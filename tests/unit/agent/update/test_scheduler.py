@@ -98,6 +98,14 @@ def test_an_unhealthy_control_plane_goes_first() -> None:
     assert run(e=DONE, b=DONE, c2=replace(READY, health_problem="ill"))[0][:2] == ["c2", "c1"]
 
 
+def test_a_control_plane_that_stays_unhealthy_goes_before_etcd_and_the_load_balancer() -> None:
+    broken = replace(READY, health_problem="ill")
+    assert run(c2=broken)[0] == []
+    waiting = replace(ROLLOUT, waited=30)
+    assert run(waiting, c2=broken)[0][:4] == ["c2", "e", "b", "c1"]
+    assert run(waiting, c2=replace(broken, phase=Phase.EMULATING))[0] == [], "the irreversible step stays last"
+
+
 @pytest.mark.parametrize(
     "rollout", [replace(ROLLOUT, state=RolloutState.OFFERED), replace(ROLLOUT, state=RolloutState.PAUSED)]
 )

@@ -62,6 +62,7 @@ _SKIP_REMEDY = (
 _UNDO_REMEDY = "To undo the update: sudo nodebake update rollback"
 _FINISH_REMEDY = "To finish without these workloads, and still run the removals: sudo nodebake update resume --force"
 _MAX_WARNINGS = 1000  # characters
+_RECOVERY_S = 30  # a server that is only briefly unhealthy, as after a restart of etcd, keeps its place in the order
 
 
 @dataclass(frozen=True)
@@ -363,12 +364,16 @@ def _candidates(rollout: Rollout, seen: Observation) -> list[str]:
     stages = [_in_phase(seen, role, phase) for role, phase in _STAGES]
     if rollout.is_rollback:  # other machines cannot become healthy before the servers that the update has broken
         going_back = [[name for name in stage if _goes_back(seen.reports[name])] for stage in stages]
-        broken = [
-            [name for name in stage if seen.roles[name] != "worker" and seen.reports[name].health_problem]
-            for stage in going_back
-        ]
-        stages = [*broken, *reversed(going_back), *stages]
+        stages = [*(_broken_servers(stage, seen) for stage in going_back), *reversed(going_back), *stages]
+    elif rollout.waited >= _RECOVERY_S:  # earlier stages wait for a broken server, which only its own turn may repair
+        stages = [*(_broken_servers(stage, seen) for stage in stages), *stages]
     return next(filter(None, stages), [])
+
+
+def _broken_servers(stage: Sequence[str], seen: Observation) -> list[str]:
+    """Return the unhealthy machines other than workers that are ready to activate."""
+    servers = {name: seen.reports[name] for name in stage if seen.roles[name] != "worker"}
+    return [name for name, report in servers.items() if report.phase == Phase.READY and report.health_problem]
 
 
 def _goes_back(report: MachineReport) -> bool:
