@@ -74,11 +74,16 @@ def show(*, as_json: bool) -> ExitCode:
     """
     rows = read_rows()
     is_healthy = not any(row.needs_attention for row in rows)
+    warnings = pause_warnings(System())
+    if any(row.kubelet for row in rows):  # the API server has answered
+        from ..status import deleted_objects  # needs `cryptography`, which only control planes have
+
+        warnings += deleted_objects.warnings(System())
     if as_json:
-        print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows))}, indent=1))
+        print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows)), "warnings": warnings}, indent=1))
     else:
-        pauses = [table([[warning]]) for warning in pause_warnings(System())]
-        print(text(rows), *pauses, *next_bundle_advice(generations.target(System())), sep="\n")
+        wrapped = [table([[warning]]) for warning in warnings]
+        print(text(rows), *wrapped, *next_bundle_advice(generations.target(System())), sep="\n")
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import cluster_status
+from nodebake.agent.status import deleted_objects
 from nodebake.agent.update.command import machine_list
 from nodebake.protocol.types import Json
 from tests.support.generations import target_after
@@ -31,6 +32,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr(machine_list, "read", lambda _: Mock(machines=machines))
     monkeypatch.setattr(cluster_status, "local_content_service", lambda _: content)
     monkeypatch.setattr(cluster_status, "_read_nodes", lambda: cluster.nodes)
+    monkeypatch.setattr(deleted_objects, "warnings", lambda system: [])
     return cluster
 
 
@@ -86,3 +88,13 @@ def test_the_reason_of_a_pause_is_wrapped(monkeypatch: pytest.MonkeyPatch, capsy
     output = capsys.readouterr().out
     assert output.count("paused") == 30
     assert max(map(len, output.splitlines())) <= 80
+
+
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize("as_json", [False, True])
+def test_deleted_objects_are_named(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], as_json: bool
+) -> None:
+    monkeypatch.setattr(deleted_objects, "warnings", lambda system: ["deleted: coredns"])
+    cluster_status.show(as_json=as_json)
+    assert "deleted: coredns" in capsys.readouterr().out
