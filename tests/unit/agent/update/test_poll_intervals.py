@@ -1,10 +1,10 @@
-"""Test how often the content service lets the workers of a large cluster report."""
+"""Test how often the content service lets the workers of a large cluster report, and what it passes on."""
 
 from __future__ import annotations
 
 import json
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -56,3 +56,13 @@ def test_a_finished_worker_may_miss_as_many_reports_as_any_other(
     service._get_reports(request)
     reports = request.answer_json.call_args.args[0]
     assert (reports["w1000"]["phase"], reports["w1001"]["phase"]) == (Phase.OFFLINE, Phase.DONE)
+
+
+def test_status_and_a_rollbacks_plan_warn_about_the_logins_of_an_old_agent(service: relay.Relay) -> None:
+    offer = replace(ROLLOUT, state=RolloutState.OFFERED, is_rollback=True)
+    service._put_rollout(Mock(content=lambda: json.dumps(offer.document())))
+    report(service, "w0", Phase.READY)  # without a position, like Nodebake 0.2
+    for route in (service._get_positions, service._get_reports):
+        request = Mock()
+        route(request)
+        assert "removed logins may work" in str(request.answer_json.call_args.args[0]["w0"])
