@@ -8,7 +8,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import ClusterTarget, Position
 
-from ..host import generations
+from ..host import generations, slots
 from ..host.system import System
 
 
@@ -24,6 +24,8 @@ def state(system: System) -> tuple[str, list[str]]:
             "etcd was restored, so objects and Helm releases wait for a plan. To deploy those of the control"
             " planes, run `sudo nodebake update reapply`; to undo the last update, `update rollback`"
         )
+    if position == Position.AT_TARGET and not target.build.bundle and slots.running(system):
+        position += " (OS not compared)"  # only a bundle names the operating system
     since = f"; next bundle: since={target.build.number}" if next_bundle_advice(target) else ""
     return f"generation {target.build.number}; this machine: {position}{since}", warnings
 

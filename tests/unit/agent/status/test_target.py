@@ -30,3 +30,12 @@ def test_status_shows_the_base_of_the_next_bundle_after_a_reboot(
 @pytest.mark.parametrize("plans", ["", "2?", "2 3 2"])
 def test_only_a_finished_update_is_a_base(plans: str) -> None:
     assert not target.next_bundle_advice(target_after(plans))
+
+
+@pytest.mark.parametrize(("plans", "has_note"), [("", True), ("2", False), ("2 1", True)])
+def test_status_says_when_no_bundle_names_the_operating_system(tmp_path: Path, plans: str, has_note: bool) -> None:
+    system = System(tmp_path)
+    generations.remember_target(system, target_after(plans))
+    write_atomic(system.path(paths.POSITION), '["at target", ""]')
+    write_atomic(system.path("/proc/cmdline"), "nodebake.slot=a")
+    assert ("at target (OS not compared)" in target.state(system)[0]) == has_note
