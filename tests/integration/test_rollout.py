@@ -16,10 +16,11 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import yaml
 
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
-from nodebake.agent.kube.client import MERGE, Api, Connection
+from nodebake.agent.kube.client import MERGE, Api, ApiError, Connection
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
 from nodebake.agent.update.coordinator import commit, drain, key_rotation, transitions
@@ -260,6 +261,41 @@ def test_a_key_rotation_skips_an_immutable_token_but_waits_for_an_operators_poli
         assert message.startswith("cannot rewrite the object")
     finally:
         stand.admin.call("DELETE", f"{bindings}/site")
+
+
+def test_a_webhook_that_blocks_the_rollouts_config_map_has_a_remedy_in_the_runbook(
+    cluster: Cluster, pytestconfig: pytest.Config
+) -> None:
+    def wait_for_write(expected: str) -> None:
+        for _ in range(100):  # the API server needs a moment until it applies a changed webhook
+            outcome = "stored"
+            try:
+                cluster.store(STARTED)
+            except ApiError as error:
+                outcome = str(error)
+            if outcome.endswith(expected):
+                return
+            time.sleep(0.2)
+        pytest.fail(outcome)
+
+    page = pytestconfig.rootpath / "recipes/docs/runbook/the-update-went-wrong.md"
+    [exemption] = re.findall("`(matchConditions: .*?)`", page.read_text())
+    configurations = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
+    webhook = {
+        "name": "down.example.com",
+        "clientConfig": {"url": "https://127.0.0.1:1"},
+        "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "resources": ["configmaps"], "operations": ["UPDATE"]}],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }
+    cluster.admin.call("POST", configurations, {"metadata": {"name": "down"}, "webhooks": [webhook]})
+    try:
+        wait_for_write(page.name)
+        patch = {"webhooks": [webhook | yaml.safe_load(exemption)]}
+        cluster.admin.call("PATCH", f"{configurations}/down", patch, kind=MERGE)
+        wait_for_write("stored")
+    finally:
+        cluster.admin.call("DELETE", f"{configurations}/down")
 
 
 @pytest.fixture

@@ -42,11 +42,13 @@ class ApiError(AgentError):
 
     Attributes:
         status: HTTP status of the response.
+        message: The reason, without the status.
     """
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"the API server returned HTTP {status}: {message}")
         self.status = status
+        self.message = message
 
 
 def is_unavailable(error: Exception) -> bool:

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 
+from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
 from nodebake.protocol.types import Json
@@ -28,6 +30,11 @@ from . import transitions
 log = logging.getLogger(__name__)
 
 _SEQUENCES_PER_GENERATION = 10**10  # more than the seconds since 1970
+_ADMISSION = re.compile("admission webhook|failed calling webhook|AdmissionPolicy")
+_ADMISSION_REMEDY = (
+    "No update or rollback can continue until you exempt Nodebake from that webhook or policy."
+    f" Follow {paths.RUNBOOK}/the-update-went-wrong.md"
+)
 OBJECT_REFERENCE = {
     "apiVersion": "v1",
     "kind": "ConfigMap",
@@ -89,6 +96,8 @@ class RolloutConfigMap:
             else:
                 self.api.call("POST", CONFIG_MAPS, config_map)
         except ApiError as error:
+            if _ADMISSION.search(error.message):
+                raise ApiError(error.status, f"{error.message}. {_ADMISSION_REMEDY}") from error
             if error.status != HTTPStatus.CONFLICT:
                 raise
             log.debug("cannot write the ConfigMap %s: another writer has changed it since the last read", CONFIG_MAP)
