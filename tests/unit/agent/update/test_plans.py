@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
@@ -16,12 +17,13 @@ from nodebake.agent.update.command import main as command
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.facts import REQUESTED, Topic
 from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 from nodebake.protocol.update_round import Target
 from tests.support.coordinator import MACHINES, MANIFEST, STARTED, Cluster, overwrite, reconcile
 from tests.support.follower import VERSIONS
-from tests.support.generations import FIRST, NEWEST, REKEYED, child
+from tests.support.generations import FIRST, NEWEST, REKEYED, child, target_after
 from tests.support.plans import Site
 
 Output = pytest.CaptureFixture[str]
@@ -325,3 +327,9 @@ def test_reapply_ignores_a_declined_generation_that_was_rolled_back_by_hand(site
     site.write(paths.GENERATION, FIRST.to_json())
     site.run(command.reapply)
     assert site.target.build == first
+
+
+def test_a_rollback_names_the_extra_packages_that_it_removes() -> None:
+    withdrawn = json.dumps({Topic.PACKAGES: {"amd64/snmpd": "5.9"}, REQUESTED: {"snmpd": ""}}).encode()
+    lines = plan.describe_target(target_after("2 1"), {paths.FACTS: withdrawn}, {paths.FACTS: b"{}"})
+    assert "removed extra packages: amd64/snmpd (5.9)" in lines

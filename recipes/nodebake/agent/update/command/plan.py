@@ -15,7 +15,15 @@ from ...host.log import abbreviate
 from ...host.system import System
 from ..coordinator.scheduler import MAX_CANARIES, is_drained
 
-_REVERSIBLE = (Topic.SETTINGS, Topic.CONTENTS, Topic.PROGRAMS, Topic.IMAGES, Topic.CHARTS, Topic.PACKAGES)
+_REVERSIBLE = (
+    Topic.SETTINGS,
+    Topic.CONTENTS,
+    Topic.PROGRAMS,
+    Topic.IMAGES,
+    Topic.CHARTS,
+    Topic.EXTRA_PACKAGES,
+    Topic.PACKAGES,
+)
 _Files = Mapping[str, bytes] | None  # a control plane's node files, if the cluster has them
 
 
