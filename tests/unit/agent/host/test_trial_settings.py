@@ -11,6 +11,7 @@ import pytest
 
 from nodebake.agent.host import slots, trial_settings
 from nodebake.agent.host.system import CommandResult, System
+from nodebake.builder.artifacts.operating_system.tree import Definition
 from nodebake.builder.render.overlays import OVERLAYS
 
 GRUB = (OVERLAYS / "os/usr/lib/nodebake/esp/EFI/debian/grub.cfg").read_text()
@@ -77,3 +78,11 @@ def test_a_later_user_of_the_watchdog_does_not_revive_the_trial(tmp_path: Path) 
     slots.commit(system)
     system.path(STATE).write_text("active\n")
     assert not slots.is_on_trial(system)
+
+
+def test_the_way_back_is_shown_before_a_kernel_can_hang() -> None:
+    assert GRUB.index("A reset returns to the old system") < GRUB.index("start_slot $trial")
+
+
+def test_the_image_collects_crash_records_of_a_failed_trial() -> None:
+    assert "systemd-pstore.service" in Definition.read("amd64").enabled
