@@ -252,7 +252,8 @@ def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
         plane.admin.call("PATCH", f"{CONFIG_MAPS}/coredns", {"data": {"Corefile": "edited"}}, kind=MERGE)
         assert "deleted: Deployment.apps kube-system/coredns" in deleted_objects.warnings(System())[0]
         again = INSTALLATION.target.moved_to(INSTALLATION.target.build, 0)
-        assert propose(plane, folder, again).lines == [
+        files = {f"/etc/nodebake/{path.relative_to(folder)}": path.read_bytes() for path in folder.rglob("*.*")}
+        assert removal_plan.create(System(), again, files, None).lines == [
             "OVERWRITES an edit of ConfigMap kube-system/coredns: .data.Corefile",
             "created, because it is missing: Deployment.apps kube-system/coredns",
         ]
