@@ -743,14 +743,17 @@ def test_permissions_of_discarded_runs_failed_runs_and_hooks_are_named_and_remov
         install(helm, "left", grant("deployed", "bob"), grant("failed", "bob"), FAILING_HOOK)
     with pytest.raises(HelmError, match="post-upgrade"):
         install(helm, "left", grant("deployed", "bob"), FAILING_HOOK)
+    for extra in ([grant("manual", "bob")], []):  # no record of leftovers has these runs, as with Nodebake 0.2
+        archive = package(stand.folder / "manual.tgz", grant("deployed", "bob"), *extra, FAILING_HOOK)
+        assert subprocess.run(helm_as(stand, ADMINISTRATOR, "left", "upgrade", "app", str(archive))).returncode
     ledger.put(stand.control_plane, ledger.Ledger(releases={"left/app": ledger.Outcome()}))
     folder = artifact(stand)
     plan = plan_for(stand, folder)
-    assert {name.split()[-1] for name in plan.announced} == {"left/app", "discarded", "failed", "hook"}
+    assert {name.split()[-1] for name in plan.announced} == {"left/app", "discarded", "failed", "hook", "manual"}
     with controller(stand, folder):
         eventually(lambda: not update_waits_for(stand), "the objects are applied")
         carry_out(stand, plan)
-    for name in ("discarded", "deployed", "failed", "hook"):
+    for name in ("discarded", "deployed", "failed", "hook", "manual"):
         assert not users_of(stand, f"{ROLE_BINDINGS}/{name}"), name
     assert is_intact(stand, claim_path("left"))
 
