@@ -12,6 +12,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from nodebake.protocol import paths, versions
+from nodebake.protocol.generation import Generation
 from nodebake.protocol.target import REAPPLY, Build, ClusterTarget, Position
 from nodebake.protocol.update_round import SlotTarget, UpdateRound
 
@@ -210,7 +211,12 @@ def _from_disk(local: LocalState, target: ClusterTarget) -> Step | None:
 def without_a_turn(target: ClusterTarget | None, finished: UpdateRound) -> ClusterTarget:
     """Return the target for a machine that catches up with a finished round, which a rollback may have withdrawn."""
     plain = ClusterTarget.first(Build(finished.generation))
-    if target is None or target.last_finished is None or target.build.generation.digest == finished.generation.digest:
+    number = finished.generation.number
+    if target is None or target.last_finished is None or not target.sequence or number > target.confirmed.number:
         return plain
-    is_withdrawn = target.last_finished.number < finished.generation.number <= target.confirmed.number
-    return replace(plain, build=target.last_finished) if is_withdrawn else plain
+    builds = [build for build in (target.build, target.previous) if build]
+    if any(build.generation.digest == finished.generation.digest or build.number == number for build in builds):
+        return plain
+    # Later targets without a bundle hide whether the round was withdrawn. The machine then keeps its own software.
+    earlier = (build for build in (target.last_finished, target.previous) if build and build.number < number)
+    return replace(plain, build=next(earlier, Build(Generation(0))))

@@ -36,7 +36,7 @@ class Installation(NamedTuple):
     """A step that a machine takes without a turn.
 
     Attributes:
-        generation: The generation whose software the machine gets.
+        generation: The generation whose software the machine gets, or else whose credentials.
         local: The machine, as it is once a running installation has finished.
     """
 
@@ -73,7 +73,8 @@ def plan(system: System, machine: Machine, offer: Offer, offers: Sequence[Offer]
         local = replace(local, os_version="")
     bundles = Bundles(offer.manifest, software.manifest if software else None)
     step = convergence.decide(local, target, bundles, may_go_back=False).step
-    return Installation(target.build.generation, local, step, bundles) if step else None
+    generation = target.build.generation if software else offer.manifest.generation
+    return Installation(generation, local, step, bundles) if step else None
 
 
 def is_changing(system: System) -> bool:
