@@ -153,8 +153,10 @@ def _lacks_files(cluster: Cluster, machine: Machine) -> bool:
 
 
 def _is_irreversible(cluster: Cluster, build: Edition) -> bool:
-    """Return whether a later minor version has stored data, or a key rotation has begun that its bundle cannot end."""
+    """Return whether a later minor version has stored data, or only a later bundle has a network that works."""
     disks = [plane.disk for plane in cluster.planes]
+    if any(disk.credentials.change == "broken network" for disk in disks):  # applied by hand; no network goes back
+        return True
     newest = cluster.ledger.newest
     if newest.change == "broken network" and newest.manifest.keys != cluster.etcd.finished.manifest.keys:
         return True
