@@ -97,6 +97,7 @@ class Machine:
             last=disk.last,
             kept=[edition.as_software for edition in (disk.way_back, disk.previous) if edition],
             highest_generation=disk.highest.number,
+            has_reverted=disk.credentials.number < disk.highest.number,
             held_under=disk.held_under,
             is_emulating=disk.is_emulating,
             has_kubelet=self.has_kubelet,

@@ -61,6 +61,7 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(872335476255, id="new control planes after a minor upgrade by hand"),
         pytest.param(732743501700, id="a target without a bundle follows a withdrawn update"),
         pytest.param(534240161192, id="a broken network by hand needs the next bundle"),
+        pytest.param(19128562795, id="a revocation fails, and its bundle is lost"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:

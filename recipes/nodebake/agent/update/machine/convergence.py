@@ -45,6 +45,7 @@ class LocalState:
         last: The last activation.
         kept: The earlier software that is still on the disk.
         highest_generation: Number of the highest generation that the machine has had, or 0 for a fork.
+        has_reverted: Whether that generation has failed, so that the machine is back at earlier credentials.
         held_under: ClusterTarget.sequence when an operator last changed the machine by hand, or None.
         is_emulating: Whether the machine emulates the previous Kubernetes version.
         has_kubelet: Whether a kubelet has joined the cluster.
@@ -58,6 +59,7 @@ class LocalState:
     last: Activation
     kept: Sequence[Software] = ()
     highest_generation: int = 0
+    has_reverted: bool = False
     held_under: int | None = None
     is_emulating: bool = False
     has_kubelet: bool = False
@@ -143,8 +145,8 @@ def decide(local: LocalState, target: ClusterTarget, bundles: Bundles, *, may_go
         reason = f"it lacks the credentials, accounts and network of generation {target.confirmed.number}"
         step = Step(local.software, credentials, is_optional=target.is_rollback)
         decision = Decision(Verdict.INSTALL, Position.BEHIND, reason, step)
-    is_unchecked = bundles.credentials is None and local.highest_generation < target.confirmed.number
-    if is_unchecked and decision.position == Position.AT_TARGET:
+    may_be_older = local.has_reverted or local.highest_generation < target.confirmed.number
+    if may_be_older and bundles.credentials is None and decision.position == Position.AT_TARGET:
         reason = f"it may lack the credentials of generation {target.confirmed.number} until the next update bundle"
         return Decision(Verdict.RUN, Position.UNKNOWN, reason)
     if decision.step and local.held_under is not None and local.held_under >= target.sequence:

@@ -23,6 +23,7 @@ def read(system: System, machine: Machine, manifest: UpdateRound | None = None) 
     highest = generations.highest(system)
     if highest and manifest and relation(highest.lineage, manifest.lineage) == Relation.FORK:
         highest = None
+    installed = generations.of_node_files(system)
     return LocalState(
         name=machine.node,
         role=machine.role,
@@ -31,6 +32,7 @@ def read(system: System, machine: Machine, manifest: UpdateRound | None = None) 
         last=activation.load(system),
         kept=tuple(_kept(system)),
         highest_generation=highest.generation.number if highest else 0,
+        has_reverted=bool(highest and installed and installed.generation.number < highest.generation.number),
         held_under=generations.held_under(system),
         is_emulating=bool(version_check.emulated_version(system)),
         has_kubelet=system.path(paths.KUBELET_CERTIFICATE).exists(),
