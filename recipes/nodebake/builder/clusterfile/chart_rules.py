@@ -53,8 +53,9 @@ def _source(entry: ChartEntry, loc: Loc) -> Iterator[Finding]:
 
 
 def _is_oci_repository(chart: str) -> bool:
+    host, _, path = chart.removeprefix(OCI_SCHEME).partition("/")
     try:
-        fields.image_reference(f"{chart.removeprefix(OCI_SCHEME)}:1")
+        fields.image_name(f"{host.lower()}/{path}:1")
     except fields.Malformed:
         return False
-    return True
+    return "." in host or ":" in host  # Helm has no default registry

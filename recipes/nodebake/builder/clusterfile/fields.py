@@ -17,6 +17,7 @@ from nodebake.builder.model import kubernetes
 from nodebake.builder.model.cluster import ROLE_LABEL, AddressRange, Endpoint
 from nodebake.builder.model.files import USERS
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
+from nodebake.protocol import image_names
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
 
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
@@ -513,19 +514,18 @@ def registry_user(text: str) -> str:
 
 
 def image_reference(text: str) -> str:
-    """Parse registry/repository with a tag, a digest or both. The lock file pins the digest of a tag."""
+    """Check a reference as pods write it. It needs a tag or digest, or a mistyped path would be a Docker Hub image."""
     if not re.fullmatch(f"[^@]*({_DIGEST}|:[^/@]+)", text):
-        remedy = "Write the path of an archive, or a reference: registry/name:tag or registry/name@sha256:..."
+        remedy = "Write the path of an archive, or a reference: NAME:TAG or NAME@sha256:..."
         raise Malformed(f"{_quote(text)} is neither an existing archive nor a reference with a tag or digest", remedy)
-    if not re.match("[^/@]*[.:][^/@]*/", text):
-        raise Malformed(f"{_quote(text)} has no registry", f"Write docker.io/library/{text}, for example.")
-    return image_name(text)
+    image_name(str(image_names.parse(text)))
+    return text
 
 
 def image_name(text: str) -> str:
     """Parse registry/repository with a tag, a digest or both, which is how containerd names an image."""
     name = re.fullmatch(_IMAGE_NAME, text)
-    if not name:
+    if not name or not image_names.is_valid(image_names.containerd_name(text)):
         raise Malformed(f"{_quote(text)} is not a valid image name", "Use a value like registry.example/team/app:1.0.")
     registry_host(name[1])
     return text

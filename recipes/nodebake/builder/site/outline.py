@@ -147,9 +147,9 @@ def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
         if image.startswith("/"):  # an archive
             yield f"{ARCHIVE}{Path(image).name}{pools}", sha256_of(Path(image))[:12]
         elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):
-            yield f"image {image}{pools}", str(locked).removeprefix("sha256:")[:12]
+            yield f"image {parse(image)}{pools}", str(locked).removeprefix("sha256:")[:12]
         else:
-            yield f"image {image}{pools}", "not locked"
+            yield f"image {parse(image)}{pools}", "not locked"
             yield f"{UNBUILT}digest of {image}", ""
 
 

@@ -79,7 +79,7 @@ def obtain(
     named = {image: chart for chart in cluster.helm_charts for image in of_charts.get(chart.title, ())}
     missing = {image: chart for image, chart in named.items() if not image.exemption and image.name not in by_name}
     images += _images_of_charts(missing, arch, build_host)
-    return list({image.reference: image for image in images}.values())
+    return list({(image.reference, image.pools): image for image in images}.values())
 
 
 # -- Nodebake's own images ---------------------------------------------------------------------------------------------

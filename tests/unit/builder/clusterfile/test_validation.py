@@ -328,7 +328,8 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     "a device": ("extraObjects: [/dev/null]", 8, 16, "not a regular file", "path of a readable file"),
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
     "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "sha256"),
-    "image without a registry": (f"images: [nginx@{DIGEST}]", 8, 10, "has no registry", "docker.io/library/nginx"),
+    "image with a capital": ("images: [Team/app:1]", 8, 10, "not a valid image name", "team/app"),
+    "image that containerd refuses": ("images: [r.x/a..b:1]", 8, 10, "not a valid image name", "team/app"),
     "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),
     "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a tag", "sha256"),
     "pool beyond its subnet": (

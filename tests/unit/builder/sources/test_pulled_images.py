@@ -1,0 +1,66 @@
+"""Follow references from the cluster file to the build's images. A directory mirrors the registries."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.files import Image
+from nodebake.builder.site.context import Build
+from nodebake.builder.sources import images, records
+from nodebake.builder.tasks.steps import sources
+from nodebake.builder.util.errors import BakeError
+from tests.support.artifacts import Parts
+from tests.support.build_host import FILE, Host
+from tests.support.charts import publish_image
+
+APP = "docker.io/team/app:1"
+POOLS = """\
+pools:
+  - {name: gpu, role: worker, count: 1, firstAddress: 192.168.10.20}
+  - {name: edge, role: worker, count: 1, firstAddress: 192.168.10.30, arch: arm64}
+"""
+
+
+@pytest.fixture(autouse=True)
+def without_own_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pause = Parts(tmp_path / "parts").images[0]
+    monkeypatch.setattr(images, "_pause", lambda *_: pause)
+    monkeypatch.setattr(images, "_with_shell", lambda *_: pause)
+
+
+def site(folder: Path, keys: str) -> Build:
+    host = Host(folder)
+    build = host.create_build(host.file("ha.yaml", f"{FILE}{keys}\n{POOLS}"))
+    return replace(build, host=replace(build.host, mirror=str(folder)))
+
+
+def obtain(build: Build, arch: Arch) -> list[Image]:
+    """Run the build step, and return the operator's images."""
+    records.write(build.paths.record("binaries", arch), [], build.record_digests)
+    sources.Images(build).run(arch)
+    return records.read_images(build.record("images", arch))[1:]
+
+
+@pytest.mark.parametrize(
+    ("written", "name"), [("team/app:1", APP), ("index.docker.io/team/app:1", APP), ("a:1", "docker.io/library/a:1")]
+)
+def test_a_name_is_completed_as_containerd_does(tmp_path: Path, written: str, name: str) -> None:
+    digest = publish_image(tmp_path, name)
+    build = site(tmp_path, f"images: [{written}]")
+    assert [image.reference for image in obtain(build, "amd64")] == [name]
+    assert build.host.choices.section("tags") == {name: digest}
+
+
+def test_another_spelling_with_pools_takes_the_image_from_no_node(tmp_path: Path) -> None:
+    publish_image(tmp_path, APP)
+    build = site(tmp_path, f"images: [{APP}, {{image: team/app:1, pools: [gpu]}}]")
+    assert [image.pools for image in obtain(build, "amd64")] == [(), ("gpu",)]
+
+
+def test_a_chart_has_no_default_registry(tmp_path: Path) -> None:
+    with pytest.raises(BakeError, match="cannot get a chart from"):
+        site(tmp_path, "helmCharts: [{name: a, chart: 'oci://team/app', version: 1.0.0}]")
