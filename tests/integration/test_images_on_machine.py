@@ -27,6 +27,7 @@ from nodebake.builder.model.cluster import Registry
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.render import overlays, registries
 from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.images import _operators_reference
 from nodebake.builder.sources.oci.archive import compress_layers
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
@@ -37,9 +38,11 @@ from tests.support import content as service
 from tests.support import samples
 from tests.support.artifacts import Parts
 from tests.support.certificates import private_ca
+from tests.support.charts import publish_index
 from tests.support.layout import Layout, on_loopback
 from tests.support.needs import require
 from tests.support.servers import serving, status
+from tests.support.sources import new_run
 
 UNITS = overlays.OVERLAYS / "kubelet/etc/systemd/system"
 PINNED = "io.cri-containerd.pinned"
@@ -503,18 +506,44 @@ def test_containerd_unpins_images_of_an_earlier_payload(real: Machine, parts: Pa
     assert real.run() == (0, "")
 
 
-def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, containerd: Layout, parts: Parts) -> None:
-    """The kubelet pulls at each start of a pod with imagePullPolicy: Always, and after `helm rollback`."""
-    saved = image(parts.folder, "saved", ["docker.io/library/app:1.0"], docker=True, content="saved" * 50_000)
-    layout = image(parts.folder, "layout", ["registry.example/layout:1"], content="layout" * 50_000)
+@pytest.fixture(scope="module")
+def plane(containerd: Layout) -> Layout:
+    """A control plane from which containerd may pull."""
     cluster = containerd.cluster
     plane = Layout(containerd.root.with_name("plane"), cluster, cluster.control_planes[0])
-    for served in ([layout], [saved], [saved]):  # the last update changes no image
-        service.switch_to(plane.root, service.add_generation(plane.root, [], {"amd64": served}))
     hosts = registries.default_hosts(cluster, containerd.node)
     write_atomic(containerd.path(hosts.path), containerd.moved((hosts.data or b"").decode()))
     client_file = service.certificate(plane, f"system:node:{containerd.node.name}")
     write_atomic(containerd.path(paths.KUBELET_CERTIFICATE), client_file.read_bytes())
+    return plane
+
+
+def test_containerd_pulls_by_tag_and_locked_digest_across_an_update(real: Machine, plane: Layout, parts: Parts) -> None:
+    """Nodebake 0.2 served the tag without upstream's index, and does so again after a rollback."""
+    digest = publish_index(parts.folder, "registry.example/app:1", "s390x", "amd64/v3", "amd64", "386", "unknown")
+    pulled = _operators_reference("registry.example/app:1", "amd64", new_run(parts.folder, mirror=str(parts.folder)))
+    assert pulled
+    parts.images.append(pulled)
+    real.bring(parts)
+    assert real.run()[0] == 0
+    previous = replace(pulled, digest="")
+    with service.serving(plane), soon() as wait:
+        for served in (previous, pulled, previous):
+            service.switch_to(plane.root, service.add_generation(plane.root, [], {"amd64": [served]}))
+            image_id = ask(real, "crictl", "pull", "registry.example/app:1")
+            assert (digest in ask(real, "ctr", "images", "ls", f"name=={pulled.reference}")) == (served is pulled)
+            if served is pulled:
+                assert ask(real, "crictl", "pull", f"registry.example/app@{digest}") == image_id
+            assert real.run()[0] == 0
+            wait(lambda: cri(real).get(pulled.reference) is True)
+
+
+def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, plane: Layout, parts: Parts) -> None:
+    """The kubelet pulls at each start of a pod with imagePullPolicy: Always, and after `helm rollback`."""
+    saved = image(parts.folder, "saved", ["docker.io/library/app:1.0"], docker=True, content="saved" * 50_000)
+    layout = image(parts.folder, "layout", ["registry.example/layout:1"], content="layout" * 50_000)
+    for served in ([layout], [saved], [saved]):  # the last update changes no image
+        service.switch_to(plane.root, service.add_generation(plane.root, [], {"amd64": served}))
     parts.images.append(saved)  # the node has one image already, and lacks the other
     real.bring(parts)
     assert real.run()[0] == 0

@@ -16,7 +16,7 @@ from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
 from tests.conftest import Project
 from tests.support import upstream
-from tests.support.image_archives import MANIFEST, tar_of
+from tests.support.image_archives import INDEX, MANIFEST, tar_of
 
 
 def package(target: Path, *templates: str, version: str = "1.0.0") -> Path:
@@ -57,6 +57,24 @@ def publish_image(mirror: Path, reference: str, content: bytes = b"layer") -> st
     digest = upload(repository / "manifests", manifest, MANIFEST)["digest"]
     (repository / "manifests" / name.tag).write_bytes(manifest)
     return str(digest)
+
+
+def publish_index(mirror: Path, reference: str, *platforms: str) -> str:
+    """Point a tag to an index with an image for each platform, such as "amd64/v3". Return the index's digest."""
+    name = parse(reference)
+    repository = mirror / server_of(name.registry) / "v2" / name.repository
+    entries = []
+    for text in platforms:
+        platform = dict(zip(("os", "architecture", "variant"), ("linux", *text.split("/")), strict=False))
+        content = tar_of(mirror / "layer.tar", {"platform": text.encode()}).read_bytes()
+        layer = upload(repository / "blobs", content, "application/vnd.oci.image.layer.v1.tar")
+        settings = json.dumps({**platform, "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}})
+        config = upload(repository / "blobs", settings.encode(), "application/vnd.oci.image.config.v1+json")
+        manifest = json.dumps({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]})
+        entries.append({**upload(repository / "manifests", manifest.encode(), MANIFEST), "platform": platform})
+    index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}).encode()
+    (repository / "manifests" / name.tag).write_bytes(index)
+    return str(upload(repository / "manifests", index, INDEX)["digest"])
 
 
 def publish_helm(project: Project, mirror: Path) -> None:

@@ -10,7 +10,7 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
-from nodebake.builder.sources.oci.archive import images_in
+from nodebake.builder.sources.oci.archive import images_in, upstream_manifest
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
@@ -41,24 +41,30 @@ def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]])
         for archived in builder.add_image(image)
     }
     by_name: dict[str, dict[Arch, ArchivedImage]] = defaultdict(dict)
-    pools: dict[str, list[Sequence[str]]] = defaultdict(list)
+    sources: dict[str, list[Image]] = defaultdict(list)
     for arch, listed in sorted(served.items()):
         for image in listed:
             for archived in builder.add_image(image):
                 by_name[archived.name][arch] = archived
-                pools[archived.name].append(image.pools)
+                sources[archived.name].append(image)
+            if image.digest:
+                builder.add_document(upstream_manifest(image), image.pools)
     names = {}
     for name, variants in by_name.items():
+        digest, *others = {image.digest for image in sources[name]}
+        if digest and not others:  # the lock file and signatures name upstream's digest
+            names[name] = digest.removeprefix("sha256:")
+            continue
         manifest = _manifest_for_all(variants, len(served))
-        for allowed in pools[name]:
-            names[name] = builder.add_document(manifest, allowed)
+        for image in sources[name]:
+            names[name] = builder.add_document(manifest, image.pools)
     catalog = Catalog(sorted(served), names, pinned, builder.blobs)
     parts = [builder.parts[digest] for digest in sorted(builder.parts)]
     return [File(f"{CURRENT}/{image_catalog.FILE}", data=catalog.encode())], parts
 
 
 def _manifest_for_all(variants: Mapping[Arch, ArchivedImage], architectures: int) -> bytes:
-    """Return the manifest or index that a name stands for.
+    """Return the manifest or index for a name from an archive, or for one of Nodebake's own images.
 
     containerd accepts a plain manifest for any architecture. So a cluster with several architectures needs an index,
     or a node would replace its working image by one that it cannot run.

@@ -30,9 +30,10 @@ _VERSION = re.compile(r"v?\d+\.\d|latest$")
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 
 
-def check(cluster: Cluster, images: Iterable[Image], ignored: tuple[str, ...] = ()) -> list[BakeWarning]:
+def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = ()) -> list[BakeWarning]:
     """Return a warning for each guess in extraObjects that the images lack. Raise BakeErrors for required images."""
     provided = {name for image in images for name in containerd_names(image.reference)}
+    provided |= {str(parse(image.reference)._replace(tag="", digest=image.digest)) for image in images if image.digest}
     remedy = "Add it to images, or to ignoreImages of this entry of extraObjects"
     errors: dict[str, BakeError] = {}
     warnings: dict[str, BakeWarning] = {}

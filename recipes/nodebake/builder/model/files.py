@@ -87,6 +87,7 @@ class Image:
         archive: The image archive in the cache.
         pools: If not empty, no node has the image in advance, and only the nodes of these pools may pull it.
         compressed: Copies with gzip of the archive's uncompressed layers, each named after the layer's SHA-256 (hex).
+        digest: For a pulled workload image, "sha256:<hex>" of upstream's index or manifest. The archive has that blob.
     """
 
     name: str
@@ -94,6 +95,7 @@ class Image:
     archive: Fetched
     pools: tuple[str, ...] = ()
     compressed: tuple[Fetched, ...] = ()
+    digest: str = ""
 
 
 class NamedImage(NamedTuple):

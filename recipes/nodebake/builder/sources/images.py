@@ -205,7 +205,7 @@ def _operators_reference(reference: str, arch: Arch, build_host: BuildHost) -> I
     if not name.digest:
         entry.replace(digest)
     origin = Origin(str(name._replace(digest="")), digest, "operator")
-    return pack_image(reference, str(name), parts, build_host, origin)
+    return replace(pack_image(reference, str(name), parts, build_host, origin), digest=digest)
 
 
 def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Image]:

@@ -69,8 +69,10 @@ def read_images(path: Path) -> list[Image]:
 
 
 def _image(entry: dict[str, Any]) -> Image:
+    archive = _fetched(entry["archive"])
     compressed = tuple(map(_fetched, entry["compressed"]))
-    return Image(entry["name"], entry["reference"], _fetched(entry["archive"]), tuple(entry["pools"]), compressed)
+    digest = entry.get("digest", "")  # records of 0.2 have none
+    return Image(entry["name"], entry["reference"], archive, tuple(entry["pools"]), compressed, digest)
 
 
 def _key(path: Path) -> str:

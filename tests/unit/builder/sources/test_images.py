@@ -40,7 +40,8 @@ from tests.support import artifacts, samples
 from tests.support.image_archives import MANIFEST, docker, oci, tar_of
 
 NAME = "io.containerd.image.name"
-DIGEST = f"sha256:{'a' * 64}"
+INDEX = b'{"manifests": []}'
+DIGEST = f"sha256:{hashlib.sha256(INDEX).hexdigest()}"
 
 
 @dataclass
@@ -109,7 +110,8 @@ class Sources:
         layer = blob("application/vnd.oci.image.layer.v1.tar+gzip", gzip.compress(digest.encode(), mtime=0))
         config = blob("config", b'{"architecture":"amd64"}')
         manifest = {"config": {"digest": config.digest}, "layers": [{"digest": layer.digest}] * 2}
-        return ImageParts(blob(MANIFEST, json.dumps(manifest).encode()), config, (layer, layer))
+        top = blob(MANIFEST, json.dumps(manifest).encode())
+        return ImageParts(top, config, (layer, layer), (blob("index", INDEX),) if digest == DIGEST else ())
 
 
 @pytest.fixture

@@ -7,15 +7,18 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.artifacts import served_images
+from nodebake.builder.checks import named_images
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Image
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import images, records
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import image_catalog
 from tests.support.artifacts import Parts
 from tests.support.build_host import FILE, Host
-from tests.support.charts import publish_image
+from tests.support.charts import job, publish_image, publish_index
 
 APP = "docker.io/team/app:1"
 POOLS = """\
@@ -64,3 +67,22 @@ def test_another_spelling_with_pools_takes_the_image_from_no_node(tmp_path: Path
 def test_a_chart_has_no_default_registry(tmp_path: Path) -> None:
     with pytest.raises(BakeError, match="cannot get a chart from"):
         site(tmp_path, "helmCharts: [{name: a, chart: 'oci://team/app', version: 1.0.0}]")
+
+
+def served(build: Build) -> image_catalog.Catalog:
+    [file], _ = served_images.for_payload([], {arch: obtain(build, arch) for arch in build.cluster.node_architectures})
+    return image_catalog.parse(file.data or b"")
+
+
+def test_a_tag_is_served_with_its_locked_digest_to_its_pools(tmp_path: Path) -> None:
+    digest = publish_index(tmp_path, APP, "s390x", "amd64", "arm64/v8")
+    catalog = served(site(tmp_path, f"images: [{{image: {APP}, pools: [gpu]}}]"))
+    assert f"sha256:{catalog.names[APP]}" == digest
+    assert catalog.blobs[catalog.names[APP]].pools == ["gpu"]
+
+
+@pytest.mark.slow
+def test_an_object_may_name_the_locked_digest(tmp_path: Path) -> None:
+    (tmp_path / "job.yaml").write_text(job("j", f"{APP}@{publish_index(tmp_path, APP, 'amd64')}"))
+    build = site(tmp_path, f"images: [{APP}]\nextraObjects: [job.yaml]")
+    assert named_images.check(build.cluster, obtain(build, "amd64")) == []

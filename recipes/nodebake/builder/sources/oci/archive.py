@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, cast
 
 from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import Arch
@@ -174,6 +174,12 @@ def write_tar(members: Sequence[Member], out: IO[bytes]) -> None:
 
 def _blob_path(digest: str) -> str:
     return f"blobs/{digest.replace(':', '/')}"
+
+
+def upstream_manifest(image: Image) -> bytes:
+    """Return the index or manifest that Image.digest names."""
+    with tarfile.open(image.archive.path) as tar:
+        return cast(IO[bytes], tar.extractfile(_blob_path(image.digest))).read()
 
 
 @cache

@@ -159,6 +159,8 @@ def _for_arch(index: dict[str, Any], arch: Arch, reference: str) -> str:
         BakeError: If the index has none.
     """
     platforms = [(entry.get("platform", {}), entry["digest"]) for entry in index["manifests"]]
+    # Nodes choose from the same index, and containerd takes the baseline variant even if amd64/v3 comes first.
+    platforms.sort(key=lambda entry: entry[0].get("variant", "") not in ("", "v1", "v8"))
     for platform, digest in platforms:
         if (platform.get("os"), platform.get("architecture")) == ("linux", arch):
             return str(digest)
