@@ -87,7 +87,7 @@ def access(company: Company, *, login: bool = True) -> list[dict[str, str]]:
 def pull(build: Build) -> tuple[str, str]:
     """Return the SHA-256 of the image's archive, and the lock file."""
     image = images._operators_reference(IMAGE, "amd64", build.host)
-    assert image.reference == IMAGE
+    assert image and image.reference == IMAGE
     return image.archive.sha256, build.host.choices.path.read_text()
 
 

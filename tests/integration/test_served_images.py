@@ -40,7 +40,8 @@ GPU_NODE = "system:node:gpu-1"
 def bake(plane: Layout, archive: Path, arch: str = "amd64") -> list[Image]:
     folder = plane.root.parent
     host = BuildHost(build=folder / "build", progress=Lines(), choices=StateFile(folder / "choices.json"))
-    return baked._operators_archive(archive, "arm64" if arch == "arm64" else "amd64", plane.cluster, host)
+    listed = baked._operators_archive(archive, "arm64" if arch == "arm64" else "amd64", plane.cluster, host)
+    return [image for image in listed.values() if image]
 
 
 @pytest.fixture(scope="module")

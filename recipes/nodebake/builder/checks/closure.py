@@ -241,7 +241,8 @@ def _invalid_archive(image: Image, arch: Arch) -> Iterator[Requirement]:
     """Yield an error if the archive of an image is invalid or for another architecture."""
     try:
         for archived in images_in(image.archive.path, image.archive.sha256):
-            check_architectures(archived.name, archived.platforms, [arch])
+            if archived.name in containerd_names(image.reference):
+                check_architectures(archived.name, archived.platforms, [arch])
     except InvalidArchive as error:
         problem = f"cannot use this image archive: {error}"
         yield Requirement(problem, f"image {image.name}", remedy="create or download the archive again")

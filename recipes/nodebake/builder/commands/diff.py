@@ -16,7 +16,7 @@ from nodebake.builder.site import last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.facts import declared
 from nodebake.builder.site.last_build import LastBuild
-from nodebake.builder.site.outline import ARCHIVE, OBJECT, RELEASE, SYSTEM, UNBUILT, Listing, listing_of, outline
+from nodebake.builder.site.outline import IMAGE, OBJECT, RELEASE, SYSTEM, UNBUILT, Listing, listing_of, outline
 from nodebake.builder.tasks.nodefiles import chart_packages
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
@@ -159,15 +159,15 @@ def _change(old: Machine | None, new: Machine | None, *, is_mixed: bool) -> _Cha
     ingredients = [name for name in modified if name in new.software and not name.startswith("/")]
     role = json.loads(after[paths.NODE_JSON].text)["role"]
     # A worker gets only the images for its own architecture.
-    archives = [name for name in names if is_mixed and role == "worker" and name.startswith(ARCHIVE)]
-    unknown += [f"this architecture's part of the {name}" for name in archives]
+    images = [name for name in names if is_mixed and role == "worker" and name.startswith(IMAGE)]
+    unknown += [f"this architecture's part of the {name}" for name in images]
     software = [name for name in names if name in old.software or name in new.software]
-    new_payload = any(not name.startswith(SYSTEM) and name not in archives for name in software)
+    new_payload = any(not name.startswith(SYSTEM) and name not in images for name in software)
     reboot = SYSTEM in after and any(name.startswith((SYSTEM, paths.KERNEL_ARGS)) for name in (*names, *unknown))
     has_pods = role in ("control-plane", "worker")
     impact = restarts.impact(_on_disk(before), _on_disk(after))
     return _Change(
-        "changed" if names != archives else "unknown",
+        "changed" if names != images else "unknown",
         added=tuple(name for name in names if name not in before),
         removed=tuple(name for name in names if name not in after),
         modified=tuple(modified),

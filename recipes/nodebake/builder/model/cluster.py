@@ -439,6 +439,10 @@ class Cluster:
         """The architectures of the machines that run pods, sorted."""
         return tuple(sorted({node.arch for node in self.kubelets}))
 
+    def architectures_of(self, pools: tuple[str, ...]) -> tuple[Arch, ...]:
+        """Return the sorted architectures of the nodes in these pools. Without such nodes, return those of all."""
+        return tuple(sorted({node.arch for node in self.kubelets if node.pool in pools})) or self.node_architectures
+
     def node(self, name: str) -> Node:
         """Return the node with this name.
 

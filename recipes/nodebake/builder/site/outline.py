@@ -38,7 +38,7 @@ OBJECT = "object "  # in a Listing, precedes the title of a Kubernetes object
 RELEASE = f"{OBJECT}Helm release "  # precedes NAMESPACE/NAME
 UNBUILT = "? "  # precedes the name of a part that only a build reveals
 SYSTEM = "operating system"  # begins the names of that image's parts
-ARCHIVE = "image archive "  # precedes the name of the file
+IMAGE = "image "  # precedes an entry of `images`
 _OBJECT_FILES = ("/etc/nodebake/objects/00-rights.yaml", "/etc/nodebake/objects/10-cluster.yaml")
 
 
@@ -145,11 +145,11 @@ def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
             continue
         pools = "".join(f" for {pool}" for pool in limited.get(image, ()))
         if image.startswith("/"):  # an archive
-            yield f"{ARCHIVE}{Path(image).name}{pools}", sha256_of(Path(image))[:12]
+            yield f"{IMAGE}archive {Path(image).name}{pools}", sha256_of(Path(image))[:12]
         elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):
-            yield f"image {parse(image)}{pools}", str(locked).removeprefix("sha256:")[:12]
+            yield f"{IMAGE}{parse(image)}{pools}", str(locked).removeprefix("sha256:")[:12]
         else:
-            yield f"image {parse(image)}{pools}", "not locked"
+            yield f"{IMAGE}{parse(image)}{pools}", "not locked"
             yield f"{UNBUILT}digest of {image}", ""
 
 

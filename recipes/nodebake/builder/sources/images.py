@@ -26,7 +26,7 @@ from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
-from nodebake.protocol.image_names import containerd_names, parse
+from nodebake.protocol.image_names import containerd_name, containerd_names, parse
 from nodebake.protocol.untrusted import InvalidArchive
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
@@ -42,6 +42,8 @@ def obtain(
     of_charts: Mapping[str, Sequence[NamedImage]] = MappingProxyType({}),
 ) -> list[Image]:
     """Return all images for one architecture: Nodebake's own, then the images of the cluster file in their order.
+
+    An image that only the nodes of another architecture can run is left out.
 
     Args:
         cluster: The cluster whose file lists the operator's images.
@@ -60,12 +62,20 @@ def obtain(
     ]
     for addon in addons.enabled(cluster):
         images += [_with_shell(name, arch, build_host, cluster) for name in addon.shell_images]
+    expected: set[str] = set()  # names that pods on this architecture may use
+    provided: set[str] = set()  # names that are not pulled for charts
     for source in cluster.images:
+        pools = dict(cluster.image_pools).get(source, ())
         if Path(source).is_absolute():
             listed = _operators_archive(Path(source), arch, cluster, build_host)
+            # A chart's pinned image still comes from its registry for the architectures that the archive lacks.
+            provided.update(name for name in listed if "@" not in name and not build_host.choices.get(TAGS, name))
         else:
-            listed = [_listed_reference(source, arch, cluster, build_host)]
-        images += [replace(image, pools=dict(cluster.image_pools).get(source, ())) for image in listed]
+            listed = {source: _listed_reference(source, arch, cluster, build_host)}
+            provided.update(containerd_names(source))
+        images += [replace(image, pools=pools) for image in listed.values() if image]
+        if arch in cluster.architectures_of(pools):
+            expected.update(map(containerd_name, listed))
     by_name: dict[str, Image] = {}
     for image in images:
         for name in containerd_names(image.reference):
@@ -76,9 +86,15 @@ def obtain(
                     where=cluster.file,
                     remedy="remove one of them from `images:`, or rename it",
                 )
+    provided.update(by_name)
     named = {image: chart for chart in cluster.helm_charts for image in of_charts.get(chart.title, ())}
-    missing = {image: chart for image, chart in named.items() if not image.exemption and image.name not in by_name}
-    images += _images_of_charts(missing, arch, build_host)
+    missing = {image: chart for image, chart in named.items() if not image.exemption and image.name not in provided}
+    images += _images_of_charts(missing, arch, build_host, cluster.node_architectures)
+    if arch in cluster.node_architectures:
+        expected.update(image.name for image in missing if not image.is_guess)
+    for name in sorted(expected.difference(*(containerd_names(image.reference) for image in images))):
+        text = f"the {arch} nodes cannot run {name}. Keep its pods off them with a nodeSelector for kubernetes.io/arch"
+        build_host.progress.warn(BakeWarning(f"image-architecture:{name}", text))
     return list({(image.reference, image.pools): image for image in images}.values())
 
 
@@ -151,13 +167,16 @@ def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) 
 # -- images from the cluster file --------------------------------------------------------------------------------------
 
 
-def _images_of_charts(charts: Mapping[NamedImage, HelmChart], arch: Arch, build_host: BuildHost) -> list[Image]:
+def _images_of_charts(
+    charts: Mapping[NamedImage, HelmChart], arch: Arch, build_host: BuildHost, usable: Sequence[Arch] = ()
+) -> list[Image]:
     """Pull images. Try all of them before failing, so that the operator learns at once what is missing."""
     images = []
     errors = []
     for (name, place, is_guess, _), chart in charts.items():
         try:
-            images.append(_operators_reference(name, arch, build_host))
+            if image := _operators_reference(name, arch, build_host, () if is_guess else usable):
+                images.append(image)
             if is_guess and (digest := parse(name).digest):
                 LockEntry(build_host, TAGS, name).replace(digest)
         except BakeError as error:
@@ -179,20 +198,26 @@ def _images_of_charts(charts: Mapping[NamedImage, HelmChart], arch: Arch, build_
     return images
 
 
-def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> Image:
-    """Pull an entry of `images`. If the registry lacks the image, the error has the entry's line."""
+def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> Image | None:
+    """Pull an entry of `images`. If the image is missing or none of its nodes can run it, the error has its line."""
+    usable = cluster.architectures_of(dict(cluster.image_pools).get(reference, ()))
     try:
-        return _operators_reference(reference, arch, build_host)
-    except NotServed as error:
-        if error.status != 404:
+        return _operators_reference(reference, arch, build_host, usable)
+    except (NotServed, OtherPlatform) as error:
+        if isinstance(error, NotServed) and error.status != 404:
             raise
         where = locations.parse(cluster.file).place("images", cluster.images.index(reference))
         remedy = error.remedy or "correct the image's name, tag or digest"
         raise BakeError(f"{error.problem} ({error.where})", where=where, remedy=remedy) from error
 
 
-def _operators_reference(reference: str, arch: Arch, build_host: BuildHost) -> Image:
-    """Pull an image by its digest. The lock file pins the digest that a tag has at its first use."""
+def _operators_reference(
+    reference: str, arch: Arch, build_host: BuildHost, usable: Sequence[Arch] = ()
+) -> Image | None:
+    """Pull an image by its digest. The lock file pins the digest that a tag has at its first use.
+
+    Return None if the image lacks this architecture, but has one of those in `usable`.
+    """
     name = parse(reference)
     entry = LockEntry(build_host, TAGS, str(name))
     digest = name.digest or entry.claimed()
@@ -201,17 +226,22 @@ def _operators_reference(reference: str, arch: Arch, build_host: BuildHost) -> I
     if is_unverified and not has_manifest(reference, str(digest), build_host):
         raise entry.refusal("names an image that this repository does not serve")
     digest = digest or resolve_tag(reference, build_host)
-    parts = pull_image(reference, digest, arch, build_host)
+    try:
+        parts = pull_image(reference, digest, arch, build_host)
+    except OtherPlatform as error:
+        if not any(f"linux/{other}" in error.available for other in usable):
+            raise
+        parts = None
     if not name.digest:
         entry.replace(digest)
     origin = Origin(str(name._replace(digest="")), digest, "operator")
-    return replace(pack_image(reference, str(name), parts, build_host, origin), digest=digest)
+    return replace(pack_image(reference, str(name), parts, build_host, origin), digest=digest) if parts else None
 
 
-def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> list[Image]:
+def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> dict[str, Image | None]:
     """Check an image archive of docker save, skopeo or buildah, and copy it uncompressed into the cache.
 
-    Images for another architecture of the cluster are left out. Raises BakeError if the archive is not usable.
+    Return name -> image, or None for an image of another architecture. Raises BakeError if the archive is not usable.
     """
     cache = build_host.cache
     try:
@@ -223,8 +253,9 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
             for image in images:
                 check_architectures(image.name, image.platforms, cluster.node_architectures)
             names = [image.name for image in images if arch in image.platforms]
+            listed: dict[str, Image | None] = {image.name: None for image in images}
             if not names:
-                return []
+                return listed
             archive = cache.find(sha256) or cache.add(copy, sha256)
     except (InvalidArchive, OSError) as error:
         raise BakeError(
@@ -232,4 +263,6 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
         ) from error
     fetched = Fetched(path.name, archive, sha256, archive.stat().st_size, Origin(path.name, "", "operator"))
     compressed = tuple(compress_layers(fetched, build_host))
-    return [Image(name, name, replace(fetched, origin=Origin(name, "", "operator")), (), compressed) for name in names]
+    for name in names:
+        listed[name] = Image(name, name, replace(fetched, origin=Origin(name, "", "operator")), (), compressed)
+    return listed

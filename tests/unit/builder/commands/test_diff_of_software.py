@@ -93,7 +93,7 @@ def test_an_outline_changes_with_each_archive_and_with_the_packing_tools(tmp_pat
     assert changed == {"image archive app.tar", "? Debian's packages"}
 
 
-@pytest.mark.parametrize(("images", "is_new"), [("[]", False), ("[arm.tar]", None)])
+@pytest.mark.parametrize(("images", "is_new"), [("[]", False), ("[arm.tar]", None), ("[team/arm:1]", None)])
 def test_another_architecture_changes_only_control_planes_for_sure(
     tmp_path: Path, images: str, is_new: bool | None
 ) -> None:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from nodebake.builder.artifacts import served_images
-from nodebake.builder.checks import named_images
+from nodebake.builder.checks import closure, named_images
 from nodebake.builder.model.cluster import Arch
-from nodebake.builder.model.files import Image
+from nodebake.builder.model.files import Image, NamedImage
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import images, records
 from nodebake.builder.tasks.steps import sources
@@ -19,6 +20,7 @@ from nodebake.protocol import image_catalog
 from tests.support.artifacts import Parts
 from tests.support.build_host import FILE, Host
 from tests.support.charts import job, publish_image, publish_index
+from tests.support.image_archives import docker, tar_of
 
 APP = "docker.io/team/app:1"
 POOLS = """\
@@ -86,3 +88,57 @@ def test_an_object_may_name_the_locked_digest(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text(job("j", f"{APP}@{publish_index(tmp_path, APP, 'amd64')}"))
     build = site(tmp_path, f"images: [{APP}]\nextraObjects: [job.yaml]")
     assert named_images.check(build.cluster, obtain(build, "amd64")) == []
+
+
+def with_chart(folder: Path, monkeypatch: pytest.MonkeyPatch, entries: str, *, is_guess: bool = False) -> Build:
+    """Return a site whose chart names APP. Its app.tar has that image for amd64."""
+    tar_of(folder / "app.tar", docker([APP]))
+    monkeypatch.setattr(sources, "images_of_charts", lambda _: {"default/a": [NamedImage(APP, "", is_guess)]})
+    return site(folder, f"images: [{entries}]\nhelmCharts: [{{name: a, chart: 'oci://r.example/a', version: 1.0.0}}]")
+
+
+@pytest.mark.parametrize(
+    ("entries", "is_guess", "warns"),
+    [
+        ("", False, True),
+        (APP, False, True),
+        ("app.tar", False, True),
+        (f"{{image: {APP}, pools: [gpu, edge]}}", False, True),
+        (f"{{image: {APP}, pools: [gpu]}}", True, False),
+        ("{image: app.tar, pools: [gpu]}", True, False),
+    ],
+)
+def test_an_arm64_worker_does_not_forbid_an_amd64_image(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entries: str, is_guess: bool, warns: bool
+) -> None:
+    if "app.tar" not in entries:
+        publish_image(tmp_path, APP)
+    build = with_chart(tmp_path, monkeypatch, entries, is_guess=is_guess)
+    assert obtain(build, "arm64") == []
+    assert [image.reference for image in obtain(build, "amd64")] == [APP]
+    names = [warning.name for warning in build.host.progress.warning_log.entries if APP in warning.name]
+    assert names == ([f"image-architecture:{APP}"] if warns else [])
+    assert sources.Images(build).is_intact("arm64"), "each build would repeat the step"
+
+
+@pytest.mark.parametrize(("platform", "pools"), [("s390x", ""), ("amd64", "edge"), ("arm64", "gpu")])
+def test_an_image_that_none_of_its_nodes_can_run_is_refused(tmp_path: Path, platform: str, pools: str) -> None:
+    publish_index(tmp_path, APP, platform)
+    with pytest.raises(BakeError, match=rf"ha.yaml:7:10: .* is for linux/{platform}, not for"):
+        served(site(tmp_path, f"images: [{{image: {APP}, pools: [{pools}]}}]"))
+
+
+def test_a_locked_image_still_completes_an_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    digest = publish_index(tmp_path, APP, "amd64", "arm64")
+    build = with_chart(tmp_path, monkeypatch, "app.tar")
+    build.host.choices.remember("tags", APP, digest)
+    assert [image.digest for image in obtain(build, "arm64")] == [digest]
+    assert f"sha256:{served(build).names[APP]}" != digest, "upstream's index lacks the archive's image"
+
+
+def test_one_archive_may_have_images_of_different_architectures(tmp_path: Path) -> None:
+    entries = [{"Config": arch, "RepoTags": [f"{arch}:1"], "Layers": []} for arch in ("amd64", "arm64")]
+    configs = {arch: docker([], arch)["c.json"] for arch in ("amd64", "arm64")}
+    tar_of(tmp_path / "all.tar", {**configs, "manifest.json": json.dumps(entries).encode()})
+    [image] = obtain(site(tmp_path, "images: [all.tar]"), "arm64")
+    assert not list(closure._invalid_archive(image, "arm64"))

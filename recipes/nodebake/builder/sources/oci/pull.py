@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
@@ -48,7 +49,11 @@ class ImageParts:
 
 
 class OtherPlatform(BakeError):
-    """The image exists, but not for this architecture."""
+    """The image exists, but only for the platforms in `available`, such as "linux/amd64"."""
+
+    def __init__(self, problem: str, available: Sequence[str], *, where: str) -> None:
+        super().__init__(problem, where=where, remedy="use an image for the architecture of the nodes that run it")
+        self.available = available
 
 
 def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -> ImageParts:
@@ -71,18 +76,18 @@ def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -
         if indices:
             top, document = _document(registry, _for_arch(document, arch, reference))
         config = _blob(registry, document["config"], untrusted.LARGEST_DOCUMENT)
-        layers = tuple(_blob(registry, layer, int(layer["size"])) for layer in document["layers"])
         architecture = untrusted.document(config.path.read_bytes()).get("architecture")
+        if architecture != arch:
+            problem = f"cannot use this image: it is for {architecture}, not for {arch}"
+            available = [] if indices else [f"linux/{architecture}"]  # nodes would follow an index that is wrong
+            raise OtherPlatform(problem, available, where=f"{reference}@{digest}")
+        layers = tuple(_blob(registry, layer, int(layer["size"])) for layer in document["layers"])
     except (ValueError, LookupError, TypeError, AttributeError) as error:
         raise BakeError(
             f"cannot use this image: it violates the OCI specification: {error}",
             where=f"{reference}@{digest}",
             remedy="build and push the image again, or use another one",
         ) from error
-    if architecture != arch:
-        raise OtherPlatform(
-            f"cannot use this image: it is for {architecture}, not for {arch}", where=f"{reference}@{digest}"
-        )
     return ImageParts(top, config, layers, indices)
 
 
@@ -166,5 +171,5 @@ def _for_arch(index: dict[str, Any], arch: Arch, reference: str) -> str:
             return str(digest)
     available = sorted({f"{platform.get('os')}/{platform.get('architecture')}" for platform, _ in platforms})
     raise OtherPlatform(
-        f"cannot use this image: it is for {', '.join(available)}, not for linux/{arch}", where=reference
+        f"cannot use this image: it is for {', '.join(available)}, not for linux/{arch}", available, where=reference
     )

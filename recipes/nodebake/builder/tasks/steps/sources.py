@@ -94,6 +94,9 @@ class Images(ArchitectureStep):
             "versions": [request.entry(self.build.host).claimed() for request in requests],
             "pools": self.build.cluster.image_pools,
             "architectures": self.build.cluster.node_architectures,
+            "pool architectures": [
+                self.build.cluster.architectures_of(pools) for _, pools in self.build.cluster.image_pools
+            ],
             "archives": archives,
             "source": self.build.host.source,
             "charts": bool(self.build.cluster.helm_charts),  # doit does not notice that a task has lost a dependency
@@ -108,13 +111,18 @@ class Images(ArchitectureStep):
         return [self.build.paths.record("images", key)]
 
     def is_intact(self, key: Arch) -> bool:
-        record = self.build.paths.record("images", key)
-        if not records.is_complete(record, self.build.record_digests):
+        paths = {arch: self.build.paths.record("images", arch) for arch in self.keys()}
+        complete = [arch for arch in paths if records.is_complete(paths[arch], self.build.record_digests)]
+        if key not in complete:
             return False
-        names = {name for image in records.read_images(record) for name in containerd_names(image.reference)}
-        wanted = {
-            image.name for named in images_of_charts(self.build).values() for image in named if not image.exemption
-        }
+        names: set[str] = set()
+        for arch in complete:
+            for image in records.read_images(paths[arch]):
+                is_listed = image.name in self.build.cluster.images or not image.digest  # a reference, or an archive
+                if arch == key or is_listed:
+                    names.update(containerd_names(image.reference))
+        named = [image for release in images_of_charts(self.build).values() for image in release]
+        wanted = {image.name for image in named if image.is_guess and not image.exemption}
         # A guess that could not be pulled is tried again, until the operator accepts that it is missing.
         return all(f"possible-image:{name}" in self.build.cluster.acknowledged_warnings for name in wanted - names)
 
