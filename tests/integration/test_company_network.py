@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,6 +17,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, images
 from nodebake.builder.sources.download import fetch
 from nodebake.builder.sources.http_client import Unreachable
+from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from tests.support import upstream
@@ -23,7 +25,8 @@ from tests.support.build_host import FILE, Host
 from tests.support.charts import job, package
 from tests.support.company import PASSWORD, Company, with_login
 from tests.support.image_archives import tar_of
-from tests.support.servers import body, serving, status
+from tests.support.servers import Request, body, serving, status
+from tests.support.sources import sha256
 
 pytestmark = pytest.mark.built  # they need helm
 IMAGE = "ghcr.io/team/app:1"
@@ -182,3 +185,22 @@ def test_the_target_of_a_redirect_has_its_own_proxy_rule_and_no_login(
         fetch(f"https://{company.file_host}/file", f"sha256:{hash_file(company.ca)}", host)
     [(_, headers)] = storage.requests
     assert not {"Authorization", "Proxy-Authorization"} & set(headers)
+
+
+def test_a_token_may_expire_twice(company: Company, tmp_path: Path) -> None:
+    company.expired_tokens = 2
+    pull(site(tmp_path, mirror(company.registry), *access(company)))
+    assert company.expired_tokens == 0
+
+
+def test_a_cache_may_be_silent_while_it_waits_for_upstream(company: Company, tmp_path: Path) -> None:
+    def delay(request: Request) -> None:
+        time.sleep(25 if request.command == "GET" else 0)
+        body(b"layer")(request)
+
+    digest = f"sha256:{sha256(b'layer')}"
+    company.files.answers |= {"/v2/": [status(200)], f"/v2/app/blobs/{digest}": [delay]}
+    cache = company.start_registry("slow", proxy={"remoteurl": f"https://{company.file_host}"})
+    host = site(tmp_path, {"host": cache, "ca": str(company.ca)}).host
+    host.retries = RetryPolicy(attempts=1)
+    assert fetch(f"https://{cache}/v2/app/blobs/{digest}", digest, host).read_bytes() == b"layer"

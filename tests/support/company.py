@@ -38,6 +38,7 @@ class Company:
         cache: Host and port of a pull-through cache of that registry. It takes the password itself.
         files: A web server, whose answers the tests set.
         file_host: Host and port of that server.
+        expired_tokens: How many of the next tokens have expired when they are issued.
         proxy: URL of the proxy, with its login. It has no TLS, and connects only to localhost.
     """
 
@@ -53,13 +54,14 @@ class Company:
         self.files: Server = stack.enter_context(serving(self.tls))
         self.file_host = f"localhost:{self.files.address[1]}"
 
+        self.expired_tokens = 0
         self._signer = private_ca(folder, "tokens")
         self.files.answers["/token"] = [with_login(self._issue_token)]
         realm = f"https://{self.file_host}/token"
         token = {"realm": realm, "service": "registry", "issuer": "company", "rootcertbundle": str(self._signer[0])}
-        self.registry = self._start_registry("registry", auth={"token": token})
+        self.registry = self.start_registry("registry", auth={"token": token})
         (folder / "htpasswd").write_text(f"robot:{_BCRYPT}\n")
-        self.cache = self._start_registry(
+        self.cache = self.start_registry(
             "cache",
             auth={"htpasswd": {"realm": "cache", "path": str(folder / "htpasswd")}},
             proxy={"remoteurl": f"https://{self.registry}", "username": "robot", "password": PASSWORD},
@@ -74,7 +76,7 @@ class Company:
         stack.enter_context(self._running(port, "tinyproxy", "-d", "-c", folder / "proxy.conf"))
         self.proxy = f"http://robot:{PASSWORD}@127.0.0.1:{port}"
 
-    def _start_registry(self, name: str, **settings: Any) -> str:
+    def start_registry(self, name: str, **settings: Any) -> str:
         port = _free_port()
         http = {"addr": f"127.0.0.1:{port}", "tls": {"certificate": str(self.tls[0]), "key": str(self.tls[1])}}
         storage = {"filesystem": {"rootdirectory": str(self.folder / name)}}
@@ -104,6 +106,9 @@ class Company:
         scopes = [scope.split(":") for scope in parse_qs(urlsplit(request.path).query).get("scope", [])]
         access = [{"type": kind, "name": name, "actions": actions.split(",")} for kind, name, actions in scopes]
         claims = {"iss": "company", "aud": "registry", "exp": int(time.time()) + 600, "access": access}
+        if self.expired_tokens:
+            self.expired_tokens -= 1
+            claims["exp"] = 1
         der = x509.load_pem_x509_certificate(self._signer[0].read_bytes()).public_bytes(serialization.Encoding.DER)
         header = {"alg": "ES256", "x5c": [base64.b64encode(der).decode()]}
         signed = ".".join(_encode(json.dumps(part).encode()) for part in (header, claims))

@@ -205,6 +205,9 @@ class _Download:
             while True:
                 try:
                     actual = self._attempt(http)
+                except NotServed as refusal:
+                    refusal.received = best_size
+                    raise
                 except TemporaryError as error:
                     size = self.partial.stat().st_size if self.partial.exists() else 0
                     # Only a whole chunk counts as progress. Otherwise a server that sends a few bytes per attempt

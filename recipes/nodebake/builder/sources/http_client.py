@@ -37,6 +37,7 @@ class NotServed(BakeError):
     Attributes:
         status: The HTTP status code, or 0 if there is none. A file that a mirror directory lacks has 404.
         challenge: Value of the WWW-Authenticate header, or empty.
+        received: Bytes that an interrupted download had before the host refused to continue.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class NotServed(BakeError):
         super().__init__(problem, where=where, remedy=remedy)
         self.status = status
         self.challenge = challenge
+        self.received = 0
 
 
 class TemporaryError(Exception):

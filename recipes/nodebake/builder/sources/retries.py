@@ -12,7 +12,7 @@ class RetryPolicy:
     """Timeouts and retry limits of a transfer. All times are in seconds."""
 
     connect: float = 5.0  # timeout for the connection
-    read: float = 20.0  # timeout for the next bytes
+    read: float = 120.0  # timeout for the next bytes; a pull-through cache may be silent until it has the whole file
     attempts: int = 5  # attempts in a row without progress
     pause: float = 0.5  # delay before the second attempt; doubled before each later attempt
 

@@ -13,10 +13,12 @@ import pytest
 
 from nodebake.builder.model.cluster import DownloadHost
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import fetch, fetch_unpinned, locate
+from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_unpinned, locate
 from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.logins import find_login
 from nodebake.builder.sources.oci.pull import pull_image
+from nodebake.builder.sources.oci.registry import Registry, Repository
+from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
@@ -254,3 +256,24 @@ def test_a_mirror_with_a_password_is_refused_and_no_password_is_printed(build_ho
     assert "hunter2" not in str(caught.value) and other.requests == []
     error = BakeError("no answer from http://robot:hunt@er2@proxy:3128", where="https://me:hunter2@host/x@v1")
     assert str(error) == "https://host/x@v1: no answer from http://proxy:3128"
+
+
+def test_a_download_outlasts_many_tokens(build_host: BuildHost, other: Server) -> None:
+    build_host.retries = RetryPolicy(attempts=2, pause=0)
+    layer = bytes(5 * NETWORK_CHUNK)
+    digest = f"sha256:{hashlib.sha256(layer).hexdigest()}"
+    expired = status(401, WWW_Authenticate=f'Bearer realm="{other.url}/token"')
+    other.answers[f"/v2/a/blobs/{digest}"] = [expired, body(layer, cut=NETWORK_CHUNK)] * 5
+    other.answers["/token"] = [body(b'{"token": "t"}')]
+    assert Registry(Repository(other.url, "a"), build_host).fetch("blobs", digest, len(layer)).read_bytes() == layer
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scheme", "requests"), [("Basic", 2), ("Bearer", 3)])
+def test_logins_without_progress_end(build_host: BuildHost, registry: Server, scheme: str, requests: int) -> None:
+    build_host.retries = RetryPolicy(attempts=2)
+    registry.answers[PATH] = [status(401, WWW_Authenticate=f'{scheme} realm="{registry.url}/token"')]
+    registry.answers["/token"] = [body(b'{"token": "t"}')]
+    with pytest.raises(NotServed, match="check the login"):
+        pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host)
+    assert registry.paths().count(PATH) == requests

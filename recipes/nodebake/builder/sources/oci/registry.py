@@ -14,7 +14,7 @@ from typing import Literal, TypeVar
 from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import fetch, fetch_unpinned, locate
+from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_unpinned, locate
 from nodebake.builder.sources.http_client import DENIED, HttpClient, NotServed, same_origin
 from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy
 from nodebake.protocol import untrusted
@@ -93,18 +93,27 @@ class Registry:
         )
 
     def _authorize(self, send: Callable[[dict[str, str]], Result]) -> Result:
-        """Call send() with the Authorization header. If the registry requires a login, log in and call it again."""
+        """Call send() with the Authorization header. If the registry requires a login, log in and call it again.
+
+        A long download can outlast any number of tokens, so only logins without progress are limited.
+        """
         server = ""
+        logins = 0
+        received = 0
         try:
-            try:
-                return send({"Authorization": self._authorization})
-            except NotServed as refusal:
-                server = str(refusal.where)
-                if refusal.status != 401:
-                    raise
-                self._login = find_login(server, self._build_host, is_registry=True)
-                self._authorization = self._log_in(refusal)
-            return send({"Authorization": self._authorization})
+            while True:
+                try:
+                    return send({"Authorization": self._authorization})
+                except NotServed as refusal:
+                    server = str(refusal.where)
+                    if refusal.received >= received + NETWORK_CHUNK:
+                        received = refusal.received
+                        logins = 0
+                    if refusal.status != 401 or logins >= self._build_host.retries.attempts:
+                        raise
+                    logins += 1
+                    self._login = find_login(server, self._build_host, is_registry=True)
+                    self._authorization = self._log_in(refusal)
         except NotServed as refusal:
             if refusal.status in DENIED:
                 refusal.remedy = login_remedy(server, self._login)
@@ -127,7 +136,8 @@ class Registry:
         """
         scheme, _, parameters = refusal.challenge.partition(" ")
         challenge = {key.lower(): value for key, value in re.findall(r'(\w+)="([^"]*)"', parameters)}
-        if scheme.lower() == "basic" and self._login:
+        # Repeating a refused password could lock the account.
+        if scheme.lower() == "basic" and self._login and self._login.header != self._authorization:
             return self._login.header
         if scheme.lower() != "bearer" or not re.match(r"https?://\w[\w.:-]*([/?]|$)", challenge.get("realm", "")):
             raise refusal
