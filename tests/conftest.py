@@ -40,6 +40,8 @@ from tests.support.needs import programs_required, require
 ROOT = Path(__file__).parent.parent
 os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # missing in an ordinary user's PATH
 os.environ["DOCKER_CONFIG"] = "/nonexistent"  # test servers have real hosts' names, and must not get the user's logins
+os.environ["REGISTRY_AUTH_FILE"] = "/nonexistent/auth.json"
+os.environ["HELM_REGISTRY_CONFIG"] = "/nonexistent/config.json"
 os.environ["NETRC"] = os.devnull
 # The sections of a lock file that any cluster can use.
 PINS = ("charts", "checksums", "components", "debian", "definitions", "images", "os", "packages", "runtime", "tags")

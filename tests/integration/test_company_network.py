@@ -204,3 +204,24 @@ def test_a_cache_may_be_silent_while_it_waits_for_upstream(company: Company, tmp
     host = site(tmp_path, {"host": cache, "ca": str(company.ca)}).host
     host.retries = RetryPolicy(attempts=1)
     assert fetch(f"https://{cache}/v2/app/blobs/{digest}", digest, host).read_bytes() == b"layer"
+
+
+@pytest.mark.parametrize("program", ["helm", "skopeo"])
+def test_the_logins_of_helm_and_podman_are_used(
+    company: Company, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str
+) -> None:
+    """skopeo writes Podman's file, with the same library."""
+    for name in ("REGISTRY_AUTH_FILE", "HELM_REGISTRY_CONFIG", "HELM_CONFIG_HOME", "XDG_CONFIG_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    build = site(tmp_path, mirror(f"{company.registry}/ghcr"), *access(company, login=False))
+    account = ("-u", "robot", "--password-stdin")
+    run("skopeo", "login", "--tls-verify=false", *account, f"{company.registry}/ghcr/te", stdin=PASSWORD)
+    with pytest.raises(BakeError, match="needs a login"):
+        pull(build)
+    if program == "helm":  # without PATH, it finds no credential helper
+        login = ("env", "PATH=", upstream.helm(), "registry", "login", "--ca-file", company.ca)
+        run(*login, *account, company.registry, stdin=PASSWORD)
+    else:
+        run("skopeo", "login", "--tls-verify=false", *account, f"{company.registry}/ghcr/team", stdin=PASSWORD)
+    pull(build)

@@ -1,6 +1,7 @@
-"""Find the build host's login for a server: in `downloads.hosts`, in Docker's config.json, or in .netrc.
+"""Find the build host's login for a server: in `downloads.hosts`, in .netrc, or from Docker, Podman or Helm.
 
 Formats: https://docs.docker.com/reference/cli/docker/login/ and https://everything.curl.dev/usingcurl/netrc.html.
+Podman and Helm use Docker's format: containers-auth.json(5).
 Error messages quote neither these files nor the output of a credential helper, because both contain passwords.
 """
 
@@ -11,6 +12,7 @@ import json
 import netrc
 import os
 import subprocess
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -22,7 +24,6 @@ from nodebake.protocol.image_names import DOCKER_HUB, server_of
 
 TOKEN_USER = "<token>"  # noqa: S105 - Docker's user name for a password that is an OAuth 2 refresh token
 _HELPER_TIMEOUT = 120  # seconds; a helper may ask for a passphrase
-_WITHOUT_DOCKER = "To build without Docker's logins, set DOCKER_CONFIG to an empty directory"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +51,7 @@ def find_login(url: str, build_host: BuildHost, *, is_registry: bool = False) ->
         return None
     if (settings := build_host.settings_for(url)) and (pair := credentials(settings, settings.where)):
         return Login(*pair, str(settings.where))
-    login = _from_docker(parts.netloc) if is_registry else None
-    return login or _from_netrc(str(parts.hostname))
+    return next(filter(None, _registry_logins(url)), None) if is_registry else _from_netrc(str(parts.hostname))
 
 
 def login_remedy(url: str, login: Login | None) -> str:
@@ -63,7 +63,7 @@ def login_remedy(url: str, login: Login | None) -> str:
         return f"if {parts.netloc} needs a login, use https://: Nodebake sends no password without TLS"
     return (
         f"if {parts.netloc} needs a login, add username and passwordFile for this host to downloads.hosts. "
-        "~/.netrc works too, and for a registry `docker login`"
+        "~/.netrc works too, and for a registry `docker login`, `podman login` or `helm registry login`"
     )
 
 
@@ -83,21 +83,39 @@ def _from_netrc(name: str) -> Login | None:
     return Login(entry[0], entry[2], file) if entry and name != "default" else None
 
 
-def _from_docker(host: str) -> Login | None:
-    folder = os.path.expanduser(os.environ.get("DOCKER_CONFIG") or "~/.docker")  # noqa: PTH111 - never raises
-    file = Path(folder, "config.json")
+def _registry_logins(url: str) -> Iterator[Login | None]:
+    """Yield each file's login in the order of precedence. A file is read only when its turn comes."""
+    yield _from_file(url, f"{os.getenv('DOCKER_CONFIG') or '~/.docker'}/config.json", "DOCKER_CONFIG")
+    yield _from_netrc(str(urlsplit(url).hostname))
+    config = os.getenv("XDG_CONFIG_HOME") or "~/.config"
+    runtime = os.getenv("XDG_RUNTIME_DIR")
+    session = f"{runtime}/containers" if runtime else f"/run/containers/{os.getuid()}"
+    for folder in (session, f"{config}/containers"):
+        yield _from_file(url, os.getenv("REGISTRY_AUTH_FILE") or f"{folder}/auth.json", "REGISTRY_AUTH_FILE")
+    helm = os.getenv("HELM_CONFIG_HOME") or f"{config}/helm"
+    yield _from_file(url, os.getenv("HELM_REGISTRY_CONFIG") or f"{helm}/registry/config.json", "HELM_REGISTRY_CONFIG")
+
+
+def _from_file(url: str, path: str, variable: str) -> Login | None:
+    """Read a file in Docker's format. `variable` is the environment variable that selects another file."""
+    file = Path(os.path.expanduser(path))  # noqa: PTH111 - never raises
     if not os.access(file, os.R_OK):
         return None
+    bypass = f"To build without this file, set {variable}=/dev/null"
+    host = urlsplit(url).netloc
     names = [host, f"https://{host}", f"https://{host}/"]
     if host == server_of(DOCKER_HUB):
+        host = DOCKER_HUB
         names = ["https://index.docker.io/v1/", DOCKER_HUB, *names]
+    repository = urlsplit(url).path.partition("/v2/")[2].split("/")[:-2]
+    namespaces = ["/".join([host, *repository[:length]]) for length in range(len(repository), 0, -1)]  # Podman's keys
     try:
         config = json.loads(file.read_bytes().strip() or "{}")
         helpers = config.get("credHelpers") or {}
         auths = config.get("auths") or {}
-        name = next((name for name in names if name in helpers or name in auths), names[0])
+        name = next((name for name in namespaces + names if name in helpers or name in auths), names[0])
         if helper := helpers.get(name, config.get("credsStore")):
-            return _from_helper(f"docker-credential-{helper}", name, file)
+            return _from_helper(f"docker-credential-{helper}", name, file, bypass)
         entry = auths.get(name, {})
         if token := entry.get("identitytoken"):
             return Login(TOKEN_USER, token, str(file))
@@ -107,12 +125,12 @@ def _from_docker(host: str) -> Login | None:
         raise BakeError(
             "cannot read the logins in this file: it is malformed",
             where=Location(file, getattr(error, "lineno", None)),
-            remedy=f"correct the file. {_WITHOUT_DOCKER}",
+            remedy=f"correct the file. {bypass}",
         ) from None
     return Login(user, password, str(file)) if password else None
 
 
-def _from_helper(program: str, name: str, file: Path) -> Login | None:
+def _from_helper(program: str, name: str, file: Path, bypass: str) -> Login | None:
     try:
         result = subprocess.run(
             [program, "get"], input=name, capture_output=True, text=True, timeout=_HELPER_TIMEOUT, check=False
@@ -126,5 +144,5 @@ def _from_helper(program: str, name: str, file: Path) -> Login | None:
         raise BakeError(
             f"cannot look up the login for {name}: {program} {reason}",
             where=file,
-            remedy=f"make this command work: echo {name} | {program} get. {_WITHOUT_DOCKER}",
+            remedy=f"make this command work: echo {name} | {program} get. {bypass}",
         ) from None

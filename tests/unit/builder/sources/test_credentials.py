@@ -277,3 +277,17 @@ def test_logins_without_progress_end(build_host: BuildHost, registry: Server, sc
     with pytest.raises(NotServed, match="check the login"):
         pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host)
     assert registry.paths().count(PATH) == requests
+
+
+@pytest.mark.parametrize("variable", ["DOCKER_CONFIG", "REGISTRY_AUTH_FILE", "HELM_REGISTRY_CONFIG"])
+def test_a_malformed_file_can_be_bypassed(
+    build_host: BuildHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    file = tmp_path / "other/config.json"
+    file.parent.mkdir()
+    file.write_text("{")
+    monkeypatch.setenv(variable, str(file.parent if variable == "DOCKER_CONFIG" else file))
+    with pytest.raises(BakeError, match=f"set {variable}=/dev/null"):
+        find_login("https://r.invalid/v2/", build_host, is_registry=True)
+    monkeypatch.setenv(variable, "/dev/null")
+    assert find_login("https://r.invalid/v2/", build_host, is_registry=True) is None
