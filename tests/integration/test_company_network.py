@@ -54,6 +54,8 @@ def publish(company: Company) -> None:
     run(upstream.helm(), "repo", "index", folder)
     for name in ("index.yaml", "app.tgz"):
         company.files.answers[f"/charts/{name}"] = [with_login(body((folder / name).read_bytes()))]
+    index = (folder / "index.yaml").read_bytes().replace(b"app.tgz", b"oci://ghcr.io/charts/app:1.0.0")
+    company.files.answers["/charts/oci/index.yaml"] = [body(index)]
 
 
 @pytest.fixture(scope="module")
@@ -107,7 +109,14 @@ def test_a_pull_through_cache_and_a_prefix_give_the_same_image_and_lock(company:
     assert files == {"password"}
 
 
-@pytest.mark.parametrize("entry", ["chart: 'oci://ghcr.io/charts/app'", "chart: app, repo: 'https://charts.invalid'"])
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "chart: 'oci://ghcr.io/charts/app'",
+        "chart: app, repo: 'https://charts.invalid'",
+        "chart: app, repo: 'https://charts.invalid/oci'",
+    ],
+)
 def test_charts_come_from_mirrors_with_a_login(company: Company, tmp_path: Path, entry: str) -> None:
     repository = {"host": "charts.invalid", "mirror": f"https://{company.file_host}/charts"}
     more = f"helmCharts: [{{name: app, version: 1.0.0, {entry}}}]"

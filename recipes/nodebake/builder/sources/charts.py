@@ -23,12 +23,13 @@ from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.registry import Registry, Repository
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
-from nodebake.protocol.image_names import parse, server_of
+from nodebake.protocol.image_names import containerd_name, is_valid, parse, server_of
 
 _SECTION: Final = "charts"  # of the lock file: source and version -> SHA-256 in hex
 _LAYER: Final = "application/vnd.cncf.helm.chart.content.v1.tar+gzip"
 _LARGEST_CHART: Final = 1 << 24  # bytes; far more than fits into the Secret in which Helm stores a release
 _LARGEST_INDEX: Final = 1 << 28
+_WITHOUT_INDEX: Final = "remove repo, and write chart: oci://REGISTRY/PATH/NAME"
 _TEXT_LOADER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)  # reads every scalar as text
 
 
@@ -67,20 +68,21 @@ def obtain(chart: HelmChart, build_host: BuildHost) -> Path:
 
 
 def _download(chart: HelmChart, build_host: BuildHost) -> Path:
+    url = f"{chart.chart}:{chart.version}"
+    sha256 = ""
     if chart.repo:
         url, sha256 = _look_up_in_index(chart, chart.repo, build_host)
-        archive = fetch(url, f"sha256:{sha256}", build_host, limit=_LARGEST_CHART)
+    if url.startswith(OCI_SCHEME):
+        archive = _pull(chart, url, sha256, build_host)
     else:
-        name = parse(chart.chart.removeprefix(OCI_SCHEME))
-        registry = Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host)
-        sha256 = _look_up_in_registry(chart, registry)
-        archive = registry.fetch("blobs", f"sha256:{sha256}", _LARGEST_CHART)
-    LockEntry(build_host, _SECTION, chart.source).confirm(sha256, "the chart's repository")
+        sha256 = sha256 or hashlib.sha256(fetch_unpinned(url, build_host, limit=_LARGEST_CHART)).hexdigest()
+        archive = fetch(url, f"sha256:{sha256}", build_host, limit=_LARGEST_CHART)
+    LockEntry(build_host, _SECTION, chart.source).confirm(archive.name, "the chart's repository")
     return archive
 
 
 def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> tuple[str, str]:
-    """Return the URL and the SHA-256 (hex) of a chart's archive."""
+    """Return the URL of a chart, and its SHA-256 (hex) if the index has one."""
     index_url = f"{repo.rstrip('/')}/index.yaml"
     content = fetch_unpinned(index_url, build_host, title=index_url, limit=_LARGEST_INDEX)
     try:
@@ -99,18 +101,33 @@ def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> tup
     except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError):
         problem = f"cannot read {index_url}: it is not the index of a chart repository"
         raise BakeError(problem, where=chart.where, remedy="write the URL that `helm repo add` takes") from None
-    if not url.startswith(("https://", "http://")):
+    if url.startswith(OCI_SCHEME) and ":" not in url.rpartition("/")[2]:
+        url += f":{entry['version']}"
+    is_reference = re.match(f"{OCI_SCHEME}[^/]*[.:][^/]*/", url) and is_valid(_reference(url))
+    if not is_reference and not url.startswith(("https://", "http://")):
         problem = f"cannot download the chart {chart.source}: the repository refers to {url}"
-        raise BakeError(problem, where=chart.where, remedy="remove repo, and write chart: oci://REGISTRY/PATH/NAME")
-    sha256 = entry.get("digest") or hashlib.sha256(fetch_unpinned(url, build_host, limit=_LARGEST_CHART)).hexdigest()
-    return url, str(sha256).removeprefix("sha256:")
+        raise BakeError(problem, where=chart.where, remedy=_WITHOUT_INDEX)
+    return url, str(entry.get("digest", "")).removeprefix("sha256:")
 
 
-def _look_up_in_registry(chart: HelmChart, registry: Registry) -> str:
-    content = registry.fetch_tag(str(chart.version).replace("+", "_"))  # a tag cannot contain "+"
+def _reference(url: str) -> str:
+    return containerd_name(url.removeprefix(OCI_SCHEME).replace("+", "_"))  # a tag cannot contain "+"
+
+
+def _pull(chart: HelmChart, url: str, sha256: str, build_host: BuildHost) -> Path:
+    """Download a chart from a registry. Unless `sha256` is empty, it must match the archive or its manifest."""
+    name = parse(_reference(url))
+    registry = Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host)
+    if name.digest:
+        content = registry.fetch("manifests", name.digest, untrusted.LARGEST_DOCUMENT).read_bytes()
+    else:
+        content = registry.fetch_tag(name.tag)
     try:
         [digest] = [layer["digest"] for layer in untrusted.document(content)["layers"] if layer["mediaType"] == _LAYER]
-        return str(digest).removeprefix("sha256:")
     except (ValueError, LookupError, TypeError, AttributeError):
         problem = f"cannot use {chart.source}: it is not a Helm chart"
         raise BakeError(problem, where=chart.where, remedy="specify a chart uploaded with `helm push`") from None
+    if sha256 not in ("", str(digest).removeprefix("sha256:"), hashlib.sha256(content).hexdigest()):
+        problem = f"cannot use {chart.source}: {url} does not match the digest in the repository's index"
+        raise BakeError(problem, where=chart.where, remedy=f"if you trust the registry, {_WITHOUT_INDEX}")
+    return registry.fetch("blobs", str(digest), _LARGEST_CHART)

@@ -134,3 +134,28 @@ def test_the_lock_file_cannot_name_an_image_of_another_repository(tmp_path: Path
     build.host.choices.remember("tags", "r.example/team/app:1", foreign)
     with pytest.raises(BakeError, match="this repository does not serve"):
         images._operators_reference("r.example/team/app:1", "amd64", build.host)
+
+
+def publish_link(folder: Path, url: str, digest: str = "") -> None:
+    """Publish a chart whose entry in the index has this URL. MANIFEST stands for the digest of its manifest."""
+    publish_chart(folder, b"first")
+    manifests = folder / "mirror/r.example/v2/team/app/manifests"
+    manifest = upload(manifests, (manifests / "1.0.0_b").read_bytes(), "")
+    index = json.dumps({"entries": {"app": [{"version": "1.0.0+b", "urls": [url], "digest": digest}]}})
+    (folder / "mirror/charts.example/stable/index.yaml").write_text(index.replace("MANIFEST", str(manifest["digest"])))
+
+
+@pytest.mark.parametrize(("ending", "digest"), [("", ""), (":1.0.0+b", "MANIFEST"), (":moved@MANIFEST", "")])
+def test_an_index_may_refer_to_a_registry(tmp_path: Path, ending: str, digest: str) -> None:
+    publish_link(tmp_path, f"oci://r.example/team/app{ending}", digest)
+    assert obtain(tmp_path, IN_REPO) == b"first"
+    shutil.rmtree(tmp_path / "mirror")
+    assert obtain(tmp_path, IN_REPO) == b"first"
+
+
+@pytest.mark.parametrize("url", ["oci://r.example/team/app", "oci://r.example/../a:1", "oci://app:1", "file:///a"])
+def test_a_wrong_digest_or_url_in_an_index_locks_nothing(tmp_path: Path, url: str) -> None:
+    publish_link(tmp_path, url, "0" * 64)
+    with pytest.raises(BakeError, match=r"(?s)ha.yaml:7:14: .*remove repo"):
+        obtain(tmp_path, IN_REPO)
+    assert not (tmp_path / "ha.lock").exists()
