@@ -54,7 +54,13 @@ def check(folder: Path, *archives: Path, more: str = "", keys: str = "", accept:
             "docker.io/longhornio/csi-attacher:v4.4.2",
             ["longhorn-manager cannot run"],
         ),
-        pytest.param("rook-ceph-1.20.6", 9, "quay.io/cephcsi/cephcsi:v3.17.0", [], marks=pytest.mark.long),
+        pytest.param(
+            "rook-ceph-1.20.6",
+            9,
+            "quay.io/cephcsi/cephcsi:v3.17.0",
+            ["rook-ceph-operator may start"],
+            marks=pytest.mark.long,
+        ),
         pytest.param("metallb-0.16.1", 4, "quay.io/frrouting/frr:10.4.3", ["cannot run"] * 3, marks=pytest.mark.long),
         pytest.param(
             "tigera-operator-v3.31.7",

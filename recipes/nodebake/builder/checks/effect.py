@@ -202,7 +202,7 @@ def _unknown_images(
             yield (
                 manifest,
                 "unknown-images",
-                "may start other pods, but names no image for them, so the build cannot find their images",
+                "may start other pods, but names no related image for them, so the build may lack their images",
                 "Look them up in the application's documentation, add them to images, and acknowledge this warning",
             )
 
@@ -235,7 +235,10 @@ def _containers(pod: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cluster: Cluster) -> bool:
-    """Return whether neither a workload nor the configuration in its chart or file names a further image.
+    """Return whether neither a workload nor the configuration in its chart or file names a related image.
+
+    A related image is below the same path as one of the workload's own, such as quay.io/team/. Other guesses prove
+    nothing: Istio's configuration names busybox, but not its proxy.
 
     Return False if its images are in one of the cluster's registries, because that registry can have the others too.
     """
@@ -244,7 +247,10 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
     else:
         siblings = [item.content for item in manifests if item.where.file == workload.where.file]
     images = named_images.find([workload.content, *(item for item in siblings if not _pod(item)[1])], cluster)
-    return not any(image.is_guess or image.exemption for image in images)
+    own_images = [image for image in images if not image.is_guess]
+    publishers = {f"{image.name.rpartition('/')[0]}/" for image in own_images} - {"docker.io/library/"}
+    has_related = any(image.is_guess and image.name.startswith(tuple(publishers)) for image in images)
+    return not has_related and not all(image.exemption for image in own_images)
 
 
 def _may_run_storage_programs(pod: Mapping[str, Any]) -> bool:
