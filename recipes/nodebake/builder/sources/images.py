@@ -80,7 +80,8 @@ def obtain(
     for image in images:
         for name in containerd_names(image.reference):
             first = by_name.setdefault(name, image)
-            if "@" not in name and first.archive.sha256 != image.archive.sha256:
+            is_same = (first.digest or first.archive.sha256) == (image.digest or image.archive.sha256)
+            if "@" not in name and not is_same:
                 raise BakeError(
                     f"two different images have the name {name}",
                     where=cluster.file,

@@ -142,3 +142,12 @@ def test_one_archive_may_have_images_of_different_architectures(tmp_path: Path) 
     tar_of(tmp_path / "all.tar", {**configs, "manifest.json": json.dumps(entries).encode()})
     [image] = obtain(site(tmp_path, "images: [all.tar]"), "arm64")
     assert not list(closure._invalid_archive(image, "arm64"))
+
+
+def test_a_tag_may_also_be_listed_with_its_own_digest(tmp_path: Path) -> None:
+    earlier = publish_image(tmp_path, APP)
+    digest = publish_index(tmp_path, APP, "amd64")
+    names = served(site(tmp_path, f"images: [{APP}, {APP}@{digest}]")).names
+    assert names == dict.fromkeys([APP, f"docker.io/team/app@{digest}"], digest.removeprefix("sha256:"))
+    with pytest.raises(BakeError, match="two different images"):
+        obtain(site(tmp_path, f"images: [{APP}, {APP}@{earlier}]"), "amd64")
