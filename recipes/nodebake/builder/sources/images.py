@@ -68,8 +68,7 @@ def obtain(
         pools = dict(cluster.image_pools).get(source, ())
         if Path(source).is_absolute():
             listed = _operators_archive(Path(source), arch, cluster, build_host)
-            # A chart's pinned image still comes from its registry for the architectures that the archive lacks.
-            provided.update(name for name in listed if "@" not in name and not build_host.choices.get(TAGS, name))
+            provided.update(name for name in listed if not _may_complete_archive(name, build_host))
         else:
             listed = {source: _listed_reference(source, arch, cluster, build_host)}
             provided.update(containerd_names(source))
@@ -166,6 +165,17 @@ def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) 
 
 
 # -- images from the cluster file --------------------------------------------------------------------------------------
+
+
+def _may_complete_archive(name: str, build_host: BuildHost) -> bool:
+    """Return whether to pull a chart's image for the architectures that an archive with the same name lacks.
+
+    The image must be pinned, because a private image's name may belong to someone else in a public registry.
+    """
+    digest = str(parse(name).digest or build_host.choices.get(TAGS, name) or "")
+    if build_host.imported:  # an export has no part of an image that added no architecture
+        return build_host.cache.find(digest.removeprefix("sha256:")) is not None
+    return bool(digest)
 
 
 def _images_of_charts(

@@ -5,22 +5,26 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.checks import closure, named_images
+from nodebake.builder.commands import export
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Image, NamedImage
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import images, records
+from nodebake.builder.sources import images, records, wheels
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import image_catalog
 from tests.support.artifacts import Parts
 from tests.support.build_host import FILE, Host
 from tests.support.charts import job, publish_image, publish_index
 from tests.support.image_archives import docker, tar_of
+from tests.support.sources import plant
 
 APP = "docker.io/team/app:1"
 POOLS = """\
@@ -151,3 +155,35 @@ def test_a_tag_may_also_be_listed_with_its_own_digest(tmp_path: Path) -> None:
     assert names == dict.fromkeys([APP, f"docker.io/team/app@{digest}"], digest.removeprefix("sha256:"))
     with pytest.raises(BakeError, match="two different images"):
         obtain(site(tmp_path, f"images: [{APP}, {APP}@{earlier}]"), "amd64")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("entries", ["", "team/app:1", "app.tar"])
+@pytest.mark.parametrize("platforms", ["", "amd64 s390x", "amd64 arm64"])
+def test_an_import_gives_the_same_images(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, entries: str, platforms: str
+) -> None:
+    digest = publish_index(tmp_path, APP, *platforms.split()) if platforms else publish_image(tmp_path, APP)
+    outside = with_chart(tmp_path, monkeypatch, entries)
+    outside.host.choices.remember("tags", APP, digest)
+    other_download = outside.host.cache.path(plant(outside.host))
+    stand_ins = {
+        "debian_versions.packages_of_all_roles": lambda _: [],
+        "Binaries.obtain": lambda *_: [],
+        "native_arch": lambda: None,
+        "native_programs": lambda _, names: dict.fromkeys(names, other_download),
+        "charts.obtain": lambda *_: other_download,
+        "examine": lambda _: SimpleNamespace(images={"default/a": [NamedImage(APP, "", False)]}),
+    }
+    for name, function in stand_ins.items():
+        monkeypatch.setattr(f"{export.__name__}.{name}", function)
+    monkeypatch.setattr("nodebake.builder.sources.releases.is_cut_off", lambda _: False)
+    monkeypatch.setattr(wheels, "collect", lambda *_: None)
+    monkeypatch.setattr(wheels, "own_wheel", lambda: b"Nodebake")
+    export.write_export(outside)
+    (tmp_path / "inside").mkdir()
+    inside = with_chart(tmp_path / "inside", monkeypatch, entries)
+    inside.host.mirror = None
+    path = outside.host.build / "ha-export.tar"
+    export.import_export(inside, str(path), hash_file(path))
+    assert served(inside) == served(outside)
