@@ -237,7 +237,7 @@ def _containers(pod: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cluster: Cluster) -> bool:
     """Return whether neither a workload nor the configuration in its chart or file names a related image.
 
-    A related image is below the same path as one of the workload's own, such as quay.io/team/. Other guesses prove
+    A related image has the same path as one of the workload's own, such as quay.io/team/. Other guesses prove
     nothing: Istio's configuration names busybox, but not its proxy.
 
     Return False if its images are in one of the cluster's registries, because that registry can have the others too.
@@ -248,8 +248,8 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
         siblings = [item.content for item in manifests if item.where.file == workload.where.file]
     images = named_images.find([workload.content, *(item for item in siblings if not _pod(item)[1])], cluster)
     own_images = [image for image in images if not image.is_guess]
-    publishers = {f"{image.name.rpartition('/')[0]}/" for image in own_images} - {"docker.io/library/"}
-    has_related = any(image.is_guess and image.name.startswith(tuple(publishers)) for image in images)
+    publishers = {image.name.rpartition("/")[0] for image in own_images} - {"docker.io/library"}
+    has_related = any(image.is_guess and image.name.rpartition("/")[0] in publishers for image in images)
     return not has_related and not all(image.exemption for image in own_images)
 
 

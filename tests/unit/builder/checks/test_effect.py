@@ -150,6 +150,7 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", 
         ),
         "operator": (operator(), "1: Deployment shop/x may start other pods, but names no related image"),
         "operator with an unrelated argument": (operator("--init-image=busybox:1"), "may start other pods"),
+        "operator with a mirrored guess": (operator("--image=example.internal/library/busybox:1"), "may start other"),
         "operator with an unrelated ConfigMap": (
             [*operator(), make_object("ConfigMap", data={"image": "busybox:1"})],
             "may start other pods",
