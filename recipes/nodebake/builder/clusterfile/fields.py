@@ -517,6 +517,8 @@ def image_reference(text: str) -> str:
     """Check a reference as pods write it. It needs a tag or digest, or a mistyped path would be a Docker Hub image."""
     if not re.fullmatch(f"[^@]*({_DIGEST}|:[^/@]+)", text):
         remedy = "Write the path of an archive, or a reference: NAME:TAG or NAME@sha256:..."
+        if "@" not in text:
+            remedy += " For a pod that names no tag, write NAME:latest."
         raise Malformed(f"{_quote(text)} is neither an existing archive nor a reference with a tag or digest", remedy)
     image_name(str(image_names.parse(text)))
     return text

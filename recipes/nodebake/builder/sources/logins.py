@@ -58,7 +58,10 @@ def login_remedy(url: str, login: Login | None) -> str:
     """Return the remedy for a server that has denied access with this login, or without one."""
     parts = urlsplit(url)
     if login:
-        return f"check the login for {parts.netloc} from {login.source}, and its permissions"
+        return (
+            f"check the login for {parts.netloc} from {login.source}, and its permissions. "
+            "If the download is public, you can remove the login instead"
+        )
     if parts.scheme != "https":
         return f"if {parts.netloc} needs a login, use https://: Nodebake sends no password without TLS"
     return (

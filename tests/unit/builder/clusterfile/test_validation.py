@@ -327,7 +327,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     "missing objects": ("extraObjects: [a.yaml]", 8, 16, "cannot read a.yaml", "relative"),
     "a device": ("extraObjects: [/dev/null]", 8, 16, "not a regular file", "path of a readable file"),
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
-    "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "sha256"),
+    "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "NAME:latest"),
     "image with a capital": ("images: [Team/app:1]", 8, 10, "not a valid image name", "team/app"),
     "image that containerd refuses": ("images: [r.x/a..b:1]", 8, 10, "not a valid image name", "team/app"),
     "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),

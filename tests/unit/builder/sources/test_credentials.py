@@ -291,3 +291,20 @@ def test_a_malformed_file_can_be_bypassed(
         find_login("https://r.invalid/v2/", build_host, is_registry=True)
     monkeypatch.setenv(variable, "/dev/null")
     assert find_login("https://r.invalid/v2/", build_host, is_registry=True) is None
+
+
+@pytest.mark.slow
+def test_an_expired_login_is_sent_once_and_can_be_removed(
+    build_host: BuildHost, registry: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "netrc").unlink()
+    file = tmp_path / "helm.json"
+    file.write_text(json.dumps({"auths": {host(registry): {"username": "robot", "password": "expired"}}}))
+    monkeypatch.setenv("HELM_REGISTRY_CONFIG", str(file))
+    registry.answers[PATH] = [protected(body(INDEX), f'Bearer realm="{registry.url}/token"', "Bearer t")]
+    registry.answers["/token"] = [status(403), body(b'{"token": "t"}')]
+    with pytest.raises(NotServed, match=r"helm\.json.*remove the login"):
+        pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host)
+    file.write_text("{}")
+    pull(build_host, host(registry))
+    assert sum(headers.get("Authorization", "").startswith("Basic") for _, headers in registry.requests) == 1
