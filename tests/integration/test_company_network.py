@@ -225,7 +225,7 @@ def test_the_logins_of_helm_and_podman_are_used(
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     build = site(tmp_path, mirror(f"{company.registry}/ghcr"), *access(company, login=False))
     account = ("-u", "robot", "--password-stdin")
-    run("skopeo", "login", "--tls-verify=false", *account, f"{company.registry}/ghcr/te", stdin=PASSWORD)
+    run("skopeo", "login", "--tls-verify=false", *account, f"{company.registry}/ghcr/tea", stdin=PASSWORD)
     with pytest.raises(BakeError, match="needs a login"):
         pull(build)
     if program == "helm":  # without PATH, it finds no credential helper
