@@ -85,8 +85,8 @@ def task__netplan() -> Tasks:
 
 
 def task__objects() -> Tasks:
-    """check the images of extraObjects, and custom resources with the real API server"""
-    return tasks(ObjectsCheck(build), needs=[charts, binaries, images])
+    """check the images of extraObjects"""
+    return tasks(ObjectsCheck(build), needs=[images])
 
 
 def task__system() -> Tasks:
@@ -110,13 +110,13 @@ def task_packages() -> Tasks:
 
 
 def task_charts() -> Tasks:
-    """download the Helm charts, and check them with the real Helm"""
-    return tasks(charts, after=["_store"])
+    """download the Helm charts, and check them and extraObjects with the real Helm and API server"""
+    return tasks(charts, after=["_store", "_settings"])
 
 
 def task_images() -> Tasks:
     """build or download the container images"""
-    return tasks(images, needs=[charts, binaries], after=["_debian"])
+    return tasks(images, needs=[charts, binaries], after=["_debian", "charts"])
 
 
 def task_os() -> Tasks:

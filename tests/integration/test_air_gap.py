@@ -35,8 +35,9 @@ UID = max(user.pw_uid for user in pwd.getpwall() if user.pw_uid < 60000) + 1000
 PASSWORD = "password-of-the-connected-host"
 CHART = "helmCharts: [{name: podinfo, namespace: default, repo: 'https://charts.example', chart: podinfo, version: %s}]"
 WORKER = "pools: [{name: worker, role: worker, count: 1, firstAddress: 192.168.10.21, arch: %s}]"
-# The account exists only in this mount namespace. The network namespace has no usable interface, not even loopback.
+# The account exists only in this mount namespace. The network namespace has only loopback.
 LOG_IN = f"""
+ip link set lo up
 mount --bind passwd /etc/passwd
 mount --bind . /home
 for go in /usr/bin/go /usr/local/go/bin/go; do [ ! -e $go ] || mount --bind /dev/null $go; done

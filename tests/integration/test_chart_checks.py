@@ -1,182 +1,410 @@
-"""The build host renders helmCharts with the real Helm, for its checks and to find the images."""
+"""The real API server and Helm judge extraObjects and helmCharts. Many cases share one start of the server."""
 
 from __future__ import annotations
 
 import io
 import json
 import os
+import secrets
+import select
+import socket
 import subprocess
 import tarfile
-import tempfile
+from contextlib import ExitStack
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
-from nodebake.builder.checks import charts
+from nodebake.builder import addons
+from nodebake.builder.artifacts.node import any_images
+from nodebake.builder.checks import api_server, charts, installation
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats import helm
-from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.warnings import BakeWarning
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.render import objects
+from nodebake.builder.tasks.steps.charts import obtain_materials
+from nodebake.builder.util.errors import BakeError, BakeErrors
 from tests.conftest import copy_project
-from tests.support import upstream
+from tests.support import samples, upstream
 from tests.support.build_host import FILE, NOW, Host
-from tests.support.charts import job, package, publish_helm, publish_image
+from tests.support.charts import REMOTE_SCHEMA, job, package, publish_helm, publish_image
 
 pytestmark = pytest.mark.built  # they need helm
-ISSUER = "{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: own, namespace: app}, spec: {selfSigned: {}}}"
+SECRET = "hunter2 of many words"
+HOOK = "annotations: {helm.sh/hook: pre-install}"
+HAS = ".Capabilities.APIVersions.Has"
+ENFORCE = "pod-security.kubernetes.io/enforce"
+ADMISSION = "admissionregistration.k8s.io/v1"
 
 
-class Outcome(NamedTuple):
-    images: list[str]  # those that belong in the artifacts
-    warnings: list[BakeWarning]
-    listing: str
+class Site:
+    """Collects the objects and releases of one cluster file."""
+
+    def __init__(self, folder: Path, binaries: Path) -> None:
+        self.folder = folder
+        self.entries: list[str] = []
+        self.objects: list[str] = []
+        self.previous: dict[str, helm.ChartInputs] = {}
+        self.programs = {name: binaries / name for name in api_server.PROGRAMS} | {"helm": upstream.helm()}
+
+    def chart(self, name: str, *templates: str, values: str = "", files: dict[str, str] | None = None) -> Path:
+        archive = package(self.folder / f"{name}.tgz", *templates, files=files)
+        (self.folder / name).write_text(values)
+        self.entries.append(f"{{name: {name}, namespace: app, chart: {archive}, valuesFile: {name}}}")
+        return archive
+
+    def check(self, more: str = "", accept: str = "") -> charts.Examination:
+        host = Host(self.folder)
+        host.file("own.yaml", "\n---\n".join(self.objects))
+        file = host.file("c.yaml", f"{FILE}helmCharts: [{', '.join(self.entries)}]\nextraObjects: [own.yaml]\n{more}\n")
+        build = host.create_build(file, accept=accept)
+        materials = obtain_materials(build, self.programs)._replace(previous=self.previous)
+        return charts.check(build.cluster, materials, build.host)
+
+    def errors(self, more: str = "") -> list[str]:
+        with pytest.raises(BakeErrors) as caught:
+            self.check(more)
+        assert "hunter2" not in str(caught.value)
+        return [str(error).replace(f"{self.folder}/", "") for error in caught.value.errors]
 
 
-def check(folder: Path, *archives: Path, more: str = "", keys: str = "", accept: str = "") -> Outcome:
-    entries = [f"{{name: r{at}, namespace: app, chart: {archive}, {keys}}}" for at, archive in enumerate(archives)]
-    file = Host(folder).file("c.yaml", f"{FILE}helmCharts: [{', '.join(entries)}]\n{more}\n")
-    cluster = validation.load(file, now=NOW)
-    by_chart = dict(zip(cluster.helm_charts, archives, strict=True))
-    result = charts.check(cluster, by_chart, upstream.helm(), Path(tempfile.mkdtemp(dir=folder)), [accept])
-    names = [image.name for images in result.images.values() for image in images if not image.exemption]
-    return Outcome(names, result.warnings, result.describe_images())
+@pytest.fixture
+def site(tmp_path: Path, binaries: Path) -> Site:
+    return Site(tmp_path, binaries)
 
 
-@pytest.mark.parametrize(
-    ("chart", "count", "image", "expected"),
-    [
-        ("podinfo-6.9.2", 1, "ghcr.io/stefanprodan/podinfo:6.9.2", []),  # without the images of its tests
-        ("cert-manager-v1.11.5", 5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", []),  # of a hook
+def item(kind: str, name: str, rest: str = "", version: str = "v1") -> str:
+    """Return a manifest of four lines. Further metadata may follow the name."""
+    return f"apiVersion: {version}\nkind: {kind}\nmetadata: {{name: {name} }}\n{rest}"
+
+
+def deployment(name: str, container: str = "", pod: str = "", selector: str = "a", label: str = "a") -> str:
+    spec = f"{{containers: [{{name: a, image: 'app:1', {container} }}], {pod} }}"
+    template = f"{{metadata: {{labels: {{app: {label} }} }}, spec: {spec} }}"
+    rest = f"spec: {{selector: {{matchLabels: {{app: {selector} }} }}, template: {template} }}"
+    return item("Deployment", name, rest, "apps/v1")
+
+
+def service(name: str, spec: str = "", port: int = 0) -> str:
+    return item("Service", name, f"spec: {{type: NodePort, ports: [{{port: 80, nodePort: {port} }}], {spec} }}")
+
+
+def claim(name: str, size: str = "1Gi") -> str:
+    spec = f"spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: {size} }} }} }}"
+    return item("PersistentVolumeClaim", name, spec)
+
+
+def definition(kind: str, url: str = "") -> str:
+    """Return a definition in the group KIND.test, with two versions, and a conversion webhook if there is a URL."""
+    fields = {
+        "size": {"type": "integer", "x-kubernetes-validations": [{"rule": "self < 9"}]},
+        "mode": {"type": "string", "enum": ["a"]},
+    }
+    schema = {"openAPIV3Schema": {"type": "object", "properties": fields}}
+    versions = [{"name": name, "served": True, "storage": name == "v1", "schema": schema} for name in ("v1", "v2")]
+    group = f"{kind.lower()}.test"
+    spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": "things"}, "versions": versions}
+    webhook = {"conversionReviewVersions": ["v1"], "clientConfig": {"url": url}}
+    conversion = {"conversion": {"strategy": "Webhook", "webhook": webhook}} if url else {}
+    rest = f"spec: {json.dumps({**spec, **conversion})}"
+    return item("CustomResourceDefinition", f"things.{group}", rest, "apiextensions.k8s.io/v1")
+
+
+def custom(kind: str, name: str = "a", rest: str = "") -> str:
+    return item(kind, name, rest, f"{kind.lower()}.test/v2")
+
+
+def only_if(condition: str, template: str) -> str:
+    return f"{{{{ if {condition} }}}}\n{template}\n{{{{ end }}}}"
+
+
+def images_of(examination: charts.Examination, release: str) -> list[str]:
+    images = examination.images[f"app/{release}"]
+    return [image.name.removeprefix("docker.io/library/") for image in images if not image.exemption]
+
+
+def assert_errors(errors: list[str], expected: list[tuple[str, str]]) -> None:
+    """Assert that there is exactly one error for each pair of texts."""
+    unmatched = [pair for pair in expected if not any(all(text in error for text in pair) for error in errors)]
+    assert not unmatched and len(errors) == len(expected), "\n".join([str(unmatched), *errors])
+
+
+ENV_TWICE = "env: [{name: LEVEL, value: info}, {name: LEVEL, value: hunter2}]"
+MISTAKES = [  # a manifest, and a part of its error
+    (deployment("memory", "resources: {limits: {memory: 1GB}}"), "quantities must match"),
+    (deployment("selector", label="b"), "`selector` does not match template `labels`"),
+    (service("node-port", port=3080), "The range of valid ports is 30000-32767"),
+    (deployment("env", ENV_TWICE), "duplicate entries for key"),
+    (deployment("typo", "commands: [a]"), "Did you mean command?"),
+    (deployment("mount", "volumeMounts: [{name: a, mountPath: /a}]"), "volumeMounts[0].name: Not found"),
+    (service("subnet", "clusterIP: 192.0.2.7"), "spec.clusterIPs"),
+    (service("dns", "clusterIP: 10.96.0.10"), "already allocated"),
+    (service("external", "externalIPs: [192.0.2.7]"), "external IPs is denied"),
+    (item("Secret", "base64", f"data: {{a: {SECRET} }}"), "illegal base64"),
+    (item("Secret", "lines", r'stringData: "a\nhunter2"'), ".stringData: expected map"),
+    (item("Secret", "list", "stringData: {a: [hunter2], b: [hunter2]}"), ".stringData.b: expected string"),
+    (item("ConfigMap", "Upper"), "RFC 1123"),
+    (custom("Widget", "rule", "size: 9"), "failed rule"),
+    (custom("Widget", "enum", "mode: hunter2"), 'supported values: "a"'),
+    (custom("Widget", "typo", "sizes: 1"), "Did you mean size?"),
+]
+
+
+def test_all_mistakes_are_reported_at_once_without_their_values(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:1")
+    rules = "resourceRules: [{apiGroups: [''], apiVersions: [v1], resources: [limitranges], operations: [CREATE]}]"
+    policy = f"spec: {{matchConstraints: {{ {rules} }}, validations: [{{expression: 'false'}}]}}"
+    own = [
+        *MISTAKES,
+        (item("Ingress", "a", version="extensions/v1beta1"), "there is no kind Ingress"),
+        (item("ConfigMap", "a, namespace: other"), "nothing creates the Namespace other"),
+        (item("ClusterRoleBinding", "a", "subjects: 1", "rbac.authorization.k8s.io/v1"), "expected list"),
+        (item("CustomResourceDefinition", "empty", "", "apiextensions.k8s.io/v1"), "spec.group: Required value"),
+        (definition("Widget"), ""),
+        (item("ValidatingAdmissionPolicy", "a", policy, ADMISSION), ""),
         (
-            "longhorn-1.6.0",
-            13,
-            "docker.io/longhornio/csi-attacher:v4.4.2",
-            ["longhorn-manager cannot run"],
+            item(
+                "ValidatingAdmissionPolicyBinding", "a", "spec: {policyName: a, validationActions: [Deny]}", ADMISSION
+            ),
+            "",
         ),
-        pytest.param(
-            "rook-ceph-1.20.6",
-            9,
-            "quay.io/cephcsi/cephcsi:v3.17.0",
-            ["rook-ceph-operator may start"],
-            marks=pytest.mark.long,
-        ),
-        pytest.param("metallb-0.16.1", 4, "quay.io/frrouting/frr:10.4.3", ["cannot run"] * 3, marks=pytest.mark.long),
-        pytest.param(
-            "tigera-operator-v3.31.7",
-            1,
-            "quay.io/tigera/operator:v1.40.15",
-            ["tigera-operator cannot run", "uninstall cannot run", "tigera-operator may start other pods"],
-            marks=pytest.mark.long,
-        ),
-        pytest.param(
-            "kube-prometheus-stack-88.5.3",
-            8,
-            "quay.io/prometheus/alertmanager:v0.34.0",
-            ["node-exporter cannot run"],
-            marks=pytest.mark.long,
-        ),
-    ],
-)
-def test_upstream_charts_pass(chart: str, count: int, image: str, expected: list[str], tmp_path: Path) -> None:
-    (tmp_path / "no-grafana.yaml").write_text("grafana: {enabled: false}")
-    keys = "valuesFile: no-grafana.yaml" if chart.startswith("kube-prometheus-stack") else ""
-    images, warnings, _ = check(tmp_path, upstream.file(f"charts/{chart}.tgz"), keys=keys)
-    assert image in images and len(images) == count, list(images)
-    assert len(warnings) == len(expected) and all(text in "".join(map(str, warnings)) for text in expected), warnings
-    assert all(line.text.startswith(f"{tmp_path}/c.yaml:7:14: ") for line in warnings)
+        (item("LimitRange", "a"), "denied request"),
+        (item("ConfigMap", "shared"), ""),
+    ]
+    site.objects = [text for text, _ in own]
+    expected = [(f"own.yaml:{5 * at + 1}: ", error) for at, (_, error) in enumerate(own) if error]
+    templates = [
+        *MISTAKES,
+        (service(f"hook, {HOOK}", port=3080), "The range of valid ports"),
+        (only_if(".Release.IsUpgrade", item("ConfigMap", "Later")), "RFC 1123"),
+        (only_if(".Release.IsUpgrade", claim(f"data, {HOOK}")), "accept=dataHooks"),
+        (item("ConfigMap", f"shared, namespace: default, {HOOK}"), "is also in own.yaml:"),
+        (item("ConfigMap", "nodebake-a, namespace: kube-system"), "only control planes may write"),
+    ]
+    site.chart("web", *(text for text, _ in templates))
+    expected += [(f"release app/web, app/templates/{at}.yaml: ", error) for at, (_, error) in enumerate(templates)]
+    site.chart("large", job("j", "app name:1"), files={"blob": secrets.token_urlsafe(800_000)})
+    site.chart("early", definition("Gadget"), custom("Gadget"))
+    site.chart("unknown", custom("Unknown"))
+    site.chart("metrics", deployment("local-path-provisioner"))
+    schema = '{"properties": {"password": {"pattern": "^a"}}}'
+    site.chart("schema", values=f"password: {SECRET}", files={"values.schema.json": schema})
+    expected += [
+        ("app/large: ", "larger than 1 MiB"),
+        ("app/large: ", "is not a valid image name"),
+        ("app/early: ", "needs the kind Gadget before"),
+        ("app/unknown, ", "no CustomResourceDefinition defines Unknown"),
+        ("app/metrics: ", "installs local-path-provisioner too"),
+        ("app/schema: ", "does not match pattern"),
+    ]
+    assert_errors(site.errors(), expected)
 
 
-def test_the_images_in_the_custom_resource_of_gpu_operator_are_found_and_can_be_ignored(tmp_path: Path) -> None:
-    keys = "ignoreImages: ['*/vgpu-*', '*/k8s-cc-manager:*', '*/kubevirt-*', '*-sandbox-*']"  # for virtual machines
-    images, _, listing = check(tmp_path, upstream.file("charts/gpu-operator-26.7.0.tgz"), keys=keys)
-    expected = """container-toolkit dcgm-exporter driver gpu-operator k8s-device-plugin k8s-driver-manager
-        k8s-mig-manager node-feature-discovery"""
-    assert sorted(name.rpartition("/")[2].partition(":")[0] for name in images) == expected.split()
-    assert "container-toolkit:v1.20.0 (guess) in ClusterPolicy.nvidia.com cluster-policy: spec.toolkit" in listing
-    assert "gpu-operator:v26.7.0 (required) in Deployment.apps app/gpu-operator: containers.image" in listing
-    assert listing.count("(left out by ignoreImages)") == 4
+def test_a_chart_that_helm_refuses_hides_no_other_mistake(site: Site) -> None:
+    site.chart("fail", '{{ fail (print "too weak: " .Values.password) }}', values=f"password: {SECRET}")
+    site.chart("yaml", values="a: 1\nb: c: d\n")
+    site.chart("dns", item("ConfigMap", "coredns, namespace: kube-system"))
+    site.chart("pod", item("Pod", "a", "spec: {hostPID: true, containers: [{name: a, image: 'a:1'}]}"))
+    site.objects = [item("ConfigMap", "Upper")]
+    expected = [
+        ("violates PodSecurity", "accept=rejected:app/pod"),
+        ("c.yaml:7:14: cannot install the release app/fail", "app/templates/0.yaml:1:3): too weak: ..."),
+        ("yaml:2:5: ", "cannot read this YAML"),
+        ("app/dns: ", "cannot be imported"),
+        ("own.yaml:1: ", "RFC 1123"),
+    ]
+    assert_errors(site.errors(), expected)
 
 
-def test_objects_and_later_charts_can_use_the_definitions_and_the_namespace_of_a_chart(tmp_path: Path) -> None:
-    group = "{group: cert-manager.io, scope: Namespaced, names: {kind: Issuer, plural: issuers}"
-    spec = f"{group}, versions: [{{name: v1, served: true, storage: true}}]}}"
-    definition = (
-        f"apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata: {{name: i}}\nspec: {spec}"
+SETTINGS = """\
+networking: {serviceSubnet: 10.77.0.0/24}
+kubernetes:
+  apiServer:
+    podSecurity: {exemptions: {namespaces: [exempt], runtimeClasses: [kata]}}
+    extraArgs:
+      service-node-port-range: 3000-4000
+      enable-admission-plugins: ServiceAccount
+      disable-admission-plugins: Priority
+      feature-gates: StorageVersionAPI=true
+      runtime-config: internal.apiserver.k8s.io/v1alpha1=true
+registries:
+  - {host: pulled.example, machinesPull: all}
+  - {host: login.example, username: u, passwordFile: c.yaml, machinesPull: missing}
+"""
+
+
+def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Site) -> None:
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
+    url = f"https://127.0.0.1:{port}"
+    rules = "[{apiGroups: ['', apps, widget.test], apiVersions: ['*'], resources: ['*'], operations: ['*']}]"
+    webhook = f"name: a.b.test, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {{url: '{url}'}}"
+    webhooks = f"webhooks: [{{ {webhook}, rules: {rules} }}]"
+    api = "group: remote.test, version: v2, groupPriorityMinimum: 1, versionPriority: 1, insecureSkipTLSVerify: true"
+    backend = f"service: {{namespace: default, name: api, port: {port} }}"
+    site.objects = [
+        service("first", "clusterIP: 10.77.0.7", 3080),
+        item("StorageVersion", "a.b", "spec: {}", "internal.apiserver.k8s.io/v1alpha1"),
+        item("MutatingWebhookConfiguration", "a", webhooks, ADMISSION),
+        item("ValidatingWebhookConfiguration", "a", webhooks, ADMISSION),
+        item("Service", "api", "spec: {type: ExternalName, externalName: localhost}"),
+        item("APIService", "v2.remote.test", f"spec: {{ {api}, {backend} }}", "apiregistration.k8s.io/v1"),
+        custom("Widget", "own, namespace: app"),
+        custom("Widget", "incomplete", "size: 9"),
+        item("Secret", "twice", "data: 1"),
+        item("Secret", "twice", r'stringData: {a: "🔑\x7f"}'),
+        item("Namespace", f"open, labels: {{ {ENFORCE}: privileged}}"),
+        item("Namespace", f"strict, labels: {{ {ENFORCE}: restricted}}"),
+        item("Namespace", f"old, labels: {{ {ENFORCE}-version: v1.30}}"),
+        item("Namespace", "exempt"),
+        deployment("a, namespace: strict"),
+        deployment("a, namespace: old", "livenessProbe: {tcpSocket: {port: 1, host: a.test}}"),
+        deployment("kata", pod="hostPID: true, runtimeClassName: kata"),
+        *(deployment(f"a, namespace: {name}", pod="hostPID: true") for name in ("default", "open", "exempt")),
+    ]
+    site.chart("user", custom("Widget", "user"), job("j", "one:1", "helm.sh/hook: pre-install"))
+    site.chart(
+        "owner",
+        only_if(f'and ({HAS} "widget.test/v1/Widget") (not ({HAS} "policy/v1beta1"))', job("seen", "seen:1")),
+        custom("Widget"),
+        job("j", "two:1", "helm.sh/hook: pre-install"),
+        job("Test", "test:1", "helm.sh/hook: test"),
+        job("m", '{{ .Release.IsUpgrade | ternary "migrate" "setup" }}:1'),
+        claim(f"data, {HOOK}"),
+        item(
+            "Pod", f"a, {HOOK}", "spec: {hostPID: true, priorityClassName: a, containers: [{name: a, image: 'two:1'}]}"
+        ),
+        files={"crds/a.yaml": definition("Widget", url)},
     )
-    first = package(tmp_path / "first.tgz", definition)
-    condition = '{{ if .Capabilities.APIVersions.Has "cert-manager.io/v1/Issuer" }}'
-    second = package(tmp_path / "second.tgz", f"{condition}\n{job('j', 'app:1')}{{{{ end }}}}")
-    (tmp_path / "issuer.yaml").write_text(ISSUER)
-    more = "extraObjects: [issuer.yaml]"
-    assert list(check(tmp_path, first, second, more=more).images) == ["docker.io/library/app:1"]
-    with pytest.raises(BakeError) as caught:
-        check(tmp_path, second, more=more)
-    assert "no CustomResourceDefinition defines Issuer" in str(caught.value)
+    site.chart("grown", definition("Gadget"), custom("Gadget"), service("b", "externalIPs: [192.0.2.7]"))
+    site.chart("aggregated", custom("Remote"), job("p", "pulled.example/a:1"), job("l", "login.example/a:1"))
+    site.chart("schema", only_if(".Release.IsUpgrade", '{{ fail "no password" }}'), files=REMOTE_SCHEMA)
+    texts = {
+        "a": "m: {a: 1, b: 1, c: 1}\nl: [1, 2]\nt: |+\n  x\n",
+        "b": "",
+        "c": "\ufeff---\nm: {b: 2, c: null}\nl: [3]",
+    }
+    for name, text in texts.items():
+        (site.folder / name).write_text(text)
+    archive = package(site.folder / "a.tgz", job("v", "app:{{ toJson .Values | sha1sum }}"))
+    site.entries.append("{name: merged, namespace: app, chart: a.tgz, valuesFile: [a, b, c]}")
+
+    with listener:
+        result = site.check(SETTINGS, accept="dataHooks,rejected:app/grown,rejected:Service/app/b")
+        assert not select.select([listener], [], [], 0)[0], "a webhook or an aggregated API was called"
+
+    warnings = dict(result.warnings)
+    assert set(warnings) == {
+        "invalid-resource:Widget",
+        "pod-security:Deployment/default/a",
+        "pod-security:Deployment/strict/a",
+        "pod-security:Pod/app/a",
+        "rejected:app/grown",
+        "rejected:Service/app/b",
+        "remote-schema:app/schema",
+    }
+    assert '"baseline:latest": host namespaces (hostPID=true). Correct' in warnings["pod-security:Deployment/default/a"]
+    assert images_of(result, "owner") == ["migrate:1", "seen:1", "setup:1", "two:1"]
+    assert images_of(result, "aggregated") == ["login.example/a:1"]
+    merged = subprocess.check_output([upstream.helm(), "template", archive, "-f=a,b,c"], cwd=site.folder, text=True)
+    assert images_of(result, "merged")[0] in merged
 
 
-@pytest.mark.parametrize("condition", ["true", ".Release.IsUpgrade"])
-def test_a_claim_that_is_a_hook_needs_consent(tmp_path: Path, condition: str) -> None:
-    metadata = "{name: data, annotations: {helm.sh/hook: pre-upgrade}}"
-    claim = f"apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {metadata}\nspec: {{}}"
-    archive = package(tmp_path / "a.tgz", job("j", "app:1"), f"{{{{ if {condition} }}}}\n{claim}\n{{{{ end }}}}")
-    with pytest.raises(BakeError, match=r"(?s)PersistentVolumeClaim app/data: it is a hook.*accept=dataHooks"):
-        check(tmp_path, archive)
-    assert check(tmp_path, archive, accept="dataHooks").images
+def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> None:
+    label = "hunter{{ .Values.count }}"
+    image = "app:{{ .Values.count }}"
+    archive = site.chart(
+        "web",
+        deployment("a", selector=label, label=label),
+        claim("grows", "{{ .Values.count }}Gi"),
+        job("stays", image),
+        job("expires", image) + "  ttlSecondsAfterFinished: 60",
+        job("revision-{{ .Release.Revision }}", image),
+        job("hook", image, "helm.sh/hook: 'pre-install,pre-upgrade'"),
+        values="count: 2",
+    )
+    site.previous["app/web"] = helm.ChartInputs(archive.read_bytes(), "count: 1")
+    warnings = dict(site.check().warnings)
+    assert set(warnings) == {"rejected-upgrade:Deployment/app/a", "rejected-upgrade:Job/app/stays"}
+    assert all("field is immutable" in text and "hunter" not in text for text in warnings.values()), warnings
 
 
-def test_images_of_the_clusters_registries_are_left_to_the_machines(tmp_path: Path) -> None:
-    archive = package(tmp_path / "a.tgz", job("j", "r.example/app:1"))
-    assert not check(tmp_path, archive, more="registries: [{host: r.example, machinesPull: all}]").images
+def test_nodebakes_own_objects_pass_and_no_object_reaches_the_disk(binaries: Path, tmp_path: Path) -> None:
+    cluster = samples.with_addons()
+    items = [
+        *objects.rbac_objects(cluster, ["admin"]),
+        *objects.other_objects(cluster, any_images()),
+        *addons.objects(addons.Inputs(cluster, any_images(), {}, SECRET.encode(), b""), []),
+    ]
+    for name in api_server.PROGRAMS:
+        (tmp_path / name).symlink_to(binaries / name)
+    with ExitStack() as stack:
+        server = api_server.ApiServer(cluster, tmp_path, stack)
+        manifests = [Manifest(entry, "") for entry in sorted(items, key=lambda entry: entry["kind"])]
+        assert installation.judge(server, manifests) == []
+        for workload in (entry for entry in items if entry["kind"] in ("DaemonSet", "Deployment")):
+            assert not installation.pod_security_violation(server, cluster, workload)
+        assert SECRET in server.request("GET", "/api/v1/configmaps").text
+        assert not any(SECRET.encode() in file.read_bytes() for file in server.folder.rglob("*") if file.is_file())
+
+
+def test_a_server_that_cannot_start_fails_the_check(tmp_path: Path) -> None:
+    for name in api_server.PROGRAMS:
+        (tmp_path / name).write_text("#!/bin/sh\necho out of memory\n")
+    with pytest.raises(BakeError, match="with kube-apiserver: out of memory"):
+        Site(tmp_path, tmp_path).check()
+
+
+UPSTREAM = {  # chart -> the number of its images, one of them, and the kinds of its warnings
+    "cert-manager-v1.11.5": (5, "quay.io/jetstack/cert-manager-ctl:v1.11.5", []),  # of a hook
+    "gpu-operator-26.7.0": (8, "nvcr.io/nvidia/k8s/container-toolkit:v1.20.0", ["pod-security"]),
+    "kube-prometheus-stack-88.5.3": (8, "quay.io/prometheus/alertmanager:v0.34.0", ["pod-security"]),
+    "longhorn-1.6.0": (13, "docker.io/longhornio/csi-attacher:v4.4.2", ["pod-security"]),
+    "metallb-0.16.1": (4, "quay.io/frrouting/frr:10.4.3", ["pod-security"] * 3),
+    "podinfo-6.9.2": (1, "ghcr.io/stefanprodan/podinfo:6.9.2", []),  # without the images of its tests
+    "rook-ceph-1.20.6": (9, "quay.io/cephcsi/cephcsi:v3.17.0", ["unknown-images"]),
+    "tigera-operator-v3.31.7": (
+        1,
+        "quay.io/tigera/operator:v1.40.15",
+        ["pod-security", "pod-security", "unknown-images"],
+    ),
+}
 
 
 @pytest.mark.parametrize(
-    "more",
-    [
-        "registries: [{host: r.example}]",
-        "registries: [{host: r.example, username: u, passwordFile: c.yaml, machinesPull: missing}]",
-        "downloads: {hosts: [{host: r.example, username: u, passwordFile: c.yaml}]}",
-    ],
+    "chart", [pytest.param(name, marks=[] if "gpu" in name else pytest.mark.long) for name in UPSTREAM]
 )
-def test_a_login_removes_no_image(tmp_path: Path, more: str) -> None:
-    archive = package(tmp_path / "a.tgz", job("j", "r.example/app:1"))
-    assert list(check(tmp_path, archive, more=more).images) == ["r.example/app:1"]
+def test_upstream_charts_pass(chart: str, site: Site) -> None:
+    (site.folder / "values").write_text("grafana: {enabled: false}" if "prometheus" in chart else "")
+    ignored = (
+        "['*/vgpu-*', '*/k8s-cc-manager:*', '*/kubevirt-*', '*-sandbox-*']"  # gpu-operator's, for virtual machines
+    )
+    archive = upstream.file(f"charts/{chart}.tgz")
+    site.entries = [f"{{name: r, namespace: app, chart: {archive}, valuesFile: values, ignoreImages: {ignored}}}"]
+    if "podinfo" in chart:
+        site.previous["app/r"] = helm.ChartInputs(upstream.file("charts/podinfo-6.9.1.tgz").read_bytes(), "")
+    result = site.check()
+    count, image, warnings = UPSTREAM[chart]
+    assert image in images_of(result, "r") and len(images_of(result, "r")) == count
+    assert [warning.name.partition(":")[0] for warning in result.warnings] == warnings
+    if "gpu" in chart:
+        listing = result.describe_images()
+        assert "container-toolkit:v1.20.0 (guess) in ClusterPolicy.nvidia.com cluster-policy: spec.toolkit" in listing
+        assert "gpu-operator:v26.7.0 (required) in Deployment.apps app/gpu-operator: containers.image" in listing
+        assert listing.count("(left out by ignoreImages)") == 4
 
 
-def test_a_chart_sees_the_stable_kinds_of_kubernetes(tmp_path: Path) -> None:
-    has = ".Capabilities.APIVersions.Has"
-    version = f'{{{{ {has} "policy/v1/PodDisruptionBudget" | ternary "v1" "v1beta1" }}}}'
-    budget = f"apiVersion: policy/{version}\nkind: PodDisruptionBudget\nmetadata: {{name: a}}"
-    condition = f'{{{{ if and ({has} "v1/Secret") ({has} "apiregistration.k8s.io/v1") }}}}'
-    archive = package(tmp_path / "a.tgz", budget, f"{condition}\n{job('j', 'app:1')}{{{{ end }}}}")
-    assert list(check(tmp_path, archive).images) == ["docker.io/library/app:1"]
-
-
-def test_an_image_that_only_an_upgrade_needs_is_found(tmp_path: Path) -> None:
-    migration = job("j", '{{ .Release.IsUpgrade | ternary "migrate" "setup" }}:1')
-    images = check(tmp_path, package(tmp_path / "a.tgz", migration)).images
-    assert sorted(images) == ["docker.io/library/migrate:1", "docker.io/library/setup:1"]
-
-
-def test_a_chart_may_need_the_cluster_to_render_an_upgrade(tmp_path: Path) -> None:
-    password = '{{ if .Release.IsUpgrade }}{{ fail "lookup has not found the password" }}{{ end }}'
-    assert check(tmp_path, package(tmp_path / "a.tgz", password, job("j", "app:1"))).images
-
-
-@pytest.mark.parametrize("annotations", ["", "helm.sh/hook: pre-install"])
-def test_a_chart_must_not_have_an_object_of_extra_objects(annotations: str, tmp_path: Path) -> None:
-    (tmp_path / "own.yaml").write_text(job("j", "app:1"))
-    archive = package(tmp_path / "a.tgz", job("j, namespace: default", "app:1", annotations))
-    with pytest.raises(BakeError, match=r"default/j is also in \S+/own\.yaml:1"):
-        check(tmp_path, archive, more="extraObjects: [own.yaml]")
-
-
-def test_two_releases_may_share_a_hook_but_no_other_object(tmp_path: Path) -> None:
-    hook = package(tmp_path / "hook.tgz", job("j", "app:1", "helm.sh/hook: pre-install"))
-    check(tmp_path, hook, hook)
-    archive = package(tmp_path / "a.tgz", job("j", "app:1"))
-    with pytest.raises(BakeError, match=r"app/j is also in \S+/c\.yaml:7:14"):
-        check(tmp_path, archive, archive)
+@pytest.mark.long
+def test_upstream_manifests_pass(site: Site) -> None:
+    subprocess.run(
+        ["tar", "xf", upstream.file("manifests/kube-prometheus-v0.18.0.tar.gz")], cwd=site.folder, check=True
+    )
+    files = [
+        upstream.file(f"manifests/{name}.yaml")
+        for name in ("calico-v3.31.7", "multus-v4.3.0", "kube-router-v2.1.0-all-features")
+    ]
+    site.objects = [file.read_text() for file in (*sorted(site.folder.rglob("*.yaml")), *files)]
+    site.check()
 
 
 def names_in(archive: bytes) -> set[str]:
@@ -197,49 +425,12 @@ def test_a_directory_is_packed_with_the_files_that_helm_packs(tmp_path: Path) ->
     assert names_in(packed) == names_in((tmp_path / "podinfo-6.9.2.tgz").read_bytes())
     os.utime(chart / "values.yaml", (0, 0))
     assert helm.archive(chart.rename(tmp_path / "moved")) == packed
-    assert list(check(tmp_path, tmp_path / "moved").images) == ["ghcr.io/stefanprodan/podinfo:6.9.2"]
 
 
 def test_a_chart_directory_must_not_contain_the_site(tmp_path: Path) -> None:
     (tmp_path / "Chart.yaml").touch()
     with pytest.raises(BakeError, match="contains the cluster file"):
-        check(tmp_path, tmp_path)
-
-
-def test_several_values_files_are_merged_as_helm_merges_them(tmp_path: Path) -> None:
-    texts = {
-        "a": "m: {a: 1, b: 1, c: 1}\nl: [1, 2]\nt: |+\n  x\n",
-        "b": "",
-        "c": "\ufeff---\nm: {b: 2, c: null}\nl: [3]",
-    }
-    for name, text in texts.items():
-        (tmp_path / name).write_text(text)
-    archive = package(tmp_path / "a.tgz", job("j", "app:{{ toJson .Values | sha1sum }}"))
-    expected = subprocess.check_output([upstream.helm(), "template", archive, "-f=a,b,c"], cwd=tmp_path, text=True)
-    [image] = check(tmp_path, archive, keys="valuesFile: [a, b, c]").images
-    assert image.removeprefix("docker.io/library/") in expected
-    (tmp_path / "b").write_text("a: 1\nb: c: d\n")
-    with pytest.raises(BakeError, match="/b:2:5: cannot read this YAML"):
-        check(tmp_path, archive, keys="valuesFile: [a, b, c]")
-
-
-MISTAKES = {
-    "a password is required": '{{ required "a password is required" .Values.password }}',
-    "Job j is not valid": job("j", "app:1").replace("restartPolicy", "restartPolcy"),
-    "is not a valid image name": job("j", "app name:1"),
-    "nothing creates the Namespace other": job("j, namespace: other", "app:1"),
-    "the add-on metricsServer installs metrics-server too": (
-        "apiVersion: apiregistration.k8s.io/v1\nkind: APIService\nmetadata: {name: v1beta1.metrics.k8s.io}"
-    ),
-}
-
-
-@pytest.mark.parametrize("problem", MISTAKES)
-def test_a_mistake_is_reported_at_the_charts_entry(problem: str, tmp_path: Path) -> None:
-    with pytest.raises(BakeError) as caught:
-        check(tmp_path, package(tmp_path / "a.tgz", MISTAKES[problem]))
-    message, remedy = str(caught.value).splitlines()
-    assert message.startswith(f"{tmp_path}/c.yaml:7:14: cannot ") and problem in message and remedy.startswith("  -> ")
+        validation.load(Host(tmp_path).file("c.yaml", f"{FILE}helmCharts: [{{name: a, chart: {tmp_path}}}]"), now=NOW)
 
 
 @pytest.mark.long  # it packs a payload
@@ -256,7 +447,11 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     publish_helm(project, mirror)
     cluster = f"cluster={file}"
     image = "ghcr.io/stefanprodan/podinfo:6.9.2"
-    project.doit(cluster, "charts", f"mirror={mirror}")
+    migration = project.clusters / "podinfo/templates/job.yaml"
+    migration.write_text(job("migrate", image))
+    output = project.doit(cluster, "validate", "--fetch", f"mirror={mirror}").stdout
+    assert "passed objects" in " ".join(output.split()) and not file.with_suffix(".yaml.secrets").exists()
+    assert "Checking the objects" in project.doit(cluster, "charts").stdout
     output = project.doit(cluster, "images", f"mirror={mirror}", fails=True).stdout
     assert f"charts.yaml:7:14: cannot pull {image} for the release default/web" in output
     digest = publish_image(mirror, image)
@@ -268,10 +463,15 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     assert image in record["closure"]["names"] and "/opt/nodebake/current/bin/helm" in record["closure"]["names"]
     assert "No machine changes" in project.doit(cluster, "diff").stdout
     assert "passed objects" in " ".join(project.doit(cluster, "validate").stdout.split())
+    file.write_text(file.read_text().replace("nodes:", "kubelet: {maxPods: 90}\nnodes:"))
+    assert "Checking the objects" not in project.doit(cluster, "update").stdout
+    values.write_text("{ui: {message: second-secret}, service: {type: NodePort, nodePort: 3080}}")
+    assert "podinfo/templates/service.yaml: kube-apiserver rejects" in project.doit(cluster, fails=True).stdout
     values.write_text("ui: {message: second-secret}")
+    migration.write_text(migration.read_text().replace("Never", "OnFailure"))
     output = project.doit(cluster, "diff").stdout
     assert "Helm release default/web" in output and "payload: unknown" in output and "-secret" not in output
-    project.doit(cluster, "node", "update")
+    assert "[rejected-upgrade:Job/default/migrate]" in project.doit(cluster, "node", "update").stdout
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
     file.write_text(file.read_text().replace(entry, ""))
     assert "uninstalls the removed Helm releases, and keeps" in project.doit(cluster, "diff").stdout

@@ -46,7 +46,7 @@ from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support import samples, upstream
-from tests.support.charts import job, package
+from tests.support.charts import REMOTE_SCHEMA, job, package
 from tests.support.layout import Running, on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 from tests.support.removals import confirm_target, plan_for, status_warnings, store
@@ -401,6 +401,12 @@ def helm(started: Stand) -> Helm:
     with controller(started, folder):
         started.applied(generation)
     return Helm(upstream.helm(), started.server, started.authority, started.folder, started.control_plane, lambda: None)
+
+
+def test_a_chart_whose_schema_refers_to_a_url_needs_no_network(started: Stand, helm: Helm) -> None:
+    release = HelmRelease("schema/app", "", package(started.folder / "schema.tgz", SECRET, files=REMOTE_SCHEMA), "")
+    helm.install(release)
+    assert started.found("/api/v1/namespaces/schema/secrets/app") and helm.render(release, is_upgrade=True)
 
 
 def prepare_release(stand: Stand, namespace: str) -> tuple[HelmRelease, str]:

@@ -8,8 +8,8 @@ import pytest
 
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.model.files import Fetched, Origin
-from nodebake.builder.sources import definitions, records
-from nodebake.builder.sources.components import load_components
+from nodebake.builder.sources import records
+from nodebake.builder.tasks.steps.charts import Charts
 from nodebake.builder.tasks.steps.completeness import ObjectsCheck, SystemCheck
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from tests.conftest import Project, copy_project
@@ -82,9 +82,6 @@ def test_objects_are_checked_against_the_images_and_an_addon(warm_cache: None, t
     manifest = project.clusters / "m.yaml"
     manifest.write_text(job("j", "app:1"))
     build = Host(tmp_path).record(project.clusters / "ha.yaml")
-    # The real steps would compile MetalLB.
-    metallb = definitions.obtain(load_components()["metallb"], build.host, released=False)
-    records.write(build.paths.record("binaries", "amd64"), [metallb], build.record_digests)
     records.write(build.paths.record("images", "amd64"), [], build.record_digests)
     with pytest.raises(BakeError, match=r"m\.yaml:1: the machines would lack the image"):
         ObjectsCheck(build).run(None)
@@ -92,5 +89,5 @@ def test_objects_are_checked_against_the_images_and_an_addon(warm_cache: None, t
         "{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: p}, spec: {adresses: []}}"
     )
     with pytest.raises(BakeError, match=r"m\.yaml:1: kube-apiserver rejects IPAddressPool") as caught:
-        ObjectsCheck(build).run(None)
+        Charts(build).run(None)
     assert [str(error) for error in run_checks(build).errors] == [str(caught.value)]

@@ -47,7 +47,6 @@ from nodebake.agent.kube.backoff import KeyedBackoff
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.informer import Informer
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
-from nodebake.builder.checks import pod_security
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
 from nodebake.protocol.descent import REPAIR
@@ -693,123 +692,6 @@ def test_a_new_cluster_gets_its_objects(started: tuple[Stand, str]) -> None:
             ("nodebake", "Apply")
         }
     assert not list((stand.folder / "runtime-control-1").glob("apply*")), "the privileged certificate is gone"
-
-
-UNCONFINED = {"type": "Unconfined"}
-PROBE = {"tcpSocket": {"port": 80, "host": "a.test"}}
-CONTEXTS: dict[str, Json] = {
-    "apparmor": {"appArmorProfile": UNCONFINED},
-    "seccomp": {"seccompProfile": UNCONFINED},
-    "profiles": {"appArmorProfile": {"type": "RuntimeDefault"}, "seccompProfile": {"type": "RuntimeDefault"}},
-    "selinux-type": {"seLinuxOptions": {"type": "spc_t"}},
-    "selinux-user": {"seLinuxOptions": {"user": "system_u"}},
-    "selinux-role": {"seLinuxOptions": {"role": "system_r"}},
-    "selinux-level": {"seLinuxOptions": {"type": "container_engine_t", "level": "s0:c1"}},
-}
-# Fields of pods, and of their container.
-PODS: dict[str, tuple[Json, Json]] = {
-    "plain": ({}, {}),
-    "host-network": ({"hostNetwork": True}, {}),
-    "host-pid": ({"hostPID": True}, {}),
-    "host-ipc": ({"hostIPC": True}, {}),
-    "host-namespaces-off": ({"hostNetwork": False, "hostPID": False, "hostIPC": False}, {}),
-    "host-path": ({"volumes": [{"name": "v", "hostPath": {"path": "/srv"}}]}, {}),
-    "empty-dir": ({"volumes": [{"name": "v", "emptyDir": {}}]}, {}),
-    "host-port": ({}, {"ports": [{"containerPort": 80, "hostPort": 80}]}),
-    "port": ({}, {"ports": [{"containerPort": 80}]}),
-    "sysctl": ({"securityContext": {"sysctls": [{"name": "net.core.somaxconn", "value": "1"}]}}, {}),
-    **{
-        f"sysctl-{name.replace('_', '-')}": ({"securityContext": {"sysctls": [{"name": name, "value": "1"}]}}, {})
-        for name in pod_security._SYSCTLS
-    },
-    "privileged": ({}, {"securityContext": {"privileged": True}}),
-    "unprivileged": ({}, {"securityContext": {"privileged": False}}),
-    "net-raw": ({}, {"securityContext": {"capabilities": {"add": ["CHOWN", "NET_RAW"]}}}),
-    "capabilities": ({}, {"securityContext": {"capabilities": {"add": list(pod_security._CAPABILITIES)}}}),
-    "unmasked-for-its-own-users": ({"hostUsers": False}, {"securityContext": {"procMount": "Unmasked"}}),
-    "probe": ({}, {"livenessProbe": PROBE}),
-    "lifecycle": ({}, {"lifecycle": {"preStop": {"httpGet": {"port": 80, "host": "a.test"}}}}),
-    "own-probe": ({}, {"readinessProbe": {"httpGet": {"port": 80}}}),
-    "init-container": ({"initContainers": [{"name": "i", "image": "i", "securityContext": {"privileged": True}}]}, {}),
-    "annotation": ({}, {}),
-    **{f"{name}-of-pod": ({"securityContext": context}, {}) for name, context in CONTEXTS.items()},
-    **{f"{name}-of-container": ({}, {"securityContext": context}) for name, context in CONTEXTS.items()},
-}
-ANNOTATIONS = {"annotation": {"container.apparmor.security.beta.kubernetes.io/app": "unconfined"}}
-
-
-HARDENED: Json = {
-    "allowPrivilegeEscalation": False,
-    "capabilities": {"drop": ["ALL"]},
-    "runAsNonRoot": True,
-    "seccompProfile": {"type": "RuntimeDefault"},
-}
-OF_POD = {key: HARDENED[key] for key in ("runAsNonRoot", "seccompProfile")}
-OF_CONTAINER = {key: HARDENED[key] for key in ("allowPrivilegeEscalation", "capabilities")}
-# For the level restricted: security contexts of the pod and of the container, and other fields of the pod.
-RESTRICTED: dict[str, tuple[Json, Json, Json]] = {
-    "hardened": ({}, HARDENED, {}),
-    "inherits": (OF_POD, OF_CONTAINER, {}),
-    **{
-        f"without-{key.lower()}": ({}, {name: value for name, value in HARDENED.items() if name != key}, {})
-        for key in HARDENED
-    },
-    "escalates": ({}, {**HARDENED, "allowPrivilegeEscalation": True}, {}),
-    "drops-some": ({}, {**HARDENED, "capabilities": {"drop": ["CHOWN"]}}, {}),
-    "adds": ({}, {**HARDENED, "capabilities": {"drop": ["ALL"], "add": ["CHOWN"]}}, {}),
-    "binds": ({}, {**HARDENED, "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}, {}),
-    "root-by-pod": ({"runAsNonRoot": False}, HARDENED, {}),
-    "root-by-container": (OF_POD, {**HARDENED, "runAsNonRoot": False}, {}),
-    "user-0-by-pod": ({"runAsUser": 0}, HARDENED, {}),
-    "user-0-by-container": ({}, {**HARDENED, "runAsUser": 0}, {}),
-    "user-1": ({"runAsUser": 1}, HARDENED, {}),
-    "root-of-its-own-users": ({}, {**HARDENED, "runAsNonRoot": False, "runAsUser": 0}, {"hostUsers": False}),
-    "unset-for-its-own-users": (
-        {"seccompProfile": HARDENED["seccompProfile"]},
-        OF_CONTAINER,
-        {"hostUsers": False},
-    ),
-    "unmasked": ({}, {**HARDENED, "procMount": "Unmasked"}, {"hostUsers": False}),
-    "secret": ({}, HARDENED, {"volumes": [{"name": "v", "secret": {"secretName": "v"}}]}),
-    "image": ({}, HARDENED, {"volumes": [{"name": "v", "image": {"reference": "v"}}]}),
-    "nfs": ({}, HARDENED, {"volumes": [{"name": "v", "nfs": {"server": "a.test", "path": "/srv"}}]}),
-    "host-path": ({}, HARDENED, {"volumes": [{"name": "v", "hostPath": {"path": "/srv"}}]}),
-    "init-container": ({}, HARDENED, {"initContainers": [{"name": "i", "image": "i"}]}),
-}
-
-
-@pytest.mark.parametrize("level", ["baseline", "restricted"])
-def test_the_build_host_judges_pods_as_the_api_server_does(plane: Stand, level: str) -> None:
-    """Namespaces without labels have the level baseline."""
-    labels = {} if level == "baseline" else {"pod-security.kubernetes.io/enforce": level}
-    plane.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": level, "labels": labels}})
-    account = {"metadata": {"name": "default"}}
-    with suppress(ApiError):  # the controller-manager may have created the account
-        plane.admin.call("POST", f"/api/v1/namespaces/{level}/serviceaccounts", account)
-    pods = PODS
-    if level == "restricted":
-        pods = {
-            name: ({"securityContext": of_pod, **more}, {"securityContext": of_container})
-            for name, (of_pod, of_container, more) in RESTRICTED.items()
-        }
-    permitted = set()
-    expected = set()
-    for name, (pod, container) in pods.items():
-        spec = {"containers": [{"name": "app", "image": "app", **container}], **pod}
-        metadata: Json = {"name": name, "annotations": ANNOTATIONS.get(name, {})}
-        if not pod_security.forbidden(metadata, spec, level):
-            expected.add(name)
-        try:
-            plane.admin.call(
-                "POST",
-                f"/api/v1/namespaces/{level}/pods",
-                {"metadata": metadata, "spec": spec},
-                query={"dryRun": "All"},
-            )
-            permitted.add(name)
-        except ApiError as refused:
-            assert "violates PodSecurity" in str(refused), (name, str(refused))
-    assert permitted == expected
 
 
 def kubelets_request(stand: Stand, node: str, signed_with: PrivateKey, serving: bool = False) -> bytes:

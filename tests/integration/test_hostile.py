@@ -29,7 +29,6 @@ from nodebake.builder.credentials import pki
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.files import Fetched, Origin
-from nodebake.builder.model.kubernetes import minor_version
 from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.sources import images
 from nodebake.builder.sources.build_host import BuildHost
@@ -611,16 +610,15 @@ def test_any_manifest(at: int, cut: int, piece: str, work_dir: Path) -> None:
     path.write_text(MANIFEST[:at] + piece + MANIFEST[at + cut :], encoding="utf-8", errors="replace")
 
     def read() -> None:
-        objects.document(operator_objects.load([ManifestFile(path)], minor_version(None)))
+        objects.document(operator_objects.load([ManifestFile(path)]))
 
     accepts(read)
 
 
-def test_a_kind_cannot_name_other_files(tmp_path: Path) -> None:
-    """The kind of an object decides which schema file is read."""
+def test_a_malformed_kind_is_rejected(tmp_path: Path) -> None:
     for kind in ("../../../../etc/x", "/etc/x", "C" * 5000, "a.b"):
         (tmp_path / "m.yaml").write_text(f"apiVersion: v1\nkind: {kind}\nmetadata: {{name: x}}\n")
-        assert not accepts(lambda: operator_objects.load([ManifestFile(tmp_path / "m.yaml")], minor_version(None)))
+        assert not accepts(lambda: operator_objects.load([ManifestFile(tmp_path / "m.yaml")]))
 
 
 def test_a_manifest_with_exponential_aliases_is_rejected(tmp_path: Path) -> None:
@@ -628,7 +626,7 @@ def test_a_manifest_with_exponential_aliases_is_rejected(tmp_path: Path) -> None
     lines += [f"  a{n}: &a{n} [{','.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 10)]
     (tmp_path / "m.yaml").write_text("\n".join(lines))
     with fail_if_endless(), pytest.raises(BakeError, match="aliases"):
-        operator_objects.load([ManifestFile(tmp_path / "m.yaml")], minor_version(None))
+        operator_objects.load([ManifestFile(tmp_path / "m.yaml")])
 
 
 # ---- error messages -------------------------------------------------------------------------------------------------

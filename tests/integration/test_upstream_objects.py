@@ -74,7 +74,7 @@ def test_a_rendered_chart_is_accepted_after_the_remedies(chart: str, hook: str, 
     manifest.write_text(f"{upstream.rendered(*arguments, '--no-hooks', '--include-crds')}\n---\n{namespace}\n")
     check(tmp_path, entries)
     cluster = validation.load(tmp_path / "c.yaml", now=NOW)
-    loaded = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
+    loaded = operator_objects.load(cluster.extra_objects)
     assert {item["metadata"]["namespace"] for item in loaded if item["kind"] == "Deployment"} == {"app"}
 
 

@@ -18,10 +18,12 @@ from tests.conftest import Project
 from tests.support import upstream
 from tests.support.image_archives import INDEX, MANIFEST, tar_of
 
+REMOTE_SCHEMA = {"values.schema.json": '{"properties": {"resources": {"$ref": "http://schemas.test/resources.json"}}}'}
 
-def package(target: Path, *templates: str, version: str = "1.0.0") -> Path:
-    """Write the packaged chart "app" with these templates, and return its path."""
-    files = {"Chart.yaml": f"{{apiVersion: v2, name: app, version: {version}}}"}
+
+def package(target: Path, *templates: str, version: str = "1.0.0", files: dict[str, str] | None = None) -> Path:
+    """Write the packaged chart "app" with these templates and other files, and return its path."""
+    files = {"Chart.yaml": f"{{apiVersion: v2, name: app, version: {version}}}", **(files or {})}
     files |= {f"templates/{number}.yaml": text for number, text in enumerate(templates)}
     with tarfile.open(target, "w:gz") as tar:
         for name, text in files.items():

@@ -1,5 +1,16 @@
-"""The names with which the build host and the controller protect Helm's release records."""
+"""How the build host and the controller run Helm, and protect its release records."""
 
 POLICY = "nodebake-helm-records"  # the admission policy, and its binding to all Secrets with REVISION_LABEL
 # The revision that a run of Nodebake creates. An administrator's later revision inherits the label, not the number.
 REVISION_LABEL = "nodebake.local/revision"
+SKIP_SCHEMA = "--skip-schema-validation"  # a chart's schema may refer to URLs, so only the build host checks values
+
+
+def install_command(revision: int) -> list[str]:
+    """Return the arguments with which Helm creates a revision.
+
+    Unlike an upgrade, `install` refuses an existing record. Without --reset-values, empty values mean the last ones.
+    """
+    command = ["install"] if revision == 1 else ["upgrade", "--install", "--reset-values"]
+    options = ["--create-namespace", "--server-side=true", "--force-conflicts"]
+    return [*command, *options, f"--labels={REVISION_LABEL}={revision}"]

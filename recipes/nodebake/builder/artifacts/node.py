@@ -323,7 +323,7 @@ def _control_plane(
         "10-cluster.yaml": compact_json.json_list(
             [*cluster_objects, *monitoring.objects(cluster, kubelet_ca, cluster_objects)],
             # The keyed digests also keep readers of the inventory from guessing a Secret by this file's SHA-256.
-            digests=operator_objects.digests(cluster.extra_objects, cluster.kubernetes, secrets.serial_seed),
+            digests=operator_objects.digests(cluster.extra_objects, secrets.serial_seed),
         ),
     }
     # Only nodebake-controller may read them, because the operator's objects may be secret.

@@ -24,7 +24,7 @@ from nodebake.builder.clusterfile.validation import CONTROL_PLANE_TAINT
 from nodebake.builder.model.cluster import Cluster, Node, join_ranges
 from nodebake.builder.model.history import History
 from nodebake.builder.model.versions import numbers, setting
-from nodebake.builder.render import objects, operator_objects
+from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
@@ -377,7 +377,7 @@ def immutable(item: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     if item["apiVersion"].rpartition("/")[0] not in operator_objects.OWN_GROUPS:
         return  # a custom resource, whose kind may have the same name
     kind = item["kind"]
-    spec = item.get("spec") or {}
+    spec = item["spec"] if isinstance(item.get("spec"), dict) else {}  # the API server reports a malformed object later
     if kind == "Job" and "ttlSecondsAfterFinished" in spec:
         return  # the cluster deletes it, and the next one may differ
     for path, default in IMMUTABLE.get(kind, {}).items():
@@ -392,7 +392,7 @@ def immutable(item: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         yield from ((f"spec.{name}", value) for name, value in spec.items() if name not in _NOT_A_SOURCE)
     if kind == "Pod":
         containers = {
-            field: [{**container, "image": ""} for container in spec.get(field) or ()]
+            field: [{**entry, "image": ""} for entry in kinds.values_at(spec, [field]) if isinstance(entry, dict)]
             for field in ("containers", "initContainers")
         }
         yield "spec", spec | containers

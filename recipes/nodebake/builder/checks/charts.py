@@ -1,36 +1,49 @@
-"""Render helmCharts with the real Helm, check the objects together with extraObjects, and find their images.
-
-The rendered objects are only examined. They may be secret, and they differ from run to run if a chart generates
-passwords. A control plane renders each chart again when it installs the chart.
-"""
+"""Let the real API server and Helm judge extraObjects and helmCharts, and find the images of the charts."""
 
 from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from nodebake.builder import addons
-from nodebake.builder.checks import effect, named_images, prerequisites
+from nodebake.builder.artifacts.node import any_images
+from nodebake.builder.checks import effect, installation, named_images, prerequisites, refusals
+from nodebake.builder.checks.api_server import ApiServer
+from nodebake.builder.checks.helm import Release
 from nodebake.builder.clusterfile import fields
-from nodebake.builder.formats import helm as helm_inputs
-from nodebake.builder.formats import kubeyaml
+from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.formats.kubeyaml import Manifest
-from nodebake.builder.model.cluster import Cluster, HelmChart, ManifestFile
+from nodebake.builder.model.cluster import Cluster, HelmChart
 from nodebake.builder.model.files import NamedImage
-from nodebake.builder.render import kinds, operator_objects
-from nodebake.builder.sources.components import components_of
-from nodebake.builder.util.errors import BakeError, BakeErrors, printable
+from nodebake.builder.render import admission, kinds, monitoring, objects, operator_objects
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printable
 from nodebake.builder.util.warnings import BakeWarning
 
-_TIMEOUT_S: Final = 300
 _DATA_HOOKS: Final = "dataHooks"  # for accept=
+
+
+class Materials(NamedTuple):
+    """The inputs of check().
+
+    Attributes:
+        programs: Name -> file for the build host's architecture. The files need not be executable.
+        definitions: Component of an add-on -> its CustomResourceDefinitions.
+        charts: By NAMESPACE/NAME of the release.
+        previous: The charts of the last build, if they are known.
+    """
+
+    programs: Mapping[str, Path]
+    definitions: Mapping[str, Sequence[Object]]
+    charts: Mapping[str, ChartInputs]
+    previous: Mapping[str, ChartInputs]
 
 
 class Examination(NamedTuple):
@@ -39,12 +52,10 @@ class Examination(NamedTuple):
     Attributes:
         images: NAMESPACE/NAME of each release -> its images.
         warnings: About the charts and about extraObjects, each with place and remedy.
-        manifests: The objects of all charts.
     """
 
     images: dict[str, list[NamedImage]]
     warnings: list[BakeWarning]
-    manifests: list[Manifest]
 
     def describe_images(self) -> str:
         lines = []
@@ -54,75 +65,190 @@ class Examination(NamedTuple):
         return printable("\n".join(lines))
 
 
-def check(
-    cluster: Cluster, archives: Mapping[HelmChart, Path], helm: Path, scratch: Path, accepted: Collection[str] = ()
-) -> Examination:
-    """Render and check all charts of a cluster.
-
-    Args:
-        cluster: The cluster, whose extraObjects may need the charts' definitions and namespaces, and the reverse.
-        archives: The packaged chart or the directory for each entry of helmCharts.
-        helm: The program for the build host's architecture. It need not be executable.
-        scratch: An empty folder that only this user can read.
-        accepted: The values of `accept=`.
+def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examination:
+    """Install all objects and charts into an empty API server. If a release has changed, upgrade it in a second one.
 
     Raises:
-        BakeError: Helm cannot render a chart, or the cluster could not install the objects.
+        BakeErrors: One error for each mistake, with its file and line, or its release and template.
+        BakeError: A program does not work on this host.
     """
-    program = Path(shutil.copy(helm, scratch / "helm"))
-    program.chmod(0o700)
-    own_objects = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
-    version = components_of(cluster)["kubernetes"].version
-    stable_kinds = operator_objects.stable_kinds(cluster.kubernetes)  # without a cluster, Helm knows no kinds
-    rendered: list[Manifest] = []
+    applied, _ = operator_objects.read(cluster.extra_objects)
+    manifests = [*_own_objects(cluster, materials, applied), *applied]
+    with host.cache.temporary_folder() as folder, ExitStack() as stack:
+        for name, file in materials.programs.items():
+            shutil.copyfile(file, folder / name).chmod(0o700)
+        server = ApiServer(cluster, folder, stack)
+        releases = [Release(server, chart, materials.charts[chart.title]) for chart in cluster.helm_charts]
+        outcome = installation.install(server, manifests, releases)
+        examination = _examine(server, cluster, applied, outcome, host.accepted)
+        stack.close()
+        if any(materials.previous.get(title, inputs) != inputs for title, inputs in materials.charts.items()):
+            known = {kinds.title(manifest.content) for manifest, _ in outcome.refusals}
+            problems = _upgrade_problems(ApiServer(cluster, folder, stack), cluster, manifests, materials)
+            unknown = [problem for problem in problems if kinds.title(problem[0].content) not in known]
+            examination.warnings.extend(effect.as_warnings(cluster, unknown))
+    return examination
+
+
+def _own_objects(cluster: Cluster, materials: Materials, applied: Sequence[Manifest]) -> list[Manifest]:
+    """Return Nodebake's objects, which the operator's may use or collide with. Those about machines are left out."""
+    view = replace(cluster.payload_view, storage_classes=cluster.storage_classes)
+    items = objects.other_objects(view, any_images())
+    others = [*items, *(manifest.content for manifest in applied)]
+    items += addons.objects(addons.Inputs(view, any_images(), materials.definitions, b"", b""), others)
+    items += monitoring.objects(view, b"", [*items, *others])
+    items = [item for item in items if kinds.group_kind(item)[0] != admission.GROUP]
+    return [Manifest(item, Location(cluster.file)) for item in (*items, *admission.from_files(cluster.kubernetes))]
+
+
+def _examine(
+    server: ApiServer,
+    cluster: Cluster,
+    applied: list[Manifest],
+    outcome: installation.Outcome,
+    accepted: Collection[str],
+) -> Examination:
+    """Report the outcome of an installation, together with the mistakes that neither the server nor Helm notices."""
+    rendered = [manifest for manifests in outcome.rendered.values() for manifest in manifests]
+    definitions = [Manifest(item, Location(cluster.file)) for item in outcome.definitions]
+    everything = [*applied, *rendered]
+    errors = [*outcome.errors, *_shared_objects(applied, rendered)]
     images = {}
-    for chart in cluster.helm_charts:
-        custom_kinds = prerequisites.custom_kinds(cluster, [*own_objects, *(item.content for item in rendered)])
-        render = partial(_render, chart, archives[chart], version, stable_kinds | custom_kinds, program, scratch)
-        manifests = _read(chart, render(option="--include-crds"), cluster)
-        for addon in addons.installed(cluster, own_objects):
-            if addon not in addons.installed(cluster, [manifest.content for manifest in manifests]):
-                raise BakeError(
-                    f"cannot install the release {chart.title}: the add-on {addon.key} installs {addon.component} too",
-                    where=chart.where,
-                    remedy=f"disable addons.{addon.key} in the cluster file, or remove the chart",
-                )
-        upgraded = []
-        with suppress(BakeError):  # for an upgrade, many charts must look up their passwords in the cluster
-            upgraded = _read(chart, render(option="--is-upgrade"), cluster)
+    warnings = []
+
+    def reject(key: str, error: BakeError) -> None:
+        """Report an error that a running cluster, with its controllers and earlier objects, may not have."""
+        if key in accepted:
+            warnings.append(BakeWarning(key, error.problem))
+        else:
+            remedy = f"{error.remedy}\n  -> If this works in the running cluster, add accept={key}"
+            errors.append(BakeError(error.problem, where=error.where, remedy=remedy))
+
+    for release, manifests in outcome.rendered.items():
+        chart = release.chart
+        upgraded = release.objects_of_upgrade()
+        titles = {kinds.title(manifest.content) for manifest in manifests}
+        added = [manifest for manifest in upgraded if kinds.title(manifest.content) not in titles]
+        outcome.refusals += installation.judge(server, added, keep=False)
+        contents = [manifest.content for manifest in (*manifests, *upgraded)]
+        images[chart.title] = named_images.find(contents, cluster, chart.ignored_images)
+        errors += _invalid_images(chart, images[chart.title])
+        has_refusals = any(manifest.release == chart.title for manifest, _ in outcome.refusals)
+        errors += _duplicate_addons(cluster, chart, applied, manifests)
+        for error in _release_errors(cluster, release, [*everything, *definitions], has_refusals=has_refusals):
+            reject(f"rejected:{chart.title}", error)
         if _DATA_HOOKS not in accepted:
-            _refuse_data_hooks([*manifests, *upgraded])
-        images[chart.title] = _images(chart, [*manifests, *upgraded], cluster)
-        rendered += manifests
-    _check_owners(operator_objects.read(cluster.extra_objects, cluster.kubernetes)[0], rendered)
-    return Examination(images, [*prerequisites.check(cluster, rendered), *effect.warnings(cluster, rendered)], rendered)
+            errors += _data_hooks([*manifests, *upgraded])
+        if release.has_remote_schema:
+            text = f"cannot check the values of the release {chart.title}: the chart's schema refers to a URL"
+            warnings.append(BakeWarning(f"remote-schema:{chart.title}", text))
+    webhooks = [item.content for item in everything if item.content["kind"] == "MutatingWebhookConfiguration"]
+    mutated = set(map(str, kinds.values_at(webhooks, ("webhooks", "rules", "apiGroups")))) - operator_objects.OWN_GROUPS
+    for manifest, status in outcome.refusals:
+        error = refusals.error(server, manifest, status)
+        if status.get("reason") == "Invalid" and kinds.group_kind(manifest.content)[0] in mutated:
+            text = f"{error.where}: {error.problem}. Correct the object, unless a webhook completes it"
+            warnings.append(BakeWarning(f"invalid-resource:{manifest.content['kind']}", text))
+        elif status.get("reason") in ("Invalid", "Forbidden"):  # unlike wrong types, which break the later checks
+            reject(f"rejected:{kinds.title(manifest.content).replace(' ', '/')}", error)
+        else:
+            errors.append(error)
+    try:
+        if not outcome.errors:  # a chart that Helm cannot render may have any namespace and definition
+            warnings += prerequisites.check(cluster, [*rendered, *definitions])
+    except BakeErrors as missing:
+        errors += missing.errors
+    if errors:
+        raise BakeErrors(list({str(error): error for error in errors}.values()))
+    warnings += effect.warnings(cluster, rendered, partial(installation.pod_security_violation, server, cluster))
+    return Examination(images, warnings)
 
 
-def _check_owners(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> None:
-    """Raise BakeError if a release has an object of extraObjects or of an earlier release.
+def _duplicate_addons(
+    cluster: Cluster, chart: HelmChart, applied: Sequence[Manifest], rendered: Sequence[Manifest]
+) -> Iterator[BakeError]:
+    for addon in addons.installed(cluster, [manifest.content for manifest in applied]):
+        if any(addon.is_replaced_by(manifest.content) for manifest in rendered):
+            problem = f"cannot install the release {chart.title}: the add-on {addon.key} installs {addon.component} too"
+            remedy = f"disable addons.{addon.key} in the cluster file, or remove the chart"
+            yield BakeError(problem, where=chart.where, remedy=remedy)
+
+
+def _release_errors(
+    cluster: Cluster, release: Release, manifests: Sequence[Manifest], *, has_refusals: bool
+) -> Iterator[BakeError]:
+    """Yield the reasons why a rendered release cannot be installed, except those that name one of its objects."""
+    chart = release.chart
+    everything = [manifest.content for manifest in manifests]
+    others = [manifest.content for manifest in manifests if manifest.release != chart.title]
+    missing = set(re.findall(r'no matches for kind "(.*?)" in version "(.*?)"', release.failure))
+    used = {(item["kind"], item["apiVersion"]) for item in everything}
+    if release.record is None:
+        is_explained = bool(missing) and missing <= used
+    else:  # a control plane tries again until the webhook answers, or a later release has created the namespace
+        is_explained = has_refusals or bool(
+            re.search('conversion webhook for|namespaces ".*" not found', release.failure)
+        )
+    if release.failure and not is_explained:
+        yield release.error()
+    for kind, version in sorted(missing):
+        may_serve = partial(prerequisites.may_serve, cluster, version, kind)
+        if may_serve(everything) and not may_serve(others):
+            problem = (
+                f"cannot install the release {chart.title}: Helm needs the kind {kind} before the chart defines it"
+            )
+            remedy = f"move each {kind} to extraObjects, or to another release"
+            yield BakeError(problem, where=chart.where, remedy=remedy)
+
+
+def _upgrade_problems(
+    server: ApiServer, cluster: Cluster, manifests: Sequence[Manifest], materials: Materials
+) -> Iterator[effect.Problem]:
+    """Install the charts of the last build, upgrade those that have changed, and yield the refused objects."""
+    previous = {**materials.charts, **materials.previous}
+    releases = [Release(server, chart, previous[chart.title]) for chart in cluster.helm_charts]
+    for installed in installation.install(server, manifests, releases).rendered.values():
+        for item in (manifest.content for manifest in installed):  # do what the cluster's controllers have done
+            if (item["apiVersion"], item["kind"]) == ("v1", "PersistentVolumeClaim"):  # only a bound claim can grow
+                server.request("PATCH", f"{server.path(item)}/status", {"status": {"phase": "Bound"}})
+            elif item["apiVersion"] == "batch/v1" and list(kinds.values_at(item, ("spec", "ttlSecondsAfterFinished"))):
+                server.request("DELETE", server.path(item), propagationPolicy="Background")
+    upgrades = [
+        Release(server, old.chart, materials.charts[old.chart.title], revision=1 if old.record is None else 2)
+        for old in releases
+        if previous[old.chart.title] != materials.charts[old.chart.title]
+    ]
+    remedy = "Restore the value, or see recipes/docs/reference/helm-charts.md#rejected-upgrades"
+    for manifest, status in installation.install(server, manifests, upgrades).refusals:
+        if manifest.release and not manifest.is_hook:
+            yield manifest, "rejected-upgrade", f"cannot be upgraded: {refusals.reason(status)}", remedy
+
+
+def _shared_objects(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> Iterator[BakeError]:
+    """Yield an error if a release has an object of extraObjects or of an earlier release.
 
     Helm refuses such an object. If the chart's object is a hook, Helm deletes the existing object instead.
     """
-    owners = {_stored_title(manifest): manifest.where for manifest in applied}
+    owners = {_stored_title(manifest): manifest for manifest in applied}
     for manifest in rendered:
-        if manifest.content["kind"] == "CustomResourceDefinition":  # those in crds/ belong to no release
+        if manifest.content["kind"] == "CustomResourceDefinition":  # Helm never deletes one as a hook
             continue
         title = _stored_title(manifest)
-        if owners.get(title, manifest.where) != manifest.where:
-            raise BakeError(
-                f"cannot install the chart: its {kinds.title(manifest.content)} is also in {owners[title]}",
+        if owners.get(title, manifest).release != manifest.release:
+            yield BakeError(
+                f"cannot install the chart: its {kinds.title(manifest.content)} is also in {owners[title].where}",
                 where=manifest.where,
                 remedy="remove the other object, or rename or disable the chart's object in the values",
             )
-        if not _is_hook(manifest):
-            owners[title] = manifest.where
+        if not manifest.is_hook:
+            owners[title] = manifest
 
 
-def _refuse_data_hooks(manifests: Sequence[Manifest]) -> None:
-    """Raise BakeError for a hook that holds data. Helm deletes hooks despite helm.sh/resource-policy, except CRDs."""
-    for manifest in filter(_is_hook, manifests):
+def _data_hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
+    """Yield an error for a hook that holds data. Helm deletes hooks despite helm.sh/resource-policy, except CRDs."""
+    for manifest in (manifest for manifest in manifests if manifest.is_hook):
         if re.fullmatch("Namespace|PersistentVolume(Claim)?|VolumeSnapshot(Content)?", manifest.content["kind"]):
-            raise BakeError(
+            yield BakeError(
                 f"cannot protect the data of {kinds.title(manifest.content)}: it is a hook, which Helm deletes",
                 where=manifest.where,
                 remedy="make it a regular object (recipes/docs/reference/helm-charts.md#hooks-with-data). "
@@ -130,80 +256,11 @@ def _refuse_data_hooks(manifests: Sequence[Manifest]) -> None:
             )
 
 
-def _is_hook(manifest: Manifest) -> bool:
-    annotations = manifest.content["metadata"].get("annotations")
-    return isinstance(annotations, dict) and "helm.sh/hook" in annotations
-
-
 def _stored_title(manifest: Manifest) -> str:
     return kinds.title(manifest.content).replace(" default/", " ")
 
 
-def _render(
-    chart: HelmChart,
-    archive: Path,
-    kubernetes: str,
-    served_kinds: set[tuple[str, str]],
-    helm: Path,
-    scratch: Path,
-    *,
-    option: str,
-) -> Path:
-    """Return a file with the chart's objects and hooks. Tests are left out, because they are not run."""
-    served = {name for version, kind in served_kinds for name in (version, f"{version}/{kind}")}
-    (scratch / "chart.tgz").write_bytes(helm_inputs.archive(archive))
-    (scratch / "values.yaml").write_text(helm_inputs.values(chart), encoding="utf-8")
-    command = [
-        str(helm.absolute()),
-        "template",
-        chart.name,
-        "./chart.tgz",
-        "--values=values.yaml",
-        f"--namespace={chart.namespace}",
-        f"--kube-version={kubernetes}",
-        option,
-        "--skip-tests",
-        *(f"--api-versions={name}" for name in sorted(served)),
-    ]
-    try:
-        result = subprocess.run(
-            command,
-            cwd=scratch,
-            env={"HOME": str(scratch.absolute())},
-            capture_output=True,
-            check=False,
-            timeout=_TIMEOUT_S,
-        )
-    except subprocess.TimeoutExpired:
-        problem = f"cannot render the release {chart.title}: Helm did not finish within {_TIMEOUT_S} seconds"
-        raise BakeError(problem, where=chart.where, remedy="look for a loop in the chart's templates") from None
-    if result.returncode != 0:
-        message = re.sub(r"(?ms).*?^Error: |\s*Use --debug flag.*", "", result.stderr.decode(errors="replace")).strip()
-        for file in chart.values_files if "failed to parse values.yaml" in message else ():
-            kubeyaml.read(file)  # raises the error with the operator's file and line
-        raise BakeError(
-            f"cannot render the release {chart.title}: {message[:1000]}",
-            where=chart.where,
-            remedy="correct the values or the chart. `helm template --debug` shows more",
-        )
-    output = scratch / "rendered.yaml"
-    output.write_bytes(result.stdout)
-    return output
-
-
-def _read(chart: HelmChart, file: Path, cluster: Cluster) -> list[Manifest]:
-    """Return the valid objects of a rendered chart. Their place is the chart's entry in the cluster file."""
-    try:
-        manifests, _ = operator_objects.read([ManifestFile(file, chart.namespace)], cluster.kubernetes)
-    except BakeErrors as invalid:
-        problems = [f"cannot install the release {chart.title}: {error.problem}" for error in invalid.errors]
-        remedy = "correct the values or the chart. `helm template` shows the objects"
-        raise BakeErrors([BakeError(problem, where=chart.where, remedy=remedy) for problem in problems]) from None
-    return [replace(manifest, where=chart.where) for manifest in manifests]
-
-
-def _images(chart: HelmChart, manifests: Sequence[Manifest], cluster: Cluster) -> list[NamedImage]:
-    images = named_images.find([manifest.content for manifest in manifests], cluster, chart.ignored_images)
+def _invalid_images(chart: HelmChart, images: Sequence[NamedImage]) -> Iterator[BakeError]:
     for image in images:
         try:
             if not image.is_guess and not image.exemption:
@@ -211,5 +268,4 @@ def _images(chart: HelmChart, manifests: Sequence[Manifest], cluster: Cluster) -
         except fields.Malformed as error:
             problem = f"cannot install the release {chart.title}: {error.problem} ({image.place})"
             remedy = "correct the image in the chart's values, or add it to ignoreImages"
-            raise BakeError(problem, where=chart.where, remedy=remedy) from None
-    return images
+            yield BakeError(problem, where=chart.where, remedy=remedy)

@@ -1,4 +1,4 @@
-"""Find the operator's objects that will have no effect in this cluster, will be rejected, or may lack something.
+"""Find the operator's objects that will have no effect in this cluster, or may lack something.
 
 A controller that would give an object its effect is recognized by the rights of its service account.
 """
@@ -6,17 +6,19 @@ A controller that would give an object its effect is recognized by the rights of
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
-from nodebake.builder.checks import named_images, pod_security
+from nodebake.builder.checks import named_images
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.warnings import BakeWarning
 
-_SHOWN: Final = 5  # warnings for one kind of problem, and fields in one warning
+Problem = tuple[Manifest, str, str, str]  # an object, the kind of warning, the reason, and the remedy
+_SHOWN: Final = 5  # warnings for one kind of problem
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _MULTUS: Final = "/thin_entrypoint"
 _CNI_CONFIGURATION: Final = "/etc/cni/net.d"
@@ -27,25 +29,31 @@ _STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "pods": "", 
 _VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nfs", "nfs-common")}
 
 
-def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
+def warnings(
+    cluster: Cluster, rendered: Sequence[Manifest] = (), violation: Callable[[Object], str] = lambda _: ""
+) -> list[BakeWarning]:
     """Return a warning, with place and remedy, for each repeated key and each object without effect in extraObjects.
 
-    If many objects have the same problem, the last warning only counts the rest.
+    The API server must have accepted the objects.
 
     Args:
         cluster: The cluster with its extraObjects.
         rendered: The objects of helmCharts, which are checked too.
-
-    Raises:
-        BakeErrors: The manifests are not valid.
+        violation: Returns the reason why Pod Security refuses the pods of a workload, or "".
     """
-    contained, lines = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
-    contained += rendered
+    contained, lines = operator_objects.read(cluster.extra_objects)
+    contained = [*operator_objects.last_copies(contained), *rendered]
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
-    by_kind: dict[str, list[BakeWarning]] = defaultdict(list)
-    problems = [*_problems(cluster, manifests), *_unknown_images(cluster, manifests, contained)]
+    problems = [*_problems(cluster, manifests, violation), *_unknown_images(cluster, manifests, contained)]
     if not cluster.has_os_image:  # Nodebake's operating system has open-iscsi and nfs-common
         problems += _storage_clients(manifests)
+    return [*lines, *as_warnings(cluster, problems)]
+
+
+def as_warnings(cluster: Cluster, problems: Iterable[Problem]) -> list[BakeWarning]:
+    """Return named warnings. If many objects have the same problem, the last warning only counts the rest."""
+    lines = []
+    by_kind: dict[str, list[BakeWarning]] = defaultdict(list)
     for manifest, kind, problem, remedy in problems:
         title = _title(manifest.content)
         warning = BakeWarning(f"{kind}:{title.replace(' ', '/')}", f"{manifest.where}: {title} {problem}. {remedy}")
@@ -60,21 +68,15 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
     return lines
 
 
-def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str, str]]:
-    """Yield each object that will not work, the kind of warning, the reason, and the remedy."""
+def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callable[[Object], str]) -> Iterator[Problem]:
+    """Yield each object that will not work."""
     contents = [manifest.content for manifest in manifests]
-    namespace_labels = {
-        item["metadata"]["name"]: item["metadata"].get("labels") or {} for item in _of_kind(contents, "Namespace")
-    }
-    security = cluster.settings.effective_pod_security
-    default_labels = {f"pod-security.kubernetes.io/{key}": value for key, value in security["defaults"].items()}
-    exemptions = security["exemptions"]
     classes = _storage_classes(cluster, contents)
     enforcers = accounts_that_may(contents, "networkpolicies", "watch")
     enforcing = [
         item
         for item in _of_kind(contents, "DaemonSet")
-        if (_namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
+        if (kinds.namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
     ]
     enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
     has_load_balancer = cluster.service_addresses or accounts_that_may(contents, "services/status", "update", "patch")
@@ -82,23 +84,14 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
     for manifest in manifests:
         item = manifest.content
         kind = manifest.content["kind"]
-        namespace = _namespace(manifest.content)
         spec = item.get("spec") or {}
-        labels = default_labels | namespace_labels.get(namespace, {})
-        level = labels[_ENFORCE]
-        has_exempt_class = _pod(item)[1].get("runtimeClassName") in exemptions.get("runtimeClasses", ())
-        if namespace not in exemptions["namespaces"] and not has_exempt_class and level != "privileged":
-            fields = pod_security.forbidden(*_pod(item), level)
-            if labels.get(f"{_ENFORCE}-version", "latest") != "latest":  # before 1.34 these were permitted
-                fields = [field for field in fields if ".host: " not in field]
-            if fields:
-                more = f" and {len(fields) - _SHOWN} more" if len(fields) > _SHOWN else ""
-                yield (
-                    manifest,
-                    "pod-security",
-                    f"cannot run in this namespace: Pod Security forbids {', '.join(fields[:_SHOWN])}{more}",
-                    f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
-                )
+        if _pod(item)[1] and (reason := violation(item)):
+            yield (
+                manifest,
+                "pod-security",
+                f"cannot run in this namespace: it violates {reason}",
+                f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
+            )
         if cluster.network_policy and item in enforcing:
             yield (
                 manifest,
@@ -120,13 +113,6 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
                 "no-ingress-controller",
                 "has no effect: there is no ingress controller",
                 "Add addons.ingress: true to the cluster file",
-            )
-        if kind == "Service" and spec.get("externalIPs"):
-            yield (
-                manifest,
-                "external-ips",
-                "will be rejected: the API servers do not allow externalIPs",
-                "Remove externalIPs, and use a Service of type NodePort",
             )
         if kind == "Service" and spec.get("type") == "LoadBalancer" and not has_load_balancer:
             yield (
@@ -150,10 +136,10 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple
             )
 
 
-def _cni_problems(cluster: Cluster, manifest: Manifest) -> Iterator[tuple[Manifest, str, str, str]]:
+def _cni_problems(cluster: Cluster, manifest: Manifest) -> Iterator[Problem]:
     """Yield an object whose pods can break the network of new pods, as _problems() does."""
     _, pod = _pod(manifest.content)
-    words = [word for key in ("command", "args") for word in pod_security.values_at(pod, ("containers", key))]
+    words = [word for key in ("command", "args") for word in kinds.values_at(pod, ("containers", key))]
     if _MULTUS in words:
         if not _multus_renews_token(words):
             yield (
@@ -183,7 +169,7 @@ def _multus_renews_token(arguments: Iterable[object]) -> bool:
 
 def _unknown_images(
     cluster: Cluster, manifests: Sequence[Manifest], with_custom: Sequence[Manifest]
-) -> Iterator[tuple[Manifest, str, str, str]]:
+) -> Iterator[Problem]:
     """Yield each controller that may start pods whose images are compiled into it, as _problems() does."""
     contents = [manifest.content for manifest in manifests]
     pod_creators = {
@@ -197,7 +183,7 @@ def _unknown_images(
         item = manifest.content
         _, pod = _pod(item)
         is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet")
-        may_start_pods = (_namespace(item), pod.get("serviceAccountName") or "default") in pod_creators
+        may_start_pods = (kinds.namespace(item), pod.get("serviceAccountName") or "default") in pod_creators
         if is_controller and may_start_pods and _names_only_own_images(manifest, with_custom, cluster):
             yield (
                 manifest,
@@ -207,7 +193,7 @@ def _unknown_images(
             )
 
 
-def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[tuple[Manifest, str, str, str]]:
+def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
     """Yield each object that may need a program of the machines' own Linux, as _problems() does."""
     for manifest in manifests:
         item = manifest.content
@@ -242,10 +228,7 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
 
     Return False if its images are in one of the cluster's registries, because that registry can have the others too.
     """
-    if any(chart.where == workload.where for chart in cluster.helm_charts):
-        siblings = [item.content for item in manifests if item.where == workload.where]
-    else:
-        siblings = [item.content for item in manifests if item.where.file == workload.where.file]
+    siblings = [item.content for item in manifests if item.origin == workload.origin]
     images = named_images.find([workload.content, *(item for item in siblings if not _pod(item)[1])], cluster)
     own_images = [image for image in images if not image.is_guess]
     publishers = {image.name.rpartition("/")[0] for image in own_images} - {"docker.io/library"}
@@ -255,19 +238,15 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
 
 def _may_run_storage_programs(pod: Mapping[str, Any]) -> bool:
     """Return whether a privileged pod mounts the machine's devices, and can enter the machine's file system."""
-    paths = {path.rstrip("/") or "/" for path in pod_security.values_at(pod, ("volumes", "hostPath", "path"))}
+    paths = {path.rstrip("/") or "/" for path in kinds.values_at(pod, ("volumes", "hostPath", "path"))}
     is_privileged = any((container.get("securityContext") or {}).get("privileged") for container in _containers(pod))
     return is_privileged and "/dev" in paths and bool(pod.get("hostPID") or paths & {"/", "/proc"})
 
 
-def _title(item: Mapping[str, Any]) -> str:
-    if item["kind"] == "PersistentVolume":
-        return f"PersistentVolume {item['metadata']['name']}"
-    return f"{item['kind']} {_namespace(item)}/{item['metadata']['name']}"
-
-
-def _namespace(item: Mapping[str, Any]) -> str:
-    return str(item["metadata"].get("namespace") or "default")
+def _title(item: Object) -> str:
+    if kinds.group_kind(item) in kinds.cluster_scoped([]):
+        return f"{item['kind']} {item['metadata']['name']}"
+    return f"{item['kind']} {kinds.namespace(item)}/{item['metadata']['name']}"
 
 
 def _of_kind(contents: Iterable[Mapping[str, Any]], *kinds: str) -> list[Mapping[str, Any]]:
@@ -280,23 +259,23 @@ def _pod(item: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]
     if item["kind"] == "Pod":
         template = item
     elif item["kind"] in _WORKLOADS:
-        template = next(pod_security.values_at(item, ("spec", "template")), {})
+        template = next(kinds.values_at(item, ("spec", "template")), {})
     elif item["kind"] == "CronJob":
-        template = next(pod_security.values_at(item, ("spec", "jobTemplate", "spec", "template")), {})
+        template = next(kinds.values_at(item, ("spec", "jobTemplate", "spec", "template")), {})
     return template.get("metadata") or {}, template.get("spec") or {}
 
 
 def _mounts(item: Mapping[str, Any], host_path: str) -> bool:
-    paths = pod_security.values_at(_pod(item)[1], ("volumes", "hostPath", "path"))
+    paths = kinds.values_at(_pod(item)[1], ("volumes", "hostPath", "path"))
     return any(path.rstrip("/") == host_path for path in paths)
 
 
 def _claims(item: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
     """Yield the specs of the PersistentVolumeClaims that an object is or creates."""
     if item["kind"] == "PersistentVolumeClaim":
-        yield from pod_security.values_at(item, ("spec",))
+        yield from kinds.values_at(item, ("spec",))
     elif item["kind"] == "StatefulSet":
-        yield from pod_security.values_at(item, ("spec", "volumeClaimTemplates", "spec"))
+        yield from kinds.values_at(item, ("spec", "volumeClaimTemplates", "spec"))
 
 
 def _storage_classes(cluster: Cluster, contents: Sequence[Mapping[str, Any]]) -> set[str] | None:
@@ -323,22 +302,26 @@ def accounts_that_may(
     """Return namespace and name of the service accounts that have one of the verbs on a resource.
 
     Args:
-        contents: Valid objects of Kubernetes' own API groups.
+        contents: Objects of Kubernetes' own API groups, which may be invalid.
         resource: The plural name, as the rules of roles have it.
         *verbs: Verbs of the API, such as create.
         group: The resource's API group. None accepts rules for any group.
     """
     roles = {"cluster-admin"}
     for role in _of_kind(contents, "ClusterRole", "Role"):
-        for rule in role.get("rules") or ():
-            if group is not None and not {"*", group} & set(rule.get("apiGroups") or ()):
+        for rule in kinds.values_at(role, ["rules"]):
+            if group is not None and not {"*", group} & _texts(rule, "apiGroups"):
                 continue
-            if {"*", resource} & set(rule.get("resources") or ()) and {"*", *verbs} & set(rule.get("verbs") or ()):
+            if {"*", resource} & _texts(rule, "resources") and {"*", *verbs} & _texts(rule, "verbs"):
                 roles.add(role["metadata"]["name"])
     return {
-        (subject.get("namespace") or _namespace(binding), subject["name"])
+        (str(subject.get("namespace") or kinds.namespace(binding)), str(subject.get("name")))
         for binding in _of_kind(contents, "ClusterRoleBinding", "RoleBinding")
-        if binding["roleRef"]["name"] in roles
-        for subject in binding.get("subjects") or ()
-        if subject["kind"] == "ServiceAccount"
+        if _texts(binding, "roleRef", "name") & roles
+        for subject in kinds.values_at(binding, ["subjects"])
+        if "ServiceAccount" in _texts(subject, "kind")
     }
+
+
+def _texts(part: object, *path: str) -> set[str]:
+    return set(map(str, kinds.values_at(part, path)))

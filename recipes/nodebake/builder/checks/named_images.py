@@ -38,7 +38,7 @@ def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = 
     errors: dict[str, BakeError] = {}
     warnings: dict[str, BakeWarning] = {}
     for file in cluster.extra_objects:
-        for manifest in operator_objects.read([file], cluster.kubernetes)[0]:
+        for manifest in operator_objects.read([file])[0]:
             for name, place, is_guess, exemption in find([manifest.content], cluster, file.ignored_images + ignored):
                 if exemption or name in provided:
                     continue

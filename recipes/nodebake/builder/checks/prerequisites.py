@@ -39,7 +39,7 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
     Raises:
         BakeErrors: One error for each invalid object, hook, missing Namespace and missing kind, with file and line.
     """
-    applied, _ = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
+    applied, _ = operator_objects.read(cluster.extra_objects)
     manifests = [*applied, *rendered]
     supply = _Supply(cluster, [manifest.content for manifest in manifests])
     errors = [*_hooks(applied), *_missing_namespaces(manifests, supply)]
@@ -65,9 +65,12 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
     return warnings
 
 
-def custom_kinds(cluster: Cluster, objects: Sequence[Object]) -> set[tuple[str, str]]:
-    """Return API version and kind of the custom resources that the add-ons and these valid objects define."""
-    return _Supply(cluster, objects).kinds
+def may_serve(cluster: Cluster, api_version: str, kind: str, objects: Sequence[Object]) -> bool:
+    """Return whether a cluster with these objects may get a custom kind, at the latest when its pods run."""
+    supply = _Supply(cluster, objects)
+    if api_version.rpartition("/")[0] in operator_objects.OWN_GROUPS:
+        return False
+    return supply.serves(api_version, kind) or bool(supply.possible_creator(api_version))
 
 
 class _Supply:
@@ -75,7 +78,7 @@ class _Supply:
 
     Args:
         cluster: The cluster, whose add-ons bring namespaces and kinds too.
-        objects: All valid objects that the operator installs. Their order does not matter.
+        objects: All objects that the operator installs. Their order does not matter.
 
     Attributes:
         namespaces: Names of the namespaces.
@@ -100,6 +103,9 @@ class _Supply:
         self._creators = effect.accounts_that_may(
             cluster_wide, "customresourcedefinitions", "create", group="apiextensions.k8s.io"
         )
+
+    def serves(self, api_version: str, kind: str) -> bool:
+        return (api_version, kind) in self.kinds or api_version in self.aggregated
 
     def possible_creator(self, api_version: str) -> str | None:
         """Return a service account, as NAMESPACE/NAME, that may define the kinds of an API group when it runs.
@@ -133,7 +139,7 @@ def _hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
 def _missing_namespaces(manifests: Sequence[Manifest], supply: _Supply) -> Iterator[BakeError]:
     users_by_namespace = defaultdict(list)
     for manifest in manifests:
-        namespace = manifest.content["metadata"].get("namespace") or "default"
+        namespace = kinds.namespace(manifest.content)
         if namespace not in supply.namespaces and kinds.group_kind(manifest.content) not in supply.cluster_scoped:
             users_by_namespace[namespace].append(manifest)
     for namespace, users in users_by_namespace.items():
@@ -150,8 +156,7 @@ def _undefined_kinds(manifests: Sequence[Manifest], supply: _Supply) -> dict[tup
     for manifest in manifests:
         api_version = manifest.content["apiVersion"]
         group, kind = kinds.group_kind(manifest.content)
-        is_served = (api_version, kind) in supply.kinds or api_version in supply.aggregated
-        if group not in operator_objects.OWN_GROUPS and not is_served:
+        if group not in operator_objects.OWN_GROUPS and not supply.serves(api_version, kind):
             users_by_kind[api_version, kind].append(manifest)
     return users_by_kind
 

@@ -16,9 +16,9 @@ from nodebake.builder.commands import graph, table
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.completion import complete
 from nodebake.builder.commands.parser import Parser
-from nodebake.builder.commands.result import ExitCode, Result, error_document, single_errors
+from nodebake.builder.commands.result import ExitCode, Result, error_document
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, single_errors
 from nodebake.builder.util.installation import PROJECT
 from nodebake.protocol.versions import NODEBAKE_VERSION
 

@@ -22,7 +22,7 @@ from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.tasks import debian_versions
-from nodebake.builder.tasks.steps.charts import examine
+from nodebake.builder.tasks.steps.charts import needed_programs, obtain_and_check
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
 from nodebake.builder.util.errors import BakeError
@@ -71,10 +71,9 @@ def _downloads(build: Build) -> Iterator[Path]:
     if native := native_arch():
         for name in _CHECKERS:
             files += binaries.obtain(components_of(cluster)[name], native, host)
-    chart_images = {}
+    chart_images = obtain_and_check(build, {}) if needed_programs(cluster) else {}
     if cluster.helm_charts:
         yield native_programs(build, [HELM])[HELM]
-        chart_images = examine(build).images
         yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)
     obtained = []
     for arch in sorted({arch for _, arch in cluster.payloads}):

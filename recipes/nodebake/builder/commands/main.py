@@ -9,9 +9,10 @@ from pathlib import Path
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import report
+from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.diff import describe, preview_of
-from nodebake.builder.commands.result import Result, single_errors
-from nodebake.builder.commands.validate import run_checks
+from nodebake.builder.commands.result import Result
+from nodebake.builder.commands.validate import fetch, run_checks
 from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.credentials import encryption, recovery, store
 from nodebake.builder.credentials.profiles import admin_owner
@@ -19,7 +20,7 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.binaries import with_sources
-from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.protocol.rotation import KINDS
 
 
@@ -48,7 +49,9 @@ def diff(build: Build, file: str | None) -> Result:
 
 
 def validate(build: Build) -> Result:
-    """Check the cluster file and the files that it names, without secrets and without the network."""
+    """Check the cluster file and the files that it names, without secrets. Only --fetch uses the network."""
+    if "fetch" in command_line.options:
+        fetch(build)
     return run_checks(replace(build, generates=False))
 
 

@@ -280,7 +280,7 @@ def _machine_document(build: Build, node: Node, *, has_secrets: bool) -> dict[st
 
 
 def _addons(cluster: Cluster) -> str:
-    kept = installed(cluster, operator_objects.load(cluster.extra_objects, cluster.kubernetes))
+    kept = installed(cluster, operator_objects.load(cluster.extra_objects))
     providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
     return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 
-from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printable
+from nodebake.builder.util.errors import BakeError, Location, printable
 
 
 class ExitCode(IntEnum):
@@ -32,11 +32,6 @@ class Result:
     text: str
     document: Mapping[str, object]
     errors: Sequence[BakeError] = ()
-
-
-def single_errors(error: BakeError) -> Sequence[BakeError]:
-    """Return the errors that a BakeErrors holds, or the error itself."""
-    return error.errors if isinstance(error, BakeErrors) else [error]
 
 
 def error_document(error: BakeError) -> dict[str, object]:

@@ -111,7 +111,11 @@ _ROWS: Sequence[Command] = (
         "validate",
         with_build(main.validate),
         "check the cluster file and the files that it names, without secrets and without the network",
-        options=[_JSON, *_arguments("cluster")],
+        options=[
+            _JSON,
+            Option("fetch", "", "first download and lock the binaries and charts that the checks need"),
+            *_arguments("cluster", "source", "mirror"),
+        ],
     ),
     Command(
         "info",

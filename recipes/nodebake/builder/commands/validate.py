@@ -9,29 +9,19 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts import node as node_recipe
-from nodebake.builder.checks import (
-    advisories,
-    api_server,
-    charts,
-    custom_resources,
-    effect,
-    netplan,
-    prerequisites,
-    settings,
-)
-from nodebake.builder.commands.result import Result, single_errors
-from nodebake.builder.render import kinds, objects, operator_objects
+from nodebake.builder.checks import advisories, netplan, prerequisites, settings
+from nodebake.builder.commands.result import Result
+from nodebake.builder.render import objects
 from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import binaries
-from nodebake.builder.sources.charts import find
-from nodebake.builder.sources.components import components_of
+from nodebake.builder.sources import binaries, charts, definitions
+from nodebake.builder.sources.components import components_of, used_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks.steps.completeness import all_manifests
-from nodebake.builder.util.errors import BakeError, printable
+from nodebake.builder.tasks.steps.charts import examine, needed_programs, obtain_materials
+from nodebake.builder.tasks.steps.settings import native_programs
+from nodebake.builder.util.errors import BakeError, printable, single_errors
 from nodebake.builder.util.progress import warning_line
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.tables import table
@@ -48,11 +38,13 @@ class Check(NamedTuple):
             checks as much as it can with them.
         programs: Returns the names of the programs that `run` needs for this cluster, as in components.yaml.
             Any other name counts as missing.
+        unchecked: The part of the site that is not checked if a program is missing.
     """
 
     name: str
     run: Callable[[Build, Programs], Sequence[BakeWarning]]
     programs: Callable[[Build], Sequence[str]] = lambda _: ()
+    unchecked: str = ""
 
 
 def _cluster_file(build: Build, _: Programs) -> Sequence[BakeWarning]:
@@ -75,28 +67,20 @@ def _templates(build: Build, _: Programs) -> Sequence[BakeWarning]:
 def _objects(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     cluster = build.cluster
     objects.other_objects(cluster, node_recipe.any_images())
-    archives = {chart: archive for chart in cluster.helm_charts if (archive := find(chart, build.host))}
-    if not cluster.helm_charts:
-        examination = charts.Examination({}, [*prerequisites.check(cluster), *effect.warnings(cluster)], [])
-    elif HELM in programs and len(archives) == len(cluster.helm_charts):
-        with build.host.cache.temporary_folder() as folder:
-            examination = charts.check(cluster, archives, programs[HELM], folder, build.host.accepted)
-        build.host.progress.note(examination.describe_images())
-    else:
-        return ()
-    if not programs.keys() >= set(api_server.PROGRAMS):
-        return examination.warnings
-    manifests = all_manifests(build, examination.manifests)
-    return [*examination.warnings, *custom_resources.check(manifests, lambda: programs, build.host)]
+    names = _inputs_of_objects(build)
+    if names and programs.keys() >= set(names):
+        return examine(build, obtain_materials(build, programs)).warnings
+    return () if cluster.helm_charts else prerequisites.check(cluster)
 
 
-def _programs_and_missing_charts(build: Build) -> Sequence[str]:
+def _inputs_of_objects(build: Build) -> Sequence[str]:
+    """Return the programs, and the charts and definitions that the cache lacks."""
     cluster = build.cluster
-    if cluster.helm_charts:
-        missing = [f"chart {chart.source}" for chart in cluster.helm_charts if not find(chart, build.host)]
-        return [HELM, *api_server.PROGRAMS, *missing]
-    groups = {kinds.group_kind(item)[0] for item in operator_objects.load(cluster.extra_objects, cluster.kubernetes)}
-    return api_server.PROGRAMS if groups - operator_objects.OWN_GROUPS else ()
+    if names := needed_programs(cluster):
+        names += [f"chart {chart.source}" for chart in cluster.helm_charts if not charts.find(chart, build.host)]
+        components = used_components(cluster).values()
+        names += [f"definitions of {item.name}" for item in components if definitions.is_missing(item, build.host)]
+    return names
 
 
 def _settings(build: Build, programs: Programs) -> Sequence[BakeWarning]:
@@ -126,11 +110,26 @@ CHECKS = (
     Check("cluster file", _cluster_file),
     Check("lock file", _lock_file),
     Check("templates", _templates),
-    Check("objects", _objects, _programs_and_missing_charts),
-    Check("settings", _settings, lambda build: settings.needed_programs(build.cluster)),
-    Check("netplan", _netplan, _missing_netplan),
+    Check("objects", _objects, _inputs_of_objects, "the fields of extraObjects, their warnings, and all of helmCharts"),
+    Check(
+        "settings",
+        _settings,
+        lambda build: settings.needed_programs(build.cluster),
+        "the settings of the missing binaries",
+    ),
+    Check("netplan", _netplan, _missing_netplan, "machineNetwork.netplan"),
     Check("changes of a running cluster", _changes),
 )
+
+
+def fetch(build: Build) -> None:
+    """Obtain and lock all that the checks need, as a build does. Raise BakeError if that fails."""
+    cluster = build.cluster
+    native_programs(build, [*needed_programs(cluster), *settings.needed_programs(cluster)])
+    if needed_programs(cluster):
+        obtain_materials(build, {})
+    if _missing_netplan(build):
+        packages.obtain_request(netplan.request(cluster), cluster, build.host)
 
 
 def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
@@ -159,8 +158,9 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
     warnings = log.select(acknowledged=False)
     lines = [table(rows)]
     lines += [warning_line(warning) for warning in warnings]
-    if any(outcome["missing_programs"] for outcome in outcomes):
-        lines.append("A build fetches the missing binaries and runs these checks.")
+    if skipped := [check for check, outcome in zip(checks, outcomes, strict=True) if outcome["missing_programs"]]:
+        lines += [f"Not checked: {check.unchecked}." for check in skipped]
+        lines.append("To download the missing files and check everything, run: doit validate --fetch")
     document = {"checks": outcomes, "warnings": [printable(str(warning)) for warning in warnings]}
     return Result("\n".join(lines), document, list(errors.values()))
 

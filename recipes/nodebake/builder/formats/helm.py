@@ -7,11 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError
+
+
+class ChartInputs(NamedTuple):
+    """The results of archive() and values()."""
+
+    archive: bytes
+    values: str
 
 
 def values(chart: HelmChart) -> str:

@@ -13,10 +13,26 @@ from nodebake.protocol.kubeyaml import Malformed, parse
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """One object as the API server would receive it, and the line where it begins."""
+    """One object as the API server would receive it.
+
+    Attributes:
+        where: The line where the object begins, or its release and template.
+        release: NAMESPACE/NAME if the object comes from a chart.
+    """
 
     content: Any
-    where: Location
+    where: Location | str
+    release: str = ""
+
+    @property
+    def is_hook(self) -> bool:
+        annotations = self.content["metadata"].get("annotations")
+        return bool(self.release) and isinstance(annotations, dict) and "helm.sh/hook" in annotations
+
+    @property
+    def origin(self) -> Path | str:
+        """The object's file or release."""
+        return self.where.file if isinstance(self.where, Location) else self.release
 
 
 def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:

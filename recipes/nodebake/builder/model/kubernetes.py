@@ -11,7 +11,7 @@ class MinorVersion(NamedTuple):
     """One minor version of Kubernetes.
 
     Attributes:
-        name: Such as "1.36". The schemas of objects have the same name.
+        name: Such as "1.36".
         etcd: A version of etcd from the series that kubeadm installs (SupportedEtcdVersion in its constants.go).
             None stands for the version in components.yaml.
         reads_policy_files: Whether the API server can read admission policies from files (KEP-5793).

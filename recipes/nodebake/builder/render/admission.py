@@ -33,7 +33,7 @@ _REMEDY = f"Only namespaces with the label {_LEVEL}=privileged may use such a ma
 # A scheduler may bind pods in all namespaces, and so may an administrator. The user of a namespace may not.
 _IS_SCHEDULER = "authorizer.group('').resource('pods').subresource('binding').check('create').allowed()"
 _SELECTED_NODE = ("volume.kubernetes.io/selected-node", "volume.alpha.kubernetes.io/selected-node")
-_FILES = OVERLAYS / "control-plane/etc/kubernetes/admission"
+FILES = OVERLAYS / "control-plane/etc/kubernetes/admission"
 _STATIC_SUFFIX = ".static.k8s.io"  # from Kubernetes 1.36 on, only files may have such names
 
 
@@ -41,7 +41,7 @@ def from_files(kubernetes: MinorVersion) -> list[Object]:
     """Return the policies in the API server's files as objects, if this version cannot read the files."""
     if kubernetes.reads_policy_files:
         return []
-    texts = [path.read_text(encoding="utf-8").replace(_STATIC_SUFFIX, "") for path in sorted(_FILES.glob("*.yaml"))]
+    texts = [path.read_text(encoding="utf-8").replace(_STATIC_SUFFIX, "") for path in sorted(FILES.glob("*.yaml"))]
     return [item for text in texts for item in yaml.load_all(text, Loader=LOADER)]
 
 

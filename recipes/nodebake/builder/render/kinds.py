@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
 
 from nodebake.builder.util.compact_json import Object
 
@@ -37,6 +37,22 @@ def group_kind(item: Object) -> tuple[str, str]:
     return item["apiVersion"].rpartition("/")[0], item["kind"]
 
 
+def namespace(item: Mapping[str, Any]) -> str:
+    """Return the namespace of an object whose kind has namespaces."""
+    return str(item["metadata"].get("namespace") or "default")
+
+
+def values_at(part: Any, path: Sequence[str]) -> Iterator[Any]:
+    """Yield the values of a field, in all items of the lists on its path."""
+    if isinstance(part, list):
+        for item in part:
+            yield from values_at(item, path)
+    elif part is not None and not path:
+        yield part
+    elif isinstance(part, dict):
+        yield from values_at(part.get(path[0]), path[1:])
+
+
 def title(item: Object) -> str:
     """Return the name of an object as `nodebake status` writes it, such as "Deployment.apps kube-system/coredns"."""
     group, kind = group_kind(item)
@@ -47,30 +63,24 @@ def title(item: Object) -> str:
 
 
 def cluster_scoped(objects: Iterable[Object]) -> set[tuple[str, str]]:
-    """Return API group and kind of the kinds without a namespace, including those that these valid objects define."""
+    """Return API group and kind of the kinds without a namespace, including those that these objects define."""
     built_in = {(group, kind) for group, names in _CLUSTER_SCOPED.items() for kind in names.split()}
     return built_in | {(spec["group"], spec["names"]["kind"]) for spec in _specs(objects) if spec["scope"] == "Cluster"}
 
 
 def defined_by(objects: Iterable[Object]) -> set[tuple[str, str]]:
-    """Return API version and kind of everything that the CustomResourceDefinitions among valid objects serve."""
+    """Return API version and kind of everything that the CustomResourceDefinitions among objects serve."""
     return {
-        (f"{spec['group']}/{version['name']}", spec["names"]["kind"])
+        (f"{spec['group']}/{version.get('name')}", spec["names"]["kind"])
         for spec in _specs(objects)
-        for version in spec["versions"]
-        if version["served"]
+        for version in values_at(spec, ["versions"])
+        if isinstance(version, dict) and version.get("served")
     }
 
 
-def definition_error(item: Object) -> str | None:
-    """Return why a CustomResourceDefinition defines nothing, or None. Kubernetes' schemas accept null in any field."""
-    if group_kind(item) != _DEFINITION:
-        return None
-    match item.get("spec"):
-        case {"group": str(), "names": {"kind": str()}, "scope": str(), "versions": [*versions]} if all(versions):
-            return None
-    return "spec needs values for group, names.kind, scope and versions"
-
-
-def _specs(objects: Iterable[Object]) -> list[Object]:
-    return [item["spec"] for item in objects if group_kind(item) == _DEFINITION]
+def _specs(objects: Iterable[Object]) -> Iterator[Object]:
+    """Yield the specs of the definitions, except incomplete ones, which the API server refuses."""
+    for item in objects:
+        match item.get("spec"):
+            case {"group": str(), "names": {"kind": str()}, "scope": str()} if group_kind(item) == _DEFINITION:
+                yield item["spec"]

@@ -58,7 +58,7 @@ def other_objects(cluster: Cluster, image: Mapping[str, str]) -> list[Object]:
         *(_coredns(cluster, image["coredns"]) if cluster.core_dns else ()),
         _probe(image["pause"]),
         *_storage(cluster),
-        *operator_objects.load(cluster.extra_objects, cluster.kubernetes),
+        *operator_objects.load(cluster.extra_objects),
     ]
 
 

@@ -21,9 +21,11 @@ from typing import Any
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload
+from nodebake.builder.artifacts.charts import RELEASES
 from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.credentials import store
-from nodebake.builder.model.cluster import Arch, Node, Role
+from nodebake.builder.formats.helm import ChartInputs
+from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest, stamp
@@ -31,6 +33,7 @@ from nodebake.builder.site.outline import Listing, chart_inputs, outline
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.util.compact_json import Object
 from nodebake.protocol.manifest import Part
+from nodebake.protocol.paths import CHARTS
 from nodebake.protocol.payload import Payload
 
 _NOTES = "last build"  # a section of Build.record_digests
@@ -75,6 +78,13 @@ class LastBuild:
                 content = None if member.issym() else tar.extractfile(member)
                 data = content.read() if content else None
                 yield File(f"/{member.name}", data, link=member.linkname or None, mode=member.mode, owner=member.uname)
+
+    def charts(self, cluster: Cluster) -> dict[str, ChartInputs]:
+        """Return NAMESPACE/NAME -> chart and values, from the first control plane that has been built."""
+        names = [node.name for node in cluster.control_planes if node.name in self.machines]
+        files = {file.path: file.data or b"" for file in self.node_files(names[0])} if names else {}
+        releases = json.loads(files.get(RELEASES, b"{}")).items()
+        return {title: ChartInputs(files[f"{CHARTS}/{item['chart']}.tgz"], item["values"]) for title, item in releases}
 
     def built_payload(self, role: Role, arch: Arch) -> payload.BuiltPayload:
         """Return the newest payload of a kind without its contents. It has no parts if none was built."""

@@ -27,6 +27,14 @@ MAX_MANIFEST_BYTES = 16 << 20
 _SECTION = "definitions"  # of the lock file: URL of the manifest -> SHA-256 of the List
 
 
+def is_missing(component: Component, build_host: BuildHost) -> bool:
+    """Return whether a component has definitions for which obtain() needs the network."""
+    if component.definitions is None:
+        return False
+    sha256 = LockEntry(build_host, _SECTION, component.fill(component.definitions.url)).verified()
+    return sha256 is None or build_host.cache.find(sha256) is None
+
+
 def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fetched:
     """Return a cached file with the definitions, as a Kubernetes List in JSON. Both sources give the same bytes.
 
@@ -46,7 +54,7 @@ def obtain(component: Component, build_host: BuildHost, *, released: bool) -> Fe
     is_pinned = bool(sources.sha256)
     entry = LockEntry(build_host, _SECTION, url)
     sha256 = entry.verified()
-    if sha256 is None or cache.find(sha256) is None:
+    if sha256 is None or is_missing(component, build_host):
         build_host.require_network(f"the definitions of {component.name}")
         with cache.temporary_folder() as scratch:
             if not released:

@@ -4,33 +4,9 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from nodebake.builder.checks import effect, prerequisites
 from nodebake.builder.site.context import Build
-from nodebake.builder.site.fingerprint import digest
-from nodebake.builder.site.inputs import declared_state
 from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warnings import BakeWarning
-
-
-def about_objects(build: Build) -> list[BakeWarning]:
-    """Check extraObjects, unless the step Charts checks them together with the charts.
-
-    The check takes seconds, so its result is kept until the cluster changes.
-
-    Raises:
-        BakeErrors: The objects are not valid.
-    """
-    if not build.cluster.extra_objects or build.cluster.helm_charts:
-        return []
-    cluster = build.cluster
-    state = digest(
-        {"declared": declared_state(build), "paths": cluster.extra_objects, "names": cluster.acknowledged_warnings}
-    )
-    result = build.record_digests.get("objects", "last check")
-    if not result or result["state"] != state:
-        result = {"state": state, "warnings": [*prerequisites.check(cluster), *effect.warnings(cluster)]}
-        build.record_digests.remember("objects", "last check", result)
-    return [BakeWarning(*fields) for fields in result["warnings"]]
 
 
 def about_deadlines(build: Build) -> list[BakeWarning]:

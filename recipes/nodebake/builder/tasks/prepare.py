@@ -44,7 +44,7 @@ def _remove_temporary_files(build: Build) -> None:
 
 
 def _warnings(build: Build) -> list[BakeWarning]:
-    warnings = cluster_warnings.about_objects(build)
+    warnings = []
     if build.ownership.history().records and not build.host.choices.path.exists():
         text = (
             f"the lock file {build.host.choices.path} is missing. This build selects the sources of components and the "

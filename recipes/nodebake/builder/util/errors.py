@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -60,6 +60,11 @@ class BakeErrors(BakeError):
 
     def __str__(self) -> str:
         return "\n".join(str(error) for error in self.errors)
+
+
+def single_errors(error: BakeError) -> Sequence[BakeError]:
+    """Return the errors that a BakeErrors holds, or the error itself."""
+    return error.errors if isinstance(error, BakeErrors) else [error]
 
 
 def combined(errors: list[BakeError]) -> BakeError:

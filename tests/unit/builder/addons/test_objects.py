@@ -10,10 +10,9 @@ from nodebake.agent.controller.recorded_apply import ADDON_LABEL
 from nodebake.builder import addons
 from nodebake.builder.addons import ALL, needs_image
 from nodebake.builder.addons.parts import as_default
-from nodebake.builder.checks import closure, pod_security
+from nodebake.builder.checks import closure
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.resources import resource
-from nodebake.builder.render import operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import artifacts, samples
@@ -30,14 +29,6 @@ def objects(*others: Object, cluster: Cluster = CLUSTER, kinds: str = "") -> lis
 
 def test_a_cluster_without_addons_has_none_of_their_objects() -> None:
     assert objects(cluster=samples.ha()) == []
-
-
-def test_workloads_are_valid_and_allowed_in_their_namespaces() -> None:
-    labels = {item["metadata"]["name"]: item["metadata"]["labels"] for item in objects(kinds="Namespace")}
-    for item in objects(kinds="DaemonSet Deployment"):
-        assert operator_objects.schema_error(item, samples.ha().kubernetes) is None
-        level = labels[item["metadata"]["namespace"]]["pod-security.kubernetes.io/enforce"]
-        assert level == "privileged" or not pod_security.forbidden({}, item["spec"]["template"]["spec"], level)
 
 
 def test_addons_that_run_on_control_planes_have_privileged_namespaces() -> None:

@@ -10,13 +10,10 @@ import pytest
 
 from nodebake.builder.checks import effect
 from nodebake.builder.model.cluster import ManifestFile
-from nodebake.builder.model.settings import Settings
 from tests.support import samples
 from tests.support.build_host import FILE, Host
-from tests.support.cluster_files import merged
 
 CONTAINER = {"name": "app", "image": "example.internal/app:1"}
-CAPABILITY = {"securityContext": {"capabilities": {"add": ["NET_ADMIN"]}}}
 
 
 def make_object(kind: str, api: str = "v1", name: str = "x", namespace: str = "shop", **fields: Any) -> dict[str, Any]:
@@ -30,11 +27,6 @@ def workload(kind: str, namespace: str = "shop", account: str = "default", **pod
         "spec": {"containers": [CONTAINER], "serviceAccountName": account, **pod},
     }
     return make_object(kind, "apps/v1", namespace=namespace, spec={"selector": labels, "template": template})
-
-
-def labelled(**labels: str) -> dict[str, Any]:
-    named = {f"pod-security.kubernetes.io/{key.replace('_', '-')}": value for key, value in labels.items()}
-    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": named}}
 
 
 def controller(resource: str, verb: str) -> list[dict[str, Any]]:
@@ -101,37 +93,6 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", 
 @pytest.mark.parametrize(
     ("listed", "expected"),
     {
-        "host network": (
-            [workload("DaemonSet", hostNetwork=True)],
-            "1: DaemonSet shop/x cannot run in this namespace: Pod Security forbids hostNetwork: true. Correct",
-        ),
-        "capability": (
-            [workload("Deployment", containers=[{**CONTAINER, **CAPABILITY}])],
-            "forbids containers[app].securityContext.capabilities.add: NET_ADMIN.",
-        ),
-        "cron job": (
-            [
-                make_object(
-                    "CronJob",
-                    "batch/v1",
-                    spec={
-                        "schedule": "@daily",
-                        "jobTemplate": {
-                            "spec": {
-                                "template": {
-                                    "spec": {"containers": [CONTAINER], "restartPolicy": "Never", "hostPID": True}
-                                }
-                            }
-                        },
-                    },
-                )
-            ],
-            "CronJob shop/x cannot run in this namespace: Pod Security forbids hostPID: true.",
-        ),
-        "restricted": (
-            [labelled(enforce="restricted"), workload("DaemonSet")],
-            "3: DaemonSet shop/x cannot run in this namespace: Pod Security forbids containers[app] without allowPriv",
-        ),
         "policy": ([POLICY], "1: NetworkPolicy shop/x has no effect: flannel does not enforce"),
         "policy, with metrics of it": (
             [POLICY, *controller("networkpolicies", "watch"), workload("Deployment", account="agent")],
@@ -140,10 +101,6 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", 
         "ingress": ([INGRESS], "Ingress shop/x has no effect: there is no ingress controller"),
         "no storage class": ([claim(), CLASS], "gets no volume: it names no storage class, and there is no default"),
         "load balancer": ([BALANCED], "Service shop/x gets no address"),
-        "external address": (
-            [make_object("Service", spec={"externalIPs": ["192.0.2.1"], "ports": [{"port": 80}]})],
-            "Service shop/x will be rejected: the API servers do not allow externalIPs",
-        ),
         "storage class": (
             [claim(storageClassName="fast")],
             "PersistentVolumeClaim shop/x gets no volume: there is no storage class fast",
@@ -174,14 +131,6 @@ def test_an_object_without_effect_gives_one_warning(
     "listed",
     {
         "harmless": [workload("Deployment"), make_object("Service", spec={"ports": [{"port": 80}]})],
-        "privileged namespace": [workload("DaemonSet", hostNetwork=True), labelled(enforce="privileged")],
-        "exempt namespace": [workload("DaemonSet", "kube-system", hostNetwork=True)],
-        "older rules": [
-            labelled(enforce="baseline", enforce_version="v1.30"),
-            workload(
-                "Deployment", containers=[{**CONTAINER, "livenessProbe": {"tcpSocket": {"port": 1, "host": "a.test"}}}]
-            ),
-        ],
         "policy engine": [
             POLICY,
             *controller("networkpolicies", "watch"),
@@ -262,36 +211,3 @@ def test_many_warnings_of_one_kind_are_abbreviated(tmp_path: Path) -> None:
     lines = warned(tmp_path, BALANCED, *policies)
     assert len(lines) == 7
     assert lines[-1].startswith("35 more objects have this kind of problem")
-
-
-def test_each_build_warns_but_checks_only_after_a_change(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    host = Host(tmp_path)
-    host.file("policy.yaml", json.dumps(POLICY) + json.dumps(labelled()))
-    file = host.file("ha.yaml", merged(FILE, "extraObjects: [policy.yaml]\naddons: {networkPolicy: false}"))
-    host.build(file)
-    assert f"warning: {tmp_path}/policy.yaml:1: NetworkPolicy shop/x has no effect" in capsys.readouterr().err
-    monkeypatch.delattr(effect, "warnings")
-    host.build(file)
-    assert "[unenforced-policy:NetworkPolicy/shop/x]" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("exemptions", "labels", "is_refused"),
-    [
-        ({}, {}, True),
-        ({}, {"enforce": "baseline"}, False),
-        ({"namespaces": ["shop"]}, {"enforce": "restricted"}, False),
-        ({"runtimeClasses": ["kata"]}, {}, False),
-    ],
-)
-def test_pods_are_checked_with_the_operators_pod_security(
-    tmp_path: Path, exemptions: dict[str, list[str]], labels: dict[str, str], is_refused: bool
-) -> None:
-    listed = [labelled(**labels), workload("Deployment", runtimeClassName="kata"), workload("DaemonSet", "kube-system")]
-    file = tmp_path / "extra.yaml"
-    file.write_text("\n---\n".join(map(json.dumps, listed)))
-    settings = Settings(pod_security=json.dumps({"defaults": {"enforce": "restricted"}, "exemptions": exemptions}))
-    warnings = effect.warnings(samples.ha(settings=settings, extra_objects=(ManifestFile(file),)))
-    assert [warning.name for warning in warnings] == (["pod-security:Deployment/shop/x"] if is_refused else [])

@@ -57,7 +57,7 @@ def test_only_objects_that_need_a_namespace_and_name_none_get_the_default(tmp_pa
         (samples.definition("example.com", "Fleet", "Cluster"), None),
     ]
     cluster = cluster_with(tmp_path, [item for item, _ in expected], "shop")
-    loaded = operator_objects.load(cluster.extra_objects, cluster.kubernetes)
+    loaded = operator_objects.load(cluster.extra_objects)
     assert [item["metadata"].get("namespace") for item in loaded] == [namespace for _, namespace in expected]
 
 
@@ -88,7 +88,6 @@ REJECTED: dict[str, tuple[list[Object], int, str]] = {
     "add-on is off": ([resource("v1", "ConfigMap", "a", namespace="nodebake-ingress")], 1, "nothing creates"),
     "namespace is a list": ([{**WIDGET, "metadata": {"name": "a", "namespace": []}}], 1, "namespace must be a string"),
     "no definition": ([SHOP, WIDGET], 2, "no CustomResourceDefinition defines Widget in example.com/v1"),
-    "empty definition": ([{**WIDGETS, "spec": None}], 1, "is not valid"),
     "version is not served": (
         [WIDGETS, {**WIDGET, "apiVersion": "example.com/v1alpha1"}],
         2,
@@ -122,15 +121,14 @@ def test_a_definition_that_a_controller_may_create_is_a_warning(tmp_path: Path) 
     assert "service account kube-system/operator" in warning
 
 
-def test_a_build_fails_until_the_folder_has_the_default_namespace(tmp_path: Path) -> None:
+def test_the_default_namespace_must_exist_and_is_part_of_the_generation(tmp_path: Path) -> None:
     host = Host(tmp_path)
     (tmp_path / "shop").mkdir()
     host.file("shop/settings.json", json.dumps(SETTINGS))
     first = host.build(host.file("ha.yaml", f"{FILE}extraObjects: [shop]\n"))
     file = host.file("ha.yaml", f"{FILE}extraObjects: [{{path: shop, namespace: shop}}]\n")
-    for _ in range(2):
-        with pytest.raises(BakeErrors, match=r"shop/settings\.json:1: cannot apply ConfigMap shop/settings"):
-            host.build(file)
+    with pytest.raises(BakeErrors, match=r"shop/settings\.json:1: cannot apply ConfigMap shop/settings"):
+        prerequisites.check(host.create_build(file).cluster)
     host.file("shop/namespace.json", json.dumps(SHOP))
     second = host.build(file)
     third = host.build(host.file("ha.yaml", f"{FILE}extraObjects: [{{path: shop, namespace: default}}]\n"))

@@ -36,21 +36,25 @@ def failed(result: Result) -> list[str]:
     return [line.removeprefix("failed").strip() for line in result.text.splitlines() if line.startswith("failed")]
 
 
-def test_objects_without_effect_are_warnings_and_nothing_is_written(host: Host) -> None:
+def test_unchecked_objects_are_named_and_nothing_is_written(host: Host) -> None:
     host.file("objects.yaml", SERVICE)
     result = validate(host, f"{FILE}extraObjects: [objects.yaml]\n")
-    assert not result.errors and "Service default/a gets no address" in result.text
+    assert not result.errors and "skipped  objects (not in the cache: etcd, kube-apiserver)" in result.text
+    assert "Not checked: the fields of extraObjects" in result.text and "doit validate --fetch" in result.text
     assert {path.name for path in host.root.iterdir()} == {"ha.yaml", "objects.yaml"}
 
 
 def test_all_checks_run_and_a_mistake_is_reported_once(host: Host) -> None:
     host.build(host.file("ha.yaml"))
-    host.file("objects.yaml", SERVICE.replace("type", "sort"))
+    host.file("objects.yaml", SERVICE.replace("name:", "title:"))
     host.file("ha.lock", "<<<<<<< HEAD\n")
     result = validate(host, f"{FILE}extraObjects: [objects.yaml]\n")
     assert failed(result) == ["lock file", "objects"]
-    lock_error, object_error = map(str, result.errors)
-    assert "merge conflict" in lock_error and object_error.startswith(f"{host.root}/objects.yaml:1")
+    [lock_error] = result.errors  # the lock file also names the binaries that check the objects
+    assert "merge conflict" in str(lock_error)
+    (host.root / "ha.lock").unlink()
+    [object_error] = validate(host, f"{FILE}extraObjects: [objects.yaml]\n").errors
+    assert str(object_error).startswith(f"{host.root}/objects.yaml:1")
 
 
 def test_a_change_that_a_running_cluster_cannot_take_is_found_without_the_keys(host: Host) -> None:

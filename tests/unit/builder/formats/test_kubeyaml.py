@@ -211,7 +211,7 @@ def test_a_repeated_key_is_reported_with_its_place(tmp_path: Path) -> None:
 def test_each_item_of_a_list_has_its_own_line(tmp_path: Path) -> None:
     file = tmp_path / "list.yaml"
     file.write_text(f"# one\n---\napiVersion: v1\nkind: ConfigMapList\n{ITEMS}")
-    assert [manifest.where.line for manifest in kubeyaml.read(file)[0]] == [6, 7]
+    assert [str(manifest.where).split(":")[1] for manifest in kubeyaml.read(file)[0]] == ["6", "7"]
 
 
 BOMB = "a: &a [1, 1, 1, 1, 1, 1, 1, 1, 1, 1]\n" + "".join(

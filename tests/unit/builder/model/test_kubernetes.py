@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from nodebake.builder.artifacts import payload
-from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.kubernetes import minor_version
-from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.site.outline import outline
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import versions
-from tests.support import samples
 from tests.support.build_host import Host
 from tests.support.cluster_files import cluster, errors, load
-from tests.support.layout import IMAGES
 
 
 def test_the_default_is_the_pinned_minor_version() -> None:
@@ -45,21 +39,3 @@ def test_the_machines_and_the_diff_get_the_versions(tmp_path: Path) -> None:
     software = outline(Host(tmp_path).create_build(older.file), "control-plane", "amd64")
     for listing in (payload.versions(older.payload_view), {name: item.text for name, item in software.items()}):
         assert (listing["kubernetes"], versions.minor(listing["etcd"])) == ("v1.36.0", "3.6")
-
-
-def test_manifests_are_checked_with_the_schemas_of_their_version(tmp_path: Path) -> None:
-    manifest = tmp_path / "policy.yaml"
-    manifest.write_text(
-        "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingAdmissionPolicyBinding, metadata: {name: a}}"
-    )
-    assert operator_objects.load([ManifestFile(manifest)], minor_version("v1.36.0"))
-    with pytest.raises(BakeErrors, match=r"is not valid in Kubernetes 1\.35: there is no kind"):
-        operator_objects.load([ManifestFile(manifest)], minor_version("v1.35.0"))
-
-
-@pytest.mark.built
-@pytest.mark.parametrize("version", ["v1.35.0", "v1.36.0"])
-def test_the_clusters_own_objects_fit_the_schemas(version: str) -> None:
-    older = replace(samples.ha(), kubernetes_version=version)
-    for item in (*objects.rbac_objects(older, ["admin"]), *objects.other_objects(older, IMAGES)):
-        assert operator_objects.schema_error(item, older.kubernetes) is None

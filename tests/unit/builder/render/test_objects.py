@@ -12,12 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import kubernetes_validate
 import pytest
 import yaml
 
 from nodebake.builder.model.cluster import Cluster, LocalVolume, ManifestFile
-from nodebake.builder.model.kubernetes import minor_version
 from nodebake.builder.render import objects, operator_objects
 from nodebake.builder.util import compact_json
 from nodebake.builder.util.errors import BakeErrors
@@ -52,10 +50,9 @@ def named(cluster: Cluster) -> dict[tuple[str, str], dict[str, Any]]:
     return {(item["kind"], item["metadata"]["name"]): item for item in everything(cluster)}
 
 
-def test_every_object_is_valid() -> None:
+def test_every_object_is_labelled() -> None:
     distinct = {compact_json.canonical_json(item): item for cluster in CLUSTERS for item in everything(cluster)}
     for item in distinct.values():
-        kubernetes_validate.validate(item, minor_version(None).name, strict=True)
         assert item["metadata"]["labels"]["app.kubernetes.io/managed-by"] == "nodebake"
 
 
@@ -275,15 +272,7 @@ spec:
         ("kind: ConfigMap\nmetadata: {name: x}", 1, "apiVersion is missing"),
         ("apiVersion: v1\nkind: ConfigMap\nmetadata: {}", 1, "metadata.name is missing"),
         ("apiVersion: a.example/v1\nkind: A\nmetadata: {name: shop/web}", 1, "metadata.name must not contain"),
-        ("\n\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: x}\ndaat: {}", 3, "daat"),
-        ("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: x}\ndata: {a: 1}", 1, "data.a"),
-        ("apiVersion: extensions/v1beta1\nkind: Ingress\nmetadata: {name: x}", 1, "no kind Ingress"),
-        ("apiVersion: networking.k8s.io/v1beta1\nkind: Ingress\nmetadata: {name: x}", 1, "no kind Ingress"),
-        (
-            "apiVersion: v1\nkind: Service\nmetadata: {name: x}\n---\napiVersion: v1\nkind: Secrt\nmetadata: {name: x}",
-            5,
-            "Secrt",
-        ),
+        ("\n\napiVersion: v1\nkind: Config-Map\nmetadata: {name: x}", 3, "kind has an invalid format"),
     ],
 )
 def test_errors_in_extra_objects_have_their_location(text: str, line: int, why: str, tmp_path: Path) -> None:
@@ -301,7 +290,7 @@ def test_all_errors_in_extra_objects_are_reported_together(tmp_path: Path) -> No
     wrong = tmp_path / "wrong.yaml"
     wrong.write_text("kind: X\n---\n- 1\n")
     with pytest.raises(BakeErrors) as caught:
-        operator_objects.load(map(ManifestFile, [bad, missing, wrong]), minor_version(None))
+        operator_objects.load(map(ManifestFile, [bad, missing, wrong]))
     assert [Path(str(error.where).split(":")[0]).name for error in caught.value.errors] == [
         "bad.yaml",
         "missing.yaml",

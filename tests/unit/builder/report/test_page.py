@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from nodebake.builder.checks import effect
 from nodebake.builder.credentials import certificates, tokens
 from nodebake.builder.report import holders, machines
 from nodebake.builder.tasks.prepare import prepare_build
@@ -157,6 +158,7 @@ def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> No
     build = write(tmp_path, f"{ZONES}extraObjects: [web.yaml]\n")
     build.host.progress.warn(BakeWarning("a", "<script>alert(1)</script>"))
     build.host.progress.warning_log.acknowledged_names = ["no-service-address"]
+    build.host.progress.warn(*effect.warnings(build.cluster))
     prepare_build(replace(build, now=build.secrets.install_by))
     Report(build).run(None)
     script, deadline, *_, service = texts(build.paths.report, "warnings", "p")

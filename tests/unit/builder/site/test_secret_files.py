@@ -70,17 +70,9 @@ def test_a_folder_with_the_operators_files_for_git_is_not_a_store(host: Host, na
     assert {path.name: path.read_text() for path in folder.iterdir()} == {name: "*.iso\n"}
 
 
-@pytest.mark.parametrize(
-    ("fields", "expected"),
-    [
-        ("stringData: {pin: 73519}", "stringData.pin: must be of type string"),
-        ("stringData: [a73519]", "stringData: must be of type object"),
-        ("stringData: {pin: !!int a73519}", "does not match its tag"),
-        ("stringdata: {pin: a73519}", "'stringdata' was unexpected"),
-    ],
-)
-def test_an_error_in_a_secret_does_not_show_the_value(host: Host, fields: str, expected: str) -> None:
+def test_an_error_in_a_secret_does_not_show_the_value(host: Host) -> None:
+    fields = "stringData: {pin: !!int a73519}"
     host.file("secret.yaml", f"{{apiVersion: v1, kind: Secret, metadata: {{name: a}}, {fields}}}\n")
     with pytest.raises(BakeError) as caught:
         host.build(host.file("ha.yaml", f"{FILE}extraObjects: [secret.yaml]\n"))
-    assert expected in str(caught.value) and "73519" not in str(caught.value)
+    assert "does not match its tag" in str(caught.value) and "73519" not in str(caught.value)

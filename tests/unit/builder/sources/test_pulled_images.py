@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -173,7 +172,7 @@ def test_an_import_gives_the_same_images(
         "native_arch": lambda: None,
         "native_programs": lambda _, names: dict.fromkeys(names, other_download),
         "charts.obtain": lambda *_: other_download,
-        "examine": lambda _: SimpleNamespace(images={"default/a": [NamedImage(APP, "", False)]}),
+        "obtain_and_check": lambda *_: {"default/a": [NamedImage(APP, "", False)]},
     }
     for name, function in stand_ins.items():
         monkeypatch.setattr(f"{export.__name__}.{name}", function)

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.helm_records import SKIP_SCHEMA, install_command
 from nodebake.protocol.types import Json
 
 from ...host.log import printable
@@ -75,8 +75,6 @@ class Helm:
         records.protect()
         with self._following_up(release.title) as before:
             revision = self._discard_unfinished(records, is_rollback=is_rollback) + 1
-            command = ["install"]  # unlike an upgrade, it refuses a record that has appeared since the check
-            options = ["--create-namespace", "--server-side=true", "--force-conflicts"]
             data = DataObjects(self.api).objects.values() if is_rollback else ()
             omitted = list(filter(holds_data, map(title_of, data)))
             try:
@@ -85,8 +83,7 @@ class Helm:
                     rollback = partial(self.render, release, is_upgrade=True) if is_rollback else None
                     doubted = self._keep_data(stored, "upgrade", rollback)
                     stored.disown({*omitted, *doubted})
-                    command = ["upgrade", "--install", "--reset-values"]  # or empty values mean the last revision's
-                self._run([*command, *options, f"--labels={REVISION_LABEL}={revision}"], release, omitted)
+                self._run(install_command(revision), release, omitted)
             except HelmError:
                 self._revoke(release, before)
                 raise
@@ -190,6 +187,7 @@ class Helm:
                 namespace, name = release.title.split("/")
                 (folder / "values.yaml").write_text(release.values, encoding="utf-8")
                 arguments = [*arguments, name, str(release.archive), f"--namespace={namespace}", "--values=values.yaml"]
+                arguments.append(SKIP_SCHEMA)
                 if omitted:
                     arguments.append(post_renderer.prepare(folder, namespace, omitted))
             environment = dict.fromkeys(("HOME", "TMPDIR", "HELM_PLUGINS"), home)

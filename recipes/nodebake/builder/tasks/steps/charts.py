@@ -1,22 +1,28 @@
-"""The step that downloads, renders and checks helmCharts."""
+"""The step that downloads helmCharts, and checks them and extraObjects with the real programs."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from functools import cache
 from pathlib import Path
 from typing import Any
 
+from nodebake.builder import addons
 from nodebake.builder.addons import HELM
+from nodebake.builder.checks import api_server, prerequisites
 from nodebake.builder.checks import charts as chart_checks
+from nodebake.builder.formats import helm
+from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import NamedImage
-from nodebake.builder.site import inputs
+from nodebake.builder.site import inputs, last_build
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import charts, records
+from nodebake.builder.sources import binaries, charts, definitions, records
+from nodebake.builder.sources.components import used_components, versions_of
+from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
+from nodebake.builder.util.warnings import BakeWarning
 
 _RECORD = ("charts", "images")
 
@@ -27,18 +33,22 @@ class Charts(ClusterStep):
     uses_lock = True
 
     def keys(self) -> Sequence[None]:
-        return [None] if self.build.cluster.helm_charts else []
+        return [None] if needed_programs(self.build.cluster) else []
 
     def keys_for(self, consumer: Any) -> Sequence[None]:
-        return self.keys()
+        return [None] if self.build.cluster.helm_charts else []
 
     def inputs(self, key: None) -> Mapping[str, object]:
+        """Return only what the checks read, so that a change of machines or kubelets starts no server."""
         cluster = self.build.cluster
         return {
-            "cluster": cluster.payload_view,
-            "storage classes": cluster.storage_classes,
+            "versions": versions_of(cluster),
+            "API server": [cluster.settings.api_server, cluster.settings.pod_security, cluster.service_subnet],
+            "overlays": inputs.digest_of_overlays("control-plane"),
+            "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
+            "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
             "acknowledged": cluster.acknowledged_warnings,
-            "entries": [cluster.helm_charts, cluster.extra_objects],
+            "entries": [[chart.ignored_images for chart in cluster.helm_charts], cluster.extra_objects],
             "charts": inputs.charts(self.build),
             "objects": inputs.extra_objects(self.build),
         }
@@ -53,21 +63,52 @@ class Charts(ClusterStep):
 
     def run(self, key: None) -> None:
         [record] = self.outputs(key)
-        atomic.write(record, json.dumps(examine(self.build).images).encode())
+        previous = last_build.read(self.build).charts(self.build.cluster) if self.build.cluster.helm_charts else {}
+        atomic.write(record, json.dumps(obtain_and_check(self.build, previous)).encode())
         records.remember(record, self.build.record_digests)
 
 
-@cache  # the objects may be secret, so no record has them
-def examine(build: Build) -> chart_checks.Examination:
-    """Obtain, render and check the charts, and print their images. The errors are those of checks.charts.check()."""
-    archives = {chart: charts.obtain(chart, build.host) for chart in build.cluster.helm_charts}
-    helm = native_programs(build, [HELM])[HELM]
-    build.host.progress.note("Rendering the charts with Helm")
-    with build.host.cache.temporary_folder() as folder:
-        examination = chart_checks.check(build.cluster, archives, helm, folder, build.host.accepted)
-    build.host.progress.note(examination.describe_images())
+def needed_programs(cluster: Cluster) -> list[str]:
+    """Return the names of the programs that examine() runs."""
+    if cluster.helm_charts:
+        return [HELM, *api_server.PROGRAMS]
+    return [*api_server.PROGRAMS] if cluster.extra_objects else []
+
+
+def obtain_and_check(build: Build, previous: Mapping[str, helm.ChartInputs]) -> dict[str, list[NamedImage]]:
+    """Obtain the programs, run examine(), and report its warnings. Return the images of each release."""
+    if native_arch() is None and not build.cluster.helm_charts:
+        text = "cannot check extraObjects: this host cannot run kube-apiserver"
+        examination = chart_checks.Examination({}, [BakeWarning("unchecked-objects", text)])
+        examination.warnings.extend(prerequisites.check(build.cluster))
+    else:
+        materials = obtain_materials(build, native_programs(build, needed_programs(build.cluster)))
+        examination = examine(build, materials._replace(previous=previous))
     for warning in examination.warnings:
         build.host.progress.warn(warning)
+    return examination.images
+
+
+def obtain_materials(build: Build, programs: Mapping[str, Path]) -> chart_checks.Materials:
+    """Obtain the charts and the add-ons' definitions."""
+    cluster = build.cluster
+    host = build.host
+    current = {
+        chart.title: helm.ChartInputs(helm.archive(charts.obtain(chart, host)), helm.values(chart))
+        for chart in cluster.helm_charts
+    }
+    components = used_components(cluster)
+    released = binaries.source_of(components["kubernetes"], native_arch() or "amd64", host) != "modules"
+    files = [definitions.obtain(item, host, released=released) for item in components.values() if item.definitions]
+    return chart_checks.Materials(programs, definitions.read(files), current, previous={})
+
+
+def examine(build: Build, materials: chart_checks.Materials) -> chart_checks.Examination:
+    """Run checks.charts.check(), and print the charts' images."""
+    build.host.progress.note(f"Checking the objects with kube-apiserver{' and Helm' if materials.charts else ''}")
+    examination = chart_checks.check(build.cluster, materials, build.host)
+    if materials.charts:
+        build.host.progress.note(examination.describe_images())
     return examination
 
 

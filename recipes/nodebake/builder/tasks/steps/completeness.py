@@ -4,35 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from nodebake.builder import addons
 from nodebake.builder.artifacts import layers
-from nodebake.builder.checks import api_server, custom_resources, named_images, system_image
-from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.checks import named_images, system_image
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
-from nodebake.builder.render import operator_objects
-from nodebake.builder.site.context import Build
-from nodebake.builder.sources import definitions, records
+from nodebake.builder.sources import records
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks.steps.charts import Charts, examine
+from nodebake.builder.tasks.steps.charts import Charts
 from nodebake.builder.tasks.steps.operating_system import built_os
-from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.step import ArchitectureStep, ClusterStep
-from nodebake.builder.util.errors import Location
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import os_image
 
 
 class ObjectsCheck(ClusterStep):
-    """Checks the images of extraObjects, and all custom resources."""
-
-    uses_lock = True
+    """Checks the images of extraObjects."""
 
     def keys(self) -> Sequence[None]:
-        return [None] if self.build.cluster.extra_objects or self.build.cluster.helm_charts else []
+        return [None] if self.build.cluster.extra_objects else []
 
     def inputs(self, key: None) -> Mapping[str, object]:
         return Charts(self.build).inputs(key)
@@ -42,23 +34,8 @@ class ObjectsCheck(ClusterStep):
         cluster = build.cluster
         paths = [build.record("images", arch) for arch in cluster.node_architectures]
         warnings = named_images.check(cluster, [image for path in paths for image in records.read_images(path)])
-        manifests = all_manifests(build, examine(build).manifests if cluster.helm_charts else ())
-        warnings += custom_resources.check(manifests, lambda: native_programs(build, api_server.PROGRAMS), build.host)
         for warning in warnings:
             build.host.progress.warn(warning)
-
-
-def all_manifests(build: Build, rendered: Sequence[Manifest]) -> list[Manifest]:
-    """Return the charts' objects, the add-ons' definitions if they were obtained, and extraObjects, in this order."""
-    cluster = build.cluster
-    applied, _ = operator_objects.read(cluster.extra_objects, cluster.kubernetes)
-    record = build.paths.record("binaries", cluster.control_planes[0].arch)
-    obtained = definitions.read(
-        records.read_fetched(record) if records.is_complete(record, build.record_digests) else ()
-    )
-    installed = addons.installed(cluster, [manifest.content for manifest in applied])
-    of_addons = [item for addon in installed for item in obtained.get(addon.component, ())]
-    return [*rendered, *(Manifest(item, Location(cluster.file)) for item in of_addons), *applied]
 
 
 class SystemCheck(ArchitectureStep):

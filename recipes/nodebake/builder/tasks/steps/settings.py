@@ -65,4 +65,4 @@ def native_programs(build: Build, names: Sequence[str]) -> dict[str, Path]:
         raise BakeError(f"cannot run {', '.join(names)} on this host", remedy="build on amd64 or arm64")
     components = [component for component in components_of(build.cluster).values() if set(names) & set(component.files)]
     obtained = binaries.obtain_all(components, arch, build.host)
-    return {file.name: file.path for files in obtained.values() for file in files}
+    return {file.name: file.path for files in obtained.values() for file in files if file.name in names}
