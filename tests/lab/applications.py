@@ -130,6 +130,16 @@ def cert_manager_manifests(folder: Path) -> None:
     (folder / "cert-manager-namespace.yaml").write_text(json.dumps(resource("v1", "Namespace", "cert-manager")))
 
 
+def prometheus_operator(folder: Path) -> None:
+    """Write prometheus-operator with the definitions for Alertmanager, and only the operator's own image."""
+    program, examples = upstream.prometheus_operator()
+    for manifest in (*examples.glob("rbac/prometheus-operator/*"), *examples.glob("*-crd/*_alertmanager*")):
+        if "service-monitor" not in manifest.name:
+            shutil.copyfile(manifest, folder / manifest.name)
+    name = "quay.io/prometheus-operator/prometheus-operator:v0.93.0"
+    write_image(folder / "operator.tar", name, {"operator": program}, Entrypoint=["/operator"])
+
+
 def kube_prometheus_manifests(folder: Path) -> None:
     with tarfile.open(upstream.file(KUBE_PROMETHEUS)) as archive:
         for member in archive:

@@ -46,6 +46,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "openscap": lambda _: openscap.obtain(),
     "applications": _applications,
     "cert-manager": applications.cert_manager_images,
+    "prometheus-operator": applications.prometheus_operator,
     "multus": applications.multus,
     "kube-router": applications.kube_router,
     "addons": lambda folder: Baker(folder)("addons"),

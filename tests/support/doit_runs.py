@@ -68,7 +68,7 @@ class BuildHost:
     def start(self, *words: str) -> subprocess.Popen[str]:
         """Start doit in its own process group, as a shell does. It reacts to SIGINT, even if pytest ignores SIGINT."""
         return subprocess.Popen(
-            ["env", "--default-signal=INT", *self.project.command(*words, f"cluster={self.file}")],
+            ["env", "--default-signal=INT,HUP", *self.project.command(*words, f"cluster={self.file}")],
             cwd=self.project.root,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -33,6 +34,15 @@ _MODULES = {
         "github.com/stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
     ),
+    "prometheus-operator": (
+        "github.com/prometheus-operator/prometheus-operator@v0.93.0",
+        "AohlYJT+En8TmNpAcEUJ3GsaJTAqfEBwHmGTVpRm/Io=",
+    ),
+}
+# Nested modules of prometheus-operator -> digest. Its go.mod replaces them with folders that the module lacks.
+_NESTED_MODULES = {
+    "pkg/apis/monitoring": "ZIouJCjC8R/XHxzGpOw+/czH9pVzg6wteYhLjJ80XGQ=",
+    "pkg/client": "PhWdtSu3FcxnFdKs5dDZcP46KMECEakbU84pYyaCfr4=",
 }
 
 KUBERNETES_1_34 = PROJECT / "build/tests/kubernetes-1.34/bin"
@@ -71,6 +81,18 @@ def _sources(name: str) -> Path:
 def program(name: str, command: str) -> Path:
     """Return the program cmd/COMMAND of a project. The first call builds it."""
     return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", _sources(name), f"./cmd/{command}", *_BUILD)
+
+
+def prometheus_operator() -> tuple[Path, Path]:
+    """Return the program of prometheus-operator, and the folder with its manifests. The first call builds it."""
+    sources = _sources("prometheus-operator")
+    module, version = _MODULES["prometheus-operator"][0].split("@")
+    with tempfile.TemporaryDirectory() as folder:
+        sums = "".join(f"{module}/{path} {version} h1:{digest}\n" for path, digest in _NESTED_MODULES.items())
+        Path(folder, "go.sum").write_text((sources / "go.sum").read_text() + sums)
+        Path(folder, "go.mod").write_text(re.sub(r".* => \./.*", "", (sources / "go.mod").read_text()))
+        command = [*_BUILD, "-mod=mod", f"-modfile={folder}/go.mod"]
+        return _build(f"prometheus-operator-{version}", sources, "./cmd/operator", *command), sources / "example"
 
 
 def kubernetes_sources() -> Path:

@@ -34,7 +34,7 @@ def count_pods(workload: Json) -> PodCount:
     if spec.get("paused") or spec.get("suspend") or spec.get("replicas") == 0:
         return PodCount(0, 0)
     if kind == "Job":
-        return PodCount(1 if _condition(workload, "Complete") else 0, 1)
+        return PodCount(1 if condition(workload, "Complete") else 0, 1)
     wanted = spec.get("replicas", status.get("desiredNumberScheduled", 0))
     if status.get("observedGeneration", 0) < workload["metadata"]["generation"]:
         return PodCount(0, max(wanted, 1))
@@ -60,12 +60,12 @@ def owns(workload: Json, pod: Json) -> bool:
 
 def is_serving(pod: Json) -> bool:
     """Return whether a pod is ready, and is not terminating."""
-    return bool(_condition(pod, "Ready")) and not _is_terminating(pod)
+    return bool(condition(pod, "Ready")) and not _is_terminating(pod)
 
 
 def is_offline(node: Json) -> bool:
     """Return whether a Node's kubelet is silent. A kubelet that reports a broken pod network is not."""
-    return bool(_condition(node, "Ready", "Unknown"))
+    return bool(condition(node, "Ready", "Unknown"))
 
 
 def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -> bool:
@@ -79,7 +79,7 @@ def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -
         return bool(stranded) and is_observed and has_all_pods and not failing
     # An evicted pod stays until its Node returns. It matters only if its replacement fits on no other Node.
     evicted = [_owner(pod) for pod in stranded if _is_terminating(pod)]
-    if not all(_condition(pod, "PodScheduled", "False") and _owner(pod) in evicted for pod in failing):
+    if not all(condition(pod, "PodScheduled", "False") and _owner(pod) in evicted for pod in failing):
         return False
     return count_pods(workload).missing <= len(stranded) - len(evicted) + len(failing)
 
@@ -90,7 +90,7 @@ def waits_for_node(workload: Json, pods: Sequence[Json], expects_node: Callable[
     The scheduler counts each Node under its first objection, and checks the cordon before taints and affinities. A lack
     of resources on a Node that the pod may use is no excuse, because the update may have caused it.
     """
-    messages = [_condition(pod, "PodScheduled", "False").get("message", "") for pod in pods if not is_serving(pod)]
+    messages = [condition(pod, "PodScheduled", "False").get("message", "") for pod in pods if not is_serving(pod)]
     if not messages or workload["status"].get("observedGeneration", 0) < workload["metadata"]["generation"]:
         return False
     if not all(message and "Insufficient" not in message for message in messages):
@@ -127,7 +127,7 @@ def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ())
         node = pod["spec"].get("nodeName")
         reason = f"the machine {node} is offline" if node in offline else _pod_reason(pod)
         return f"pod {pod['metadata']['name']}: {reason}"
-    if failure := _condition(workload, "ReplicaFailure") or _condition(workload, "Failed"):
+    if failure := condition(workload, "ReplicaFailure") or condition(workload, "Failed"):
         return f"{failure.get('reason')}; `kubectl describe` shows the cause"
     if workload["kind"] == "Job":
         return "not complete"
@@ -139,7 +139,7 @@ def _pod_reason(pod: Json) -> str:
     status = pod["status"]
     if _is_terminating(pod):
         return "Terminating"
-    if unscheduled := _condition(pod, "PodScheduled", "False"):
+    if unscheduled := condition(pod, "PodScheduled", "False"):
         return f"{unscheduled.get('reason')}: {unscheduled.get('message')}"
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         if not container["ready"]:
@@ -148,7 +148,8 @@ def _pod_reason(pod: Json) -> str:
     return f"{status.get('reason') or status.get('phase')}, not ready"
 
 
-def _condition(item: Json, name: str, value: str = "True") -> Json:
+def condition(item: Json, name: str, value: str = "True") -> Json:
+    """Return an object's condition of this type if it has this status, otherwise {}."""
     conditions = item.get("status", {}).get("conditions") or ()
     return next((entry for entry in conditions if (entry["type"], entry["status"]) == (name, value)), {})
 

@@ -189,7 +189,7 @@ def _unknown_images(
                 manifest,
                 "unknown-images",
                 "may start other pods, but names no related image for them, so the build may lack their images",
-                "Look them up in the application's documentation, add them to images, and acknowledge this warning",
+                "Run `sudo doit rehearse` to find them, add them to images, and acknowledge this warning",
             )
 
 

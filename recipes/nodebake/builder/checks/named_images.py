@@ -32,8 +32,7 @@ _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 
 def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = ()) -> list[BakeWarning]:
     """Return a warning for each guess in extraObjects that the images lack. Raise BakeErrors for required images."""
-    provided = {name for image in images for name in containerd_names(image.reference)}
-    provided |= {str(parse(image.reference)._replace(tag="", digest=image.digest)) for image in images if image.digest}
+    provided = provided_by(images)
     remedy = "Add it to images, or to ignoreImages of this entry of extraObjects"
     errors: dict[str, BakeError] = {}
     warnings: dict[str, BakeWarning] = {}
@@ -51,6 +50,13 @@ def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = 
     if errors:
         raise BakeErrors(list(errors.values()))
     return list(warnings.values())
+
+
+def provided_by(images: Sequence[Image]) -> set[str]:
+    """Return containerd's names by which pods can use these images."""
+    provided = {name for image in images for name in containerd_names(image.reference)}
+    provided |= {str(parse(image.reference)._replace(tag="", digest=image.digest)) for image in images if image.digest}
+    return provided
 
 
 def find(objects: Iterable[Object], cluster: Cluster, ignored: Sequence[str] = ()) -> list[NamedImage]:

@@ -172,6 +172,7 @@ class _Rules:
             "kubernetes_version": spec.kubernetes.version,
             "versions": tuple(sorted(spec.versions.items())),
             "released": (),
+            "absent_architectures": (),
             "operating_system": spec.operating_system.type,
             "extra_packages": [name for name in spec.operating_system.extra_packages if not name.endswith(".deb")],
             "local_packages": local,

@@ -37,10 +37,12 @@ class CommandLine:
         options: The values of the options that the command line or the site's dodo.py sets, by name.
         tasks: The requested tasks, patterns or targets. dodo.py creates subtasks for these only: creating those of
             5,000 machines takes longer than building one machine.
+        build: The build for dodo.py in place of the site's, during a rehearsal.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
     tasks: Sequence[str] = ("*",)
+    build: Build | None = None
 
 
 command_line = CommandLine()
@@ -60,6 +62,8 @@ def read_build(*, default: Path) -> Build:
     Raises:
         BakeErrors: If they are invalid.
     """
+    if command_line.build:
+        return command_line.build
     now = datetime.now(UTC)
     file = Path(argument("cluster") or default)
     key = argument("key")

@@ -68,7 +68,7 @@ def _report(result: Result, *, as_json: bool) -> ExitCode:
     if result.errors:
         return ExitCode.ERROR
     is_different = "exit_code" in command_line.options and result.document["changed"]
-    return ExitCode.DIFFERENCES if is_different else ExitCode.SUCCESS
+    return ExitCode.DIFFERENCES if is_different or result.has_failures else ExitCode.SUCCESS
 
 
 def load_site(defaults: Mapping[str, str]) -> dict[str, Any]:

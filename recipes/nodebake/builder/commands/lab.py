@@ -28,13 +28,17 @@ class LabCommands:
         background.check(self._build.cluster, self._images)
 
     def up(self) -> None:
-        """Boot the cluster. With `operatingSystem.type: none`, the image stands in for the site's own Linux."""
         build = self._build
-        cluster = build.cluster
-        with_image = replace(cluster, operating_system="debian")  # so that apt reads the index of the firmware
-        system = built_os(build, "amd64") if cluster.has_os_image else image.obtain(with_image, "amd64", build.host)
-        background.up(build.paths.folder, cluster, system.files[os_image.IMAGE].path, self._images)
+        background.up(build.paths.folder, build.cluster, system_image(build), self._images)
 
     def down(self) -> None:
         self._build.ownership.check()
         background.down(self._build.paths.folder)
+
+
+def system_image(build: Build) -> Path:
+    """Return the containers' operating system. With `operatingSystem.type: none`, it stands in for the site's Linux."""
+    cluster = build.cluster
+    with_image = replace(cluster, operating_system="debian")  # so that apt reads the index of the firmware
+    system = built_os(build, "amd64") if cluster.has_os_image else image.obtain(with_image, "amd64", build.host)
+    return system.files[os_image.IMAGE].path

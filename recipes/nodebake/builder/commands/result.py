@@ -13,7 +13,7 @@ class ExitCode(IntEnum):
     """The exit codes of `doit`. Its engine also returns 1 for a failed task."""
 
     SUCCESS = 0
-    DIFFERENCES = 1
+    DIFFERENCES = 1  # also between the wanted and the observed workloads of a rehearsal
     BUILD_ERROR = 2
     ERROR = 3
     INTERRUPTED = 130
@@ -27,11 +27,13 @@ class Result:
         text: For people. It does not contain the errors.
         document: The same for programs, as JSON values. The key "errors" is added when it is printed.
         errors: Mistakes that make the command fail after it has printed its result.
+        has_failures: The command has worked, and its result lists failed workloads.
     """
 
     text: str
     document: Mapping[str, object]
     errors: Sequence[BakeError] = ()
+    has_failures: bool = False
 
 
 def error_document(error: BakeError) -> dict[str, object]:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodebake.builder.commands import export, graph, main, new, outdated
+from nodebake.builder.commands import export, graph, main, new, outdated, rehearse
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.graph import with_build, with_lock
 from nodebake.builder.commands.parser import Command, Option, assigned_name, suggest
@@ -24,7 +24,7 @@ ARGUMENTS = (
     Option(
         "mirror", "URL-or-DIR", "one file tree in place of all hosts: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`"
     ),
-    Option("images", "DIR", "for `doit lab`: a directory with image archives to load on all nodes"),
+    Option("images", "DIR", "for `doit lab` and `doit rehearse`: a directory with more image archives for all nodes"),
     Option(
         "include", "all", "for `doit update`: also include the software and key rotations that machines should have"
     ),
@@ -115,6 +115,18 @@ _ROWS: Sequence[Command] = (
             _JSON,
             Option("fetch", "", "first download and lock the binaries and charts that the checks need"),
             *_arguments("cluster", "source", "mirror"),
+        ],
+    ),
+    Command(
+        "rehearse",
+        with_build(rehearse.rehearse),
+        "run the workloads offline in a small temporary lab, and report failures and missing images (root)",
+        f"Each MANIFEST is a file or directory with objects for the rehearsal only. {rehearse.CAUTION}",
+        operands={"MANIFEST": "*"},
+        options=[
+            _JSON,
+            Option("timeout", "SECONDS", f"the longest wait for the workloads. Default: {rehearse.TIMEOUT_S}"),
+            *_arguments("images", "cluster", "source", "mirror", "os", "accept"),
         ],
     ),
     Command(

@@ -23,6 +23,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab import host, host_routes, progress, relay, runs
 from nodebake.builder.lab.container import Container, mount_image
 from nodebake.builder.lab.host import LabError, wait
+from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.records import read_fetched
@@ -205,23 +206,16 @@ def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
     """Boot the machines and keep them until SIGTERM."""
     folder = build / "lab"
     signal.signal(signal.SIGTERM, _end)
-    os.umask(0o022)  # the machines' users must be able to read their disks
-    os.environ["PATH"] = host.PATH  # after `su`, the PATH lacks nft and modprobe
+    host.prepare_process()
     write(folder / "pid", f"{os.getpid()}\n".encode())
     try:
         cluster = validation.load(cluster_file, now=datetime.now(UTC))
         with runs.isolated() as (disks, namespaces):
-            mount_image(namespaces, system)
-            switch = Switch(cluster, namespaces)
             host_routes.connect(cluster, namespaces)
             _write_commands(build, cluster, relay.start(cluster, namespaces))
-            machines = [Container(node, disks / node.name, namespaces, switch) for node in cluster.nodes]
-            for machine in machines:
-                _insert_media(build, cluster, machine)
-                machine.power_on()
-                log(f"{machine.name}: {progress.BOOTING}")
+            machines = boot(build, cluster, system, disks, namespaces)
             supervise = partial(supervise_machines, machines, namespaces.pid, folder / "processes")
-            _wait_until_ready(folder, cluster, machines, supervise)
+            wait_for_nodes(machines, partial(_nodes, folder), supervise, folder / "failed", must_be_ready=True)
             write(folder / "ready", b"")
             while namespaces.is_running:
                 time.sleep(1)
@@ -230,11 +224,29 @@ def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
         _remove_state_files(folder)
 
 
+def boot(build: Path, cluster: Cluster, system: Path, disks: Path, namespaces: Namespaces) -> list[Container]:
+    """Connect the machines of a built cluster to a new switch, and power them on. Return at once."""
+    mount_image(namespaces, system)
+    switch = Switch(cluster, namespaces)
+    machines = [Container(node, disks / node.name, namespaces, switch) for node in cluster.nodes]
+    for machine in machines:
+        _insert_media(build, cluster, machine)
+        machine.power_on()
+        log(f"{machine.name}: {progress.BOOTING}")
+    return machines
+
+
+def write_kubectl(build: Path) -> Path:
+    """Copy kubectl from the cache, whose files are not executable. Return the copy."""
+    kubectl = next(file for file in read_fetched(build / "binaries" / "amd64.json") if file.name == "kubectl")
+    write(build / "lab/kubectl", kubectl.path.read_bytes(), mode=0o755)
+    return build / "lab/kubectl"
+
+
 def _write_commands(build: Path, cluster: Cluster, port: int) -> None:
     folder = build / "lab"
     write(folder / "kubeconfig", kubeconfig(build / f"{cluster.admins[0]}.conf", port), mode=0o600)
-    kubectl = next(file for file in read_fetched(build / "binaries" / "amd64.json") if file.name == "kubectl")
-    write(folder / "kubectl", kubectl.path.read_bytes(), mode=0o755)
+    write_kubectl(build)
     for command in COMMANDS.iterdir():
         write(folder / command.name, command.read_bytes(), mode=0o755)
 
@@ -282,21 +294,31 @@ def log(text: str) -> None:
     print(text, flush=True)
 
 
-def _wait_until_ready(
-    folder: Path, cluster: Cluster, machines: Sequence[Container], supervise: Callable[[], None]
+def wait_for_nodes(
+    machines: Sequence[Container],
+    read_nodes: Callable[[], str],
+    supervise: Callable[[], None],
+    logs: Path,
+    *,
+    must_be_ready: bool,
 ) -> None:
-    """Wait until all nodes are Ready, and log each step of each machine. After a failure, keep the machines' logs.
+    """Wait until all nodes have joined or are Ready, and log each step of each machine.
+
+    Args:
+        read_nodes: Returns the NodeList in JSON. Raises LabError while no API server answers.
+        logs: The folder for the machines' logs after a failure.
 
     Raises:
-        BakeError: A machine goes off, or the nodes are not Ready within MINUTES.
+        BakeError: A machine goes off, or the nodes take more than MINUTES.
     """
+    names = [machine.name for machine in machines if machine.node.runs_kubelet]
     steps = dict.fromkeys(machines, progress.BOOTING)
 
     def all_ready() -> bool:
         supervise()
         nodes: dict[str, bool] = {}
         with suppress(LabError):  # no API server answers yet
-            nodes = _nodes(folder)
+            nodes = readiness(read_nodes())
         for machine in machines:
             if not machine.is_on and not machine.wants_reboot:
                 # wait() would retry after a LabError.
@@ -305,21 +327,20 @@ def _wait_until_ready(
             if step != steps[machine]:
                 steps[machine] = step
                 log(f"{machine.name}: {step}")
-        return all(nodes.get(node.name) for node in cluster.kubelets)
+        return all(nodes.get(name) if must_be_ready else name in nodes for name in names)
 
     try:
-        wait(all_ready, MINUTES * 60, "all nodes are Ready", interval=1)
+        wait(all_ready, MINUTES * 60, "all nodes are Ready" if must_be_ready else "all nodes join", interval=1)
     except BakeError:
         for machine in machines:
-            write(folder / "failed" / f"{machine.name}.log", (machine.console + machine.journal).encode(), mode=0o600)
-        log(f"The machines' consoles and journals are in {folder / 'failed'}")
+            write(logs / f"{machine.name}.log", (machine.console + machine.journal).encode(), mode=0o600)
+        log(f"The machines' consoles and journals are in {logs}")
         raise
 
 
-def _nodes(folder: Path) -> dict[str, bool]:
-    """Return the cluster's Nodes, and whether each is Ready. Raise LabError while no API server answers."""
+def _nodes(folder: Path) -> str:
     kubectl = [f"{folder}/kubectl", f"--kubeconfig={folder}/kubeconfig", "get", "--raw", "/api/v1/nodes"]
-    return readiness(host.run([*kubectl, "--request-timeout=3s"]).stdout)  # a starting API server would block for long
+    return host.run([*kubectl, "--request-timeout=3s"]).stdout  # a starting API server would block for long
 
 
 def readiness(node_list: str) -> dict[str, bool]:

@@ -81,6 +81,13 @@ def prepare() -> None:
         subprocess.run(["modprobe", "--all", "--quiet", *MODULES], check=False, capture_output=True)
 
 
+def prepare_process() -> None:
+    """Set the umask and the PATH of a process that will hold a lab."""
+    os.umask(0o022)  # the machines' users must be able to read their disks
+    # After `su`, the PATH lacks nft and modprobe.
+    os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:{PATH}"
+
+
 def run(
     command: Sequence[Argument],
     *,

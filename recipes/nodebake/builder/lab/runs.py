@@ -23,16 +23,16 @@ RUNS = LAB / "runs"
 
 
 @contextmanager
-def isolated() -> Iterator[tuple[Path, Namespaces]]:
-    """Prepare the host, and yield a new lab's locked folder and namespaces.
+def isolated(runs: Path = RUNS) -> Iterator[tuple[Path, Namespaces]]:
+    """Prepare the host, and yield a new lab's locked folder below `runs`, and its namespaces.
 
     At the end, end all processes of the lab and remove the folder.
     """
     host.prepare()
-    RUNS.mkdir(parents=True, exist_ok=True)
-    with locked(RUNS / "lock"):
-        _remove_killed_runs()
-        folder = RUNS / secrets.token_hex(4)
+    runs.mkdir(parents=True, exist_ok=True)
+    with locked(runs):
+        _remove_killed_runs(runs)
+        folder = runs / secrets.token_hex(4)
         folder.mkdir(mode=0o700)
         lock = _lock(folder)
     assert lock is not None, "the folder is new, so no other process can have locked it"
@@ -47,8 +47,8 @@ def isolated() -> Iterator[tuple[Path, Namespaces]]:
         os.close(lock)
 
 
-def _remove_killed_runs() -> None:
-    for folder in RUNS.iterdir():
+def _remove_killed_runs(runs: Path) -> None:
+    for folder in runs.iterdir():
         if folder.is_dir() and (lock := _lock(folder)) is not None:
             _remove(folder)
             os.close(lock)

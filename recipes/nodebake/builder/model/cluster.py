@@ -408,6 +408,7 @@ class Cluster:
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
     local_packages: tuple[LocalPackage, ...] = ()  # the .deb files among extraPackages
+    absent_architectures: tuple[Arch, ...] = ()  # in a rehearsal: those of the site that the lab cannot run
 
     @property
     def has_netplan(self) -> bool:
@@ -441,7 +442,8 @@ class Cluster:
 
     def architectures_of(self, pools: tuple[str, ...]) -> tuple[Arch, ...]:
         """Return the sorted architectures of the nodes in these pools. Without such nodes, return those of all."""
-        return tuple(sorted({node.arch for node in self.kubelets if node.pool in pools})) or self.node_architectures
+        present = {node.arch for node in self.kubelets if node.pool in pools} or self.node_architectures
+        return tuple(sorted({*present, *self.absent_architectures}))
 
     def node(self, name: str) -> Node:
         """Return the node with this name.

@@ -38,6 +38,7 @@ class Build:
         after: The installed generation of a lost history, which becomes a second parent.
         since: The number of a generation that the cluster has finished.
         debian: The value of `os=`: "current" with Debian's updates, "locked" without them.
+        scratch: The folder for the artifacts, ID and history of a throwaway cluster.
     """
 
     cluster: Cluster
@@ -50,10 +51,11 @@ class Build:
     after: Generation | None = None
     since: int | None = None
     debian: str | None = None
+    scratch: Path | None = None
 
     @cached_property
     def paths(self) -> Paths:
-        return Paths(self.host.build, self.cluster)
+        return Paths(self.scratch or self.host.build, self.cluster)
 
     @property
     def updates_debian(self) -> bool:
@@ -111,7 +113,15 @@ class Build:
         other.secrets = secrets
         return other
 
+    def throwaway(self, cluster: Cluster, folder: Path) -> Build:
+        """Return the first build of a new cluster with the same locked versions. Its files are in `folder`."""
+        host = replace(self.host, choices=StateFile(folder / self.host.choices.path.name))
+        host.choices.update(self.host.choices.read())
+        return Build(cluster, host, folder / ".secrets", self.now, debian=self.debian, scratch=folder)
+
     def _create(self) -> None:
+        if self.scratch:
+            return
         self.ownership.check_new()
         self.host.progress.note(
             f"Creating a new cluster, {self.cluster.name}, with its keys in {self.store_dir}. Machines that were "
@@ -120,7 +130,8 @@ class Build:
 
     @cached_property
     def ownership(self) -> Ownership:
-        return Ownership(self.cluster, self.store_dir, self.paths.folder)
+        cluster = replace(self.cluster, file=self.scratch / self.cluster.file.name) if self.scratch else self.cluster
+        return Ownership(cluster, self.store_dir, self.paths.folder)
 
     @property
     def record_digests(self) -> StateFile:

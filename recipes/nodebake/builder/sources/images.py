@@ -89,7 +89,7 @@ def obtain(
     provided.update(by_name)
     named = {image: chart for chart in cluster.helm_charts for image in of_charts.get(chart.title, ())}
     missing = {image: chart for image, chart in named.items() if not image.exemption and image.name not in provided}
-    images += _images_of_charts(missing, arch, build_host, cluster.node_architectures)
+    images += _images_of_charts(missing, arch, build_host, cluster.architectures_of(()))
     if arch in cluster.node_architectures:
         expected.update(image.name for image in missing if not image.is_guess)
     for name in sorted(expected.difference(*(containerd_names(image.reference) for image in images))):
@@ -262,7 +262,7 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
             sha256 = hash_file(copy)
             images = read_archive(copy)
             for image in images:
-                check_architectures(image.name, image.platforms, cluster.node_architectures)
+                check_architectures(image.name, image.platforms, cluster.architectures_of(()))
             names = [image.name for image in images if arch in image.platforms]
             listed: dict[str, Image | None] = {image.name: None for image in images}
             if not names:

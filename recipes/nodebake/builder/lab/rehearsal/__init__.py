@@ -1,0 +1,1 @@
+"""A rehearsal: the workloads of a site, running offline in a small temporary lab."""

@@ -1,0 +1,80 @@
+"""Derive the smallest cluster that containers can run, and that has a place for a site's workloads. No I/O."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Hashable
+from dataclasses import replace
+from datetime import timedelta
+
+from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, Link, Node
+from nodebake.builder.model.machine import MachineSettings
+from nodebake.protocol.netplan import AUTOMATIC_CARD
+
+_MAX_WORKERS = 3
+# Prefixes of the kubelet's fields that describe the site's hardware. With them, the kubelet may not start on this host.
+_HARDWARE = ("cpuManager", "memoryManager", "topologyManager", "reserved", "kubeReserved", "systemReserved")
+
+
+def derive(site: Cluster) -> Cluster:
+    """Return the cluster of a rehearsal, without the site's logins and keys.
+
+    Each role keeps the settings that select Debian packages, so that the locked versions suffice.
+    """
+    plane = site.control_planes[0]
+    nodes = (plane, *site.with_role("load-balancer")[:1], *_workers(site))
+    endpoint = Endpoint(str(plane.address)) if site.load_balancer == "external" else site.control_plane_endpoint
+    absent = tuple(arch for arch in site.node_architectures if arch != "amd64")
+    # The lab lacks the images that exist only for arm64. That must not stop the build.
+    files = (replace(file, ignored_images=("*",)) if absent else file for file in site.extra_objects)
+    return replace(
+        site,
+        nodes=tuple(_as_container(node, site) for node in nodes),
+        absent_architectures=absent,
+        extra_objects=tuple(files),
+        etcd="stacked",
+        control_plane_endpoint=endpoint,
+        install_by=timedelta(days=1),
+        payload_server=None,
+        disk_encryption=False,
+        iso_passphrase=False,
+        users=(),
+        public_certificate=None,
+        backup_target=site.backup_target and BackupTarget("/mnt/backups"),
+        registries=tuple(replace(registry, username=None, password_file=None) for registry in site.registries),
+    )
+
+
+def _workers(site: Cluster) -> list[Node]:
+    """Return one worker of each kind. Workers that differ only in the values of labels get the remaining places."""
+    image_pools = {pool for _, pools in site.image_pools for pool in pools}
+    by_kind: dict[Hashable, Node] = {}
+    by_labels: dict[Hashable, Node] = {}
+    for node in sorted(site.workers, key=lambda node: (bool(node.taints), node.arch)):
+        labels = {key: value for key, value in node.labels if not key.startswith("topology.")}
+        classes = frozenset(volume.storage_class for volume in node.volumes)
+        kind = (node.taints, node.storage, classes, node.pool if node.pool in image_pools else "", *labels)
+        by_kind.setdefault(kind, node)
+        by_labels.setdefault((kind, *labels.values()), node)
+    return list(dict.fromkeys([*by_kind.values(), *by_labels.values()]))[:_MAX_WORKERS]
+
+
+def _as_container(node: Node, site: Cluster) -> Node:
+    """Return a machine with one plain interface. It has the name of the bond or VLAN, which charts may refer to."""
+    network = node.network
+    device = "eth0" if network.device == AUTOMATIC_CARD else network.device
+    gateway = network.gateway or next((route.via for route in network.routes), None)  # the lab routes at gateways
+    fields = json.loads(node.kubelet_config or "{}")
+    kubelet = {name: value for name, value in fields.items() if not name.startswith(_HARDWARE)}
+    modules = tuple(site.kernel_modules("amd64"))  # those of all machines determine the operating system image
+    return node._replace(
+        arch="amd64",
+        network=network._replace(links=(Link(device),), device=device, netplan_json="", gateway=gateway, routes=()),
+        extra_networks=(),
+        media="full",
+        serial=None,
+        denied=False,
+        runs_etcd=node.role == "control-plane",
+        kubelet_config=json.dumps(kubelet) if kubelet else "",
+        system=replace(node.system or MachineSettings(), disks=(), kernel_args=(), kernel_modules=modules),
+    )

@@ -1,0 +1,64 @@
+"""The cluster of a rehearsal is small, fits into containers, and otherwise equals the site."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.lab.rehearsal.miniature import derive
+from nodebake.builder.model.cluster import BackupTarget, Endpoint, PublicCertificate, Registry, User
+from nodebake.builder.render import network, overlays
+from nodebake.builder.util.installation import RECIPES
+from tests.support import samples
+from tests.support.cluster_files import NOW, cluster, load, node
+
+
+@pytest.mark.parametrize(("name", "machines"), [("single", 1), ("ha", 2), ("large", 2), ("external-etcd", 3)])
+def test_each_sample_fits_into_containers_with_its_locked_packages(name: str, machines: int) -> None:
+    site = validation.load(RECIPES / f"clusters/{name}.yaml", now=NOW)
+    small = derive(site)
+    assert len(small.nodes) == machines and small.etcd_members == small.control_planes
+    for machine in small.nodes:
+        assert overlays.packages(small, machine.role) == overlays.packages(site, machine.role)
+        config = network.configuration(small, machine)
+        assert config.keys() == {"version", "ethernets"} and list(config["ethernets"]) == [machine.network.device]
+
+
+def test_special_workers_come_before_other_racks_and_zones_do_not_count() -> None:
+    def chosen(label: str) -> list[str]:
+        racks = [samples.node(f"w{at}", "worker", 20 + at, labels=((label, str(at)),)) for at in range(5)]
+        gpu = samples.node("gpu", "worker", 30, taints=("gpu=:NoSchedule",))
+        return [worker.name for worker in derive(samples.ha(nodes=(*samples.ha().control_planes, *racks, gpu))).workers]
+
+    assert chosen("example.org/rack") == ["w0", "gpu", "w1"]
+    assert chosen("topology.kubernetes.io/zone") == ["w0", "gpu"]
+
+
+def test_hardware_is_left_out(tmp_path: Path) -> None:
+    disks = "operatingSystem: {disks: [{device: /dev/sdb, mountPoint: /srv/data}], sysctls: {vm.swappiness: 1}}"
+    kubelet = "kubelet: {config: {reservedSystemCPUs: 0-63, serializeImagePulls: false}}"
+    text = cluster(node(f"arch: arm64, {disks}"), kubelet, workers=0, network="subnet: 192.168.10.0/24")
+    small = derive(load(tmp_path, text))
+    [worker] = small.workers
+    assert (worker.arch, worker.network.device) == ("amd64", "eth0")
+    assert worker.kubelet_config == '{"serializeImagePulls": false}'
+    assert worker.system and worker.system.sysctls and not worker.system.disks
+    assert small.architectures_of(()) == ("amd64", "arm64"), "images for arm64 alone must not fail the build"
+
+
+def test_workers_bypass_an_external_load_balancer() -> None:
+    small = derive(samples.ha(load_balancer="external", control_plane_endpoint=Endpoint("api.example.org", 443)))
+    assert str(small.balancer_endpoint) == f"{small.control_planes[0].address}:6443"
+
+
+def test_the_sites_logins_stay_out() -> None:
+    site = samples.ha(
+        registries=(Registry("registry.example.org", username="private", password_file=Path("private")),),
+        backup_target=BackupTarget(url="https://s3.example.org/b", username="private", password_file=Path("private")),
+        public_certificate=PublicCertificate(("api.example.org",), key_file=Path("private")),
+        users=(User("private", ()),),
+    )
+    assert "private" not in repr(derive(site))
+    assert overlays.packages(derive(site), "control-plane") == overlays.packages(site, "control-plane")

@@ -1,0 +1,201 @@
+"""A rehearsal tells mistakes from the lab's limits, and ends neither too early nor too late."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.controller import inventory_configmap
+from nodebake.agent.controller.charts import ledger
+from nodebake.builder.lab.rehearsal.settling import Settling
+from nodebake.builder.lab.rehearsal.verdicts import Images, Snapshot, Status, Verdict
+from nodebake.builder.model.cluster import HelmChart, Registry
+from nodebake.builder.util.errors import Location
+from nodebake.protocol.types import Json
+from tests.support import samples
+from tests.support.cluster_files import NOW
+
+READY, UNTESTABLE, WAITING, FAILED = Status
+SITE = samples.ha(
+    nodes=(
+        samples.node("db", "worker", 21, labels=(("tier", "db"),)),
+        samples.node("gpu", "worker", 22, labels=(("tier", "gpu"),), taints=("gpu=:NoSchedule",)),
+    ),
+    registries=(Registry("site.example", pull_all=True), Registry("docker.io")),
+    helm_charts=(HelmChart("shop", "shop", "shop", Location(Path()), ignored_images=("*/optional:*",)),),
+)
+IMAGES = Images({"docker.io/library/app:1"}, {"docker.io/library/arm:1"})
+PULLING = {"waiting": {"reason": "ImagePullBackOff"}}
+CREATING = {"waiting": {"reason": "ContainerCreating"}}
+
+
+def ago(seconds: int) -> str:
+    return f"{NOW - timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%SZ}"
+
+
+CRASH = {"terminated": {"exitCode": 7, "reason": "Error", "startedAt": ago(90), "finishedAt": ago(70)}}
+
+
+def item(kind: str, name: str = "a", metadata: Json = {}, **fields: Any) -> Json:  # noqa: B006
+    names = {"name": name, "namespace": "shop", "uid": kind, "generation": 1, "creationTimestamp": ago(99)}
+    return {"kind": kind, "metadata": names | metadata, "spec": {}, "status": {}, **fields}
+
+
+def pod(state: Json, image: str = "app:1", phase: str = "Running", **container: Any) -> Json:
+    is_ready = "running" in state
+    status = {
+        "phase": phase,
+        "conditions": [{"type": "Ready", "status": str(is_ready)}],
+        "containerStatuses": [{"name": "main", "ready": is_ready, "state": state, **container}],
+    }
+    return item("Pod", spec={"nodeName": "db", "containers": [{"name": "main", "image": image}]}, status=status)
+
+
+def pending(image: str = "app:1", **spec: Any) -> Json:
+    refusal = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "Insufficient gpu"}
+    return item(
+        "Pod", spec={"containers": [{"name": "main", "image": image}], **spec}, status={"conditions": [refusal]}
+    )
+
+
+def attempt(name: str, source: Json) -> Json:
+    owner = {"kind": "Job", "name": "a", "controller": True}
+    return {**source, "metadata": {**source["metadata"], "name": name, "ownerReferences": [owner]}}
+
+
+def event(kind: str, reason: str) -> Json:
+    return item(
+        "Event",
+        involvedObject={"uid": kind, "kind": kind, "name": "gone"},
+        type="Warning",
+        reason=reason,
+        message="the cause",
+    )
+
+
+def judge(*objects: Json) -> dict[str, Verdict]:
+    return Snapshot(SITE, IMAGES, objects, NOW).verdicts()
+
+
+RUNNING = {"running": {"startedAt": ago(10)}}
+WITH_CLAIM = pending(volumes=[{"persistentVolumeClaim": {"claimName": "data"}}])
+CLAIM = item("PersistentVolumeClaim", "data", spec={"storageClassName": "ceph"})
+FAILED_ATTEMPT = attempt("a-1", pod(CRASH, phase="Failed"))
+COMPLETE = {"conditions": [{"type": "Complete", "status": "True"}]}
+WRONG_TERM = {"matchExpressions": [{"key": "tier", "operator": "In", "values": ["bd"]}]}
+WRONG_AFFINITY = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [WRONG_TERM]}}
+CASES = {
+    "ready": ([pod(RUNNING)], READY, ""),
+    "starting": ([pod(CREATING)], WAITING, "ContainerCreating"),
+    "crashed": ([pod(CRASH)], FAILED, "code 7"),
+    "ready between crashes": ([pod(RUNNING, lastState=CRASH)], FAILED, "code 7"),
+    "recovered": ([pod({"running": {"startedAt": ago(30)}}, lastState=CRASH)], READY, ""),
+    "no Secret": ([pod(CREATING), event("Pod", "FailedMount")], FAILED, "the cause"),
+    "no image": ([pod(PULLING, "team/db")], FAILED, "missing image docker.io/team/db:latest"),
+    "image of another pool": ([pod(PULLING)], FAILED, "ImagePullBackOff"),
+    "ignored image that is needed": ([pod(PULLING, "optional:1")], FAILED, "missing image"),
+    "image under another name": ([pod({"terminated": {"exitCode": 0}}, "other:1", imageID="1")], WAITING, ""),
+    "site's registry": ([pod(PULLING, "site.example/a:1")], UNTESTABLE, "registry"),
+    "arm64": ([pod(PULLING, "arm:1")], UNTESTABLE, "arm64"),
+    "GPU": ([pending("optional:1")], UNTESTABLE, "Insufficient gpu"),
+    "GPU without image": ([pending("cuda:1")], FAILED, "missing image"),
+    "no pod network": ([pending(), item("Node")], WAITING, ""),
+    "absent machine": ([pending(nodeSelector={"tier": "db"})], UNTESTABLE, ""),
+    "wrong label": ([pending(nodeSelector={"tier": "bd"})], FAILED, "labels or taints"),
+    "wrong affinity": ([pending(affinity={"nodeAffinity": WRONG_AFFINITY})], FAILED, "labels or taints"),
+    "no toleration": ([pending(nodeSelector={"tier": "gpu"})], FAILED, "labels or taints"),
+    "toleration": ([pending(nodeSelector={"tier": "gpu"}, tolerations=[{"key": "gpu"}])], UNTESTABLE, ""),
+    "unknown label": ([pending(nodeSelector={"level": "db"})], UNTESTABLE, "lack level"),
+    "no claim": ([WITH_CLAIM], FAILED, "does not exist"),
+    "wrong class": ([WITH_CLAIM, CLAIM], FAILED, "unknown StorageClass"),
+    "no disks": ([WITH_CLAIM, CLAIM, item("StorageClass", "ceph")], UNTESTABLE, "ceph"),
+    "failing Job": ([item("Job"), FAILED_ATTEMPT], FAILED, "code 7"),
+    "Job's next attempt": ([item("Job"), FAILED_ATTEMPT, attempt("a-2", pod(RUNNING))], WAITING, "not complete"),
+    "complete Job": ([item("Job", status=COMPLETE), FAILED_ATTEMPT], READY, "completed"),
+    "forbidden pods": ([item("StatefulSet"), event("StatefulSet", "FailedCreate")], FAILED, "the cause"),
+    "idle DaemonSet": ([item("DaemonSet", status={"observedGeneration": 1})], UNTESTABLE, "no pod"),
+    "CronJob without image": ([item("CronJob", spec={"jobTemplate": pending("dump:1")})], FAILED, "dump:1"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_verdict_on_a_workload(case: str) -> None:
+    objects, status, reason = CASES[case]
+    rows = judge(*objects)
+    verdict = rows[f"{objects[0]['kind']} shop/a"]
+    assert verdict.status is status and reason in verdict.reason
+    assert "Pod shop/a-1" not in rows
+
+
+def test_the_controllers_records_are_understood() -> None:
+    def release(outcome: ledger.Outcome, *objects: Json) -> tuple[Status, str]:
+        api = Mock(**{"call.return_value": {"metadata": {"resourceVersion": "1"}}})
+        ledger.put(api, ledger.Ledger(releases={"shop/shop": outcome}))
+        return judge(api.call.call_args.args[2], *objects)["Helm release shop/shop"][:2]
+
+    assert [row.status for row in judge().values()] == [WAITING, WAITING]
+    assert release(ledger.Outcome("digest")) == (READY, "installed")
+    assert release(ledger.Outcome(error="refused")) == (FAILED, "refused")
+    assert release(ledger.Outcome(), item("Job"), FAILED_ATTEMPT) == (WAITING, "Helm is running")
+    hook = item("Job", metadata={"annotations": {"helm.sh/hook": "pre-install"}})
+    assert release(ledger.Outcome(), hook, FAILED_ATTEMPT) == (FAILED, "the hook Job shop/a does not complete")
+    inventory = Mock(document=b"{}", generation=1)
+    record = inventory_configmap.InventoryRecord(inventory, refused={"Issuer a": "denied"}, deployed=inventory)
+    rows = judge(inventory_configmap.config_map(record))
+    assert rows["Issuer a"].status is FAILED and "Kubernetes objects" not in rows
+
+
+def end_of(rows_at: Callable[[int], dict[str, Verdict]]) -> int | None:
+    settling = Settling(lambda _: ())
+    for second in range(600):
+        settling.observe(rows_at(second), second)
+        if settling.is_settled(second):
+            return second
+    return None
+
+
+def ready_at(second: int, now: int, before: Status = WAITING) -> Verdict:
+    return Verdict(READY if now >= second else before)
+
+
+def test_a_controller_gets_time_to_start_its_pods() -> None:
+    assert end_of(lambda now: {"operator": Verdict(READY)} | ({"db": ready_at(200, now)} if now > 10 else {})) == 215
+
+
+def test_a_crash_is_retried_after_a_slow_dependency_has_started() -> None:
+    """The kubelet restarts the container after 10, 30, 70 and 150 seconds."""
+    assert end_of(lambda now: {"db": ready_at(71, now), "app": ready_at(155, now, FAILED)}) == 170
+
+
+def test_a_crash_loop_is_no_progress() -> None:
+    assert end_of(lambda now: {"app": Verdict(WAITING if now % 7 == 6 else FAILED)}) == 30
+
+
+def test_only_a_missing_image_ends_the_wait_for_others() -> None:
+    assert end_of(lambda _: {"network": Verdict(FAILED, missing_images=["cni"]), "app": Verdict(WAITING)}) == 90
+    assert end_of(lambda _: {"other": Verdict(FAILED), "app": Verdict(WAITING)}) is None
+
+
+def test_deleted_failures_are_kept_and_waiting_rows_fail() -> None:
+    logs = {"path": ["no route to host"]}
+    settling = Settling(lambda path: logs.pop(path, []))
+    settling.observe({"Job gone": Verdict(FAILED, log_path="path"), **judge(pod(PULLING, "other:1"))}, 0)
+    settling.observe(judge(event("Job", "BackoffLimitExceeded")), 1)
+    result = settling.result(())
+    assert result["Job gone"].log == ["no route to host"] and result["Pod shop/a"].missing_images
+    assert {row.status for row in result.values()} == {FAILED}
+    assert judge(event("Job", "BackoffLimitExceeded"), event("Job", "Completed"))["Job gone"].status is READY
+
+
+def test_a_sidecar_is_found_for_a_pod_that_is_older_than_its_injector() -> None:
+    snapshot = Snapshot(SITE, IMAGES, [pod(RUNNING)], NOW)
+    settling = Settling(lambda _: ())
+    settling.observe(snapshot.verdicts(), 0)
+    assert settling.result(snapshot.injections(lambda same: same))["Pod shop/a"].status is READY
+    row = settling.result(snapshot.injections(lambda _: pod(RUNNING, "istio/proxyv2:1")))["Pod shop/a"]
+    assert (row.status, row.missing_images) == (FAILED, ["docker.io/istio/proxyv2:1"])
