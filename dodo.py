@@ -141,8 +141,8 @@ def task_node() -> Tasks:
 def task_update() -> Task:
     """write the update bundle for a running cluster: update-N.iso and .tar
 
-    Preview the changes with `doit diff`. Carry the bundle to any one control plane, and run
-    `sudo nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
+    Preview the changes with `doit diff`. Carry the bundle to the site, and run
+    `kubectl nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
     """
     step = UpdateBundle(build, is_complete=argument("include") is not None)
     return {**task(step, after=["volume", "boot", "admin", "report"]), "calc_dep": ["_isos"]}
@@ -167,7 +167,7 @@ def task_boot() -> Tasks:
 
 
 def task_admin() -> Task:
-    """write the administrators' files: kubeconfigs (admin.conf), trust.tar.gz, known_hosts"""
+    """write the administrators' files: admin.conf, kubectl-nodebake, trust.tar.gz, known_hosts"""
     return task(AdminFiles(build), after=["_store"])
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from nodebake import kubectl_plugin
 from nodebake.builder.commands import table
 from nodebake.builder.sources.components import load_components
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
@@ -147,10 +148,11 @@ def test_documents_name_commands_that_exist() -> None:
     doit_words = {*table.tasks(), *table.COMMANDS, *(option.name for option in table.ARGUMENTS)}
     assert set(re.findall(r"[`/]doit ([a-z]+)", text)) <= doit_words
     commands = command_reference.nodebake_commands()
-    for command, arguments in re.findall(r"(?<![\w/-])nodebake ([a-z][a-z-]*)([^`\n]*)", text):
-        assert command in commands
+    for plugin, command, arguments in re.findall(r"(kubectl )?(?<![\w/-])nodebake ([a-z][a-z-]*)([^`\n]*)", text):
+        assert command in (kubectl_plugin.COMMANDS if plugin else commands)
+        usage = commands[command].format_usage() + ("--node --output" if plugin else "")
         for option in re.findall(r"(?<= )--[a-z-]+", arguments):
-            assert option in commands[command].format_usage(), f"nodebake {command} {option}"
+            assert option in usage, f"nodebake {command} {option}"
 
 
 def test_the_runbook_quotes_messages_as_they_are() -> None:

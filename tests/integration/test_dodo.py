@@ -221,7 +221,7 @@ def test_rekeying_a_worker_rebuilds_it_and_the_control_planes(small: BuildHost) 
         rf"worker-2 +- +{old.decode()[:6]} -> [a-z0-9]{{6}} +20\d\d-\d\d-\d\d",
         rf"Secret bootstrap-token-{old.decode()[:6]}: is deleted",
         r"Secret bootstrap-token-[a-z0-9]{6}: is created, unless worker-2 is a Node already",
-        r"Run doit update, .*\n  2. On any one control plane: sudo nodebake update BUNDLE",
+        r"Run doit update, .* yet\n  2. Run kubectl nodebake update BUNDLE",
     ):
         assert re.search(line, output), output
     assert small.times() == before

@@ -92,11 +92,14 @@ def build(tmp_path: Path) -> Build:
 def test_the_page_copies_no_kubeconfig_and_no_leftover(build: Build, tmp_path: Path) -> None:
     copy = hand_over(build.paths.folder, tmp_path / "copy")
     names = {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file()}
-    assert names == {SEED, SBOM, "trust.tar.gz", "known_hosts", "SHA256SUMS", "signing.pub"}
+    assert names == {SEED, SBOM, "kubectl-nodebake", "trust.tar.gz", "known_hosts", "SHA256SUMS", "signing.pub"}
     assert failing_step(copy, build.secrets.cluster_id) is None
     assert failing_step(build.paths.folder, build.secrets.cluster_id) == ADDED
     some_files = FILES.commands.replace("--quiet", "--ignore-missing")
-    assert bash(f"rm -r os trust.tar.gz known_hosts; {some_files}", copy).stdout == f"{SEED}: OK\nall intact\n"
+    assert (
+        bash(f"rm -r os kubectl-nodebake trust.tar.gz known_hosts; {some_files}", copy).stdout
+        == f"{SEED}: OK\nall intact\n"
+    )
 
 
 def test_no_plain_tarball_travels_with_an_encrypted_iso(build: Build) -> None:
@@ -132,7 +135,7 @@ def test_the_reviewer_finds_each_manipulation(build: Build, tmp_path: Path) -> N
 
 def test_a_partial_build_keeps_other_files_until_something_changes(build: Build) -> None:
     build.paths.known_hosts.unlink()
-    assert finish_with(build, SEED) == {SEED, SBOM, "trust.tar.gz"}
+    assert finish_with(build, SEED) == {SEED, SBOM, "kubectl-nodebake", "trust.tar.gz"}
     changed = replace(build, cluster=replace(build.cluster, nodes=build.cluster.nodes[:-1]))
     assert finish_with(changed, SEED) == {SEED}
     assert finish_with(changed, SBOM) == {SEED, SBOM}

@@ -148,6 +148,12 @@ class Lab:
         command = ["env", home, program, f"--kubeconfig={self.admin_conf}", *context, *words]
         return self.namespaces.run(command, check=check, stdin=stdin, timeout=timeout * self._kind.timeout_factor)
 
+    def workstation(self, script: str) -> list[Argument]:
+        """Return the command for `namespaces` that runs a script in the lab's folder, with kubectl and its plug-in."""
+        self.kubectl("version", "--client")  # puts the program into the lab's folder
+        setup = f"cd {self.folder}; export HOME=$PWD PATH=$PWD:{self.build}:$PATH KUBECONFIG={self.admin_conf}"
+        return ["bash", "-eo", "pipefail", "-c", f"{setup}\n{script}"]
+
     def strays(self) -> list[Stray]:
         """Return the packets that the machines have sent so far to addresses outside of the cluster's networks."""
         return self.switch.strays()

@@ -39,8 +39,11 @@ class Procedure:
 
 @dataclass
 class Operator:
+    """Without `has_plugin`, the operator logs in for each `kubectl nodebake`, as the runbook's index allows."""
+
     lab: Lab
     project: Project
+    has_plugin: bool = False
 
     def follow(self, page: str, machine: str = "control-1", by_hand: Mapping[int, Action] = {}, **words: str) -> str:
         """Do all steps of a page, and return the output. Procedure describes the arguments."""
@@ -74,6 +77,8 @@ class Operator:
         return output
 
     def update(self) -> str:
+        """Update the cluster after a login on control-1."""
+
         def carry_file() -> None:
             carry(self.lab.machine("control-1"), last_bundle(self.lab.build))
 
@@ -82,14 +87,16 @@ class Operator:
     def _type(self, text: str, machine: str, commands: str) -> str:
         lab = self.lab
         shell = ("bash", "-eo", "pipefail", "-c")
+        needs_login = "kubectl nodebake" in commands and not self.has_plugin
+        if needs_login:
+            commands = re.sub(" --output .*", "", commands).replace("kubectl nodebake", "sudo nodebake")
         if text.startswith("**Build host**"):
             doit = f'.venv/bin/doit() {{ {shlex.join(self.project.command())} "$@" cluster={lab.cluster.file}; }}'
             script = f'{doit}; sudo() {{ "$@"; }}\n{commands}'
             done = subprocess.run([*shell, script], cwd=self.project.root, capture_output=True, text=True)
-        elif text.startswith("**Workstation**"):
-            lab.kubectl("version", "--client")  # puts the program into the lab's folder
-            script = f"cd {lab.folder}; export HOME=$PWD PATH=$PWD:$PATH KUBECONFIG={lab.admin_conf}\n{commands}"
-            done = lab.namespaces.run([*shell, script], check=False, timeout=WHOLE)
+        elif text.startswith("**Workstation**") and not needs_login:
+            stdin = "y\n" if self.has_plugin else None
+            done = lab.namespaces.run(lab.workstation(commands), check=False, stdin=stdin, timeout=WHOLE)
         else:
             answer = machine if "type the machine's name" in text else "y"
             done = lab.machine(machine).run(*shell, commands, check=False, stdin=f"{answer}\n", timeout=2 * WHOLE)

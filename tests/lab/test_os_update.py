@@ -71,7 +71,7 @@ class Site:
 
     def start(self, command: str = UPDATE, timeout: int = 600) -> str:
         """Start a rollout, and return its plan. The command loses its terminal afterwards."""
-        script = f"{command.removeprefix('sudo ')} --yes --canary 10 --timeout {timeout}"
+        script = f"{command.removeprefix('kubectl ')} --yes --canary 10 --timeout {timeout}"
         plan = self.plane.run(f"{script} 2>&1 | sed '/^The rollout continues/q'", timeout=SECONDS).stdout
         assert "The rollout continues" in plan, plan
         return plan

@@ -150,7 +150,7 @@ def test_only_root_can_read_the_kubeconfig_on_a_machine(lab: Lab) -> None:
     path = "/etc/kubernetes/admin.conf"
     login = ". /etc/profile"
     mode = f"stat --format='%a %U' {path}"
-    assert machine.run(f"{login}; echo ${{KUBECONFIG-none}}; {mode}").stdout == "none\n600 root\n"
+    assert machine.run(f"{login}; echo $KUBECONFIG; {mode}").stdout == "/etc/kubernetes/root.conf\n600 root\n"
     original = machine.read(path)
     machine.write(path, (lab.build / "admin.conf").read_text())
     try:

@@ -61,6 +61,7 @@ READ_AT_EACH_USE = (
     "/etc/containerd/certs.d/*",  # containerd reads them for each pull
     "/etc/kubernetes/metrics-server/*",  # the pod watches its certificate
     "/etc/crictl.yaml",
+    "/etc/kubernetes/root.conf",
     "/etc/profile.d/*",
     "/etc/sysusers.d/*",  # every installation runs systemd-sysusers and systemd-tmpfiles
     "/etc/tmpfiles.d/*",

@@ -414,6 +414,9 @@ def _add_helper_programs(commands: _Commands) -> None:
     commands.add_program("import-images", "host.images:main", "keep the payload's images in containerd")
     commands.add_program("policy-token", "helpers.policy_token:main", "get a token for kube-network-policies")
 
+    login = commands.add_program("root-credential", "helpers.root_credential:main", "issue root's certificate")
+    login.description = "kubectl and Helm run this program to get a certificate for root."
+
     sign = commands.add_program("sign-kubelet", "helpers.sign_kubelet:main", "issue the kubelet's first certificate")
     sign.add_argument("hours", type=int, help="lifetime of the certificate")
 

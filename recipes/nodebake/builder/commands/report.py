@@ -96,7 +96,7 @@ def update(build: Build, iso: Path, tar: Path) -> str:
         f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
         "Its secrets are encrypted.\n"
         f"{security_status(build.host.choices)}\n"
-        "Next, on any one control plane: sudo nodebake update BUNDLE\n"
+        "Next: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
         f"{_new_isos(build)}\n{_media_to_keep(build, iso)}"
     )
 
@@ -194,8 +194,10 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         rows.append((kind, certificates, "-", "-"))
     steps = [
         "Run doit update, or doit if the cluster is not installed yet",
-        "On any one control plane: sudo nodebake update BUNDLE",
+        "Run kubectl nodebake update BUNDLE",
     ]
+    if CA in kinds or len(machines) < len(owners):
+        steps[0] += ". First copy your kubeconfig: the build overwrites it, and step 2 needs the old one"
     if changes:
         changes.append("ConfigMap nodebake-inventory: gets the next generation")
         steps[-1] += ". It changes these objects:" + "".join(f"\n       {change}" for change in changes)

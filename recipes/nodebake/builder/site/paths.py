@@ -83,6 +83,10 @@ class Paths:
         return sorted([*self.folder.glob("update*.iso"), *self.folder.glob("update*.tar")])
 
     @property
+    def kubectl_plugin(self) -> Path:
+        return self.folder / "kubectl-nodebake"
+
+    @property
     def known_hosts(self) -> Path:
         return self.folder / "known_hosts"
 
@@ -118,6 +122,7 @@ class Paths:
             *self.folder.glob("*.conf"),
             *self.folder.glob("boot-*/*"),
             *self.folder.glob("os/*"),
+            self.kubectl_plugin,
             self.known_hosts,
             self.trust,
             *self.updates,

@@ -7,12 +7,13 @@ from pathlib import Path
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import report
+from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support import artifacts
+from tests.support import artifacts, samples
 from tests.support.build_host import FILE, Host
 
 LONG_NAME = "w" * 63
@@ -80,3 +81,12 @@ def test_the_next_step_fits_the_generation(tmp_path: Path) -> None:
     handover.write(second, handover.parts_in([handover.receipt(second, [second.paths.folder / "update-2.iso"])]))
     handover.current_files.cache_clear()
     assert "update-2.iso there" in report.up_to_date(second)
+
+
+def test_rekey_says_to_keep_the_kubeconfig_that_starts_the_update(tmp_path: Path) -> None:
+    build_host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
+    cluster = replace(samples.single(), file=tmp_path / "site.yaml")
+    build = Build(cluster, build_host, tmp_path / "secrets", artifacts.NOW)
+    assert "copy your kubeconfig" in report.rekeyed(build, [admin_owner("admin")], build.secrets)
+    output = report.rekeyed(build, [cluster.nodes[0].name], build.secrets)
+    assert "not installed yet\n  2. Run kubectl nodebake update BUNDLE" in output

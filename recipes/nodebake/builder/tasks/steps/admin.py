@@ -15,10 +15,11 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.site.inputs import digest_of_overlays
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
+from nodebake.builder.util.installation import PACKAGE
 
 
 class AdminFiles(ClusterStep):
-    """Writes what administrators need: kubeconfigs, trust.tar.gz and known_hosts."""
+    """Writes what administrators need: kubeconfigs, the kubectl plug-in, trust.tar.gz and known_hosts."""
 
     def inputs(self, key: None) -> Mapping[str, object]:
         build = self.build
@@ -44,6 +45,7 @@ class AdminFiles(ClusterStep):
         paths = self.build.paths
         for name, path in paths.kubeconfigs.items():
             atomic.write(path, certificates.admin_conf(build.cluster, build.secrets, name), mode=0o600)
+        atomic.write(paths.kubectl_plugin, (PACKAGE / "kubectl_plugin.py").read_bytes(), mode=0o755)
         if build.cluster.bake_ssh_host_keys:
             atomic.write(paths.known_hosts, node.known_hosts(build.cluster, build.secrets))
         trust.write(build.cluster, build.secrets, paths.trust, mtime=build.mtime)
@@ -61,4 +63,4 @@ class Schema(ClusterStep):
 
 def admin_files(build: Build) -> list[Path]:
     known_hosts = [build.paths.known_hosts] if build.cluster.bake_ssh_host_keys else []
-    return [*build.paths.kubeconfigs.values(), build.paths.trust, *known_hosts]
+    return [*build.paths.kubeconfigs.values(), build.paths.kubectl_plugin, build.paths.trust, *known_hosts]

@@ -1,0 +1,474 @@
+#!/usr/bin/env python3
+"""kubectl nodebake: run a machine's `nodebake` command through the Kubernetes API, with only a kubeconfig.
+
+The build copies this file to kubectl-nodebake, so it may use only kubectl and the standard library of Python 3.9.
+The plug-in starts a privileged pod, and sends its own source through `kubectl exec`. On the machine, serve() runs in a
+systemd unit. Machines therefore need no support for the plug-in, and may run any version since 0.2.0.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import shutil
+import signal
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from enum import IntEnum
+from itertools import chain, islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO, Any
+
+COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "images")
+CONTROLS = ("rollback", "reapply", "pause", "resume", "abort")
+FLAGS = ("--cluster", "--json", "--dry-run", "--yes", "--force", "--debug", "--help")
+OPTIONS = ("--without", "--batch", "--timeout", "--canary")
+WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
+PENDING_PHASES = ("preparing", "ready", "activating", "stale")
+PYTHON = "/opt/nodebake/current/bin/python3.13"
+ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
+ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
+USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
+START_S = 120  # for the pod to start, and again for the plug-in to connect
+JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
+OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
+RESERVED_BYTES = 1 << 30  # uploads may share their disk with etcd
+CHUNK_BYTES = 1 << 20
+HEADER = struct.Struct("!BI")  # a frame's kind and length
+
+
+class PluginError(Exception):
+    """An error for the operator, with its remedy."""
+
+
+class Frame(IntEnum):
+    """The kinds of messages between the workstation and the machine."""
+
+    REQUEST = 1  # JSON with the files to transfer. The machine accepts it with an empty request
+    FILE = 2  # a chunk of an upload or download
+    TEXT = 3  # the command's input or output. An empty frame ends the input
+    EXIT = 4  # the command's exit code. kubectl's own code can be 0 after a broken connection
+    ERROR = 5
+
+
+class Channel:
+    """Frames over the standard streams of `kubectl exec`."""
+
+    def __init__(self, reader: IO[bytes], writer: IO[bytes]) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    def send(self, kind: Frame, data: bytes = b"") -> None:
+        self._writer.write(HEADER.pack(kind, len(data)) + data)
+        self._writer.flush()
+
+    def receive(self) -> tuple[int, bytes]:
+        """Return the next frame's kind and data. Raise ConnectionError at the end, and PluginError for an error."""
+        kind, size = HEADER.unpack(self._read(HEADER.size))
+        data = self._read(size)
+        if kind == Frame.ERROR:
+            raise PluginError(data.decode(errors="replace"))
+        return kind, data
+
+    def _read(self, size: int) -> bytes:
+        data = self._reader.read(min(size, CHUNK_BYTES))
+        if len(data) != size:
+            raise ConnectionError
+        return data
+
+
+def chunks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+
+
+# ---- on the machine
+
+
+def serve() -> None:
+    """Run one command in the working directory, which systemd deletes afterwards."""
+    channel = Channel(sys.stdin.buffer, sys.stdout.buffer)
+    try:
+        request = json.loads(channel.receive()[1])
+        sizes = request["uploads"]
+        missing_bytes = sum(sizes.values()) + RESERVED_BYTES - shutil.disk_usage(".").free
+        if sizes and missing_bytes > 0:
+            raise PluginError(f"its /var/tmp needs {missing_bytes / 1e6:.0f} MB more free space")
+        channel.send(Frame.REQUEST)
+        for name, size in sizes.items():
+            with Path(name).open("wb") as file:
+                while file.tell() < size:
+                    file.write(channel.receive()[1])
+        run_nodebake(channel, has_download=request["download"])
+    except Exception as error:  # without a frame, both sides would wait for each other
+        with suppress(ConnectionError):
+            channel.send(Frame.ERROR, f"cannot use the machine: {error}\n  -> try --node, or {USE_A_LOGIN}".encode())
+
+
+def run_nodebake(channel: Channel, *, has_download: bool) -> None:
+    """Send the command's output, the file that the command has written, and its exit code."""
+    process: Any = subprocess.Popen(["nodebake", *sys.argv[1:]], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def relay_input() -> None:
+        with suppress(ConnectionError):
+            while text := channel.receive()[1]:
+                os.write(process.stdin.fileno(), text)
+        process.stdin.close()
+        sys.stdin.buffer.read()
+        process.terminate()  # the operator is gone, so a plan must be withdrawn even with --yes
+
+    threading.Thread(target=relay_input).start()
+    output = b""
+    while text := process.stdout.read1():
+        output += text
+        with suppress(ConnectionError):
+            channel.send(Frame.TEXT, text)
+    if process.wait() == 0 and has_download:
+        backup = re.match(rb"Wrote (/\S+\.age)", output)
+        for chunk in chunks(Path(backup[1].decode()) if backup else next(Path().iterdir())):
+            channel.send(Frame.FILE, chunk)
+    channel.send(Frame.EXIT, bytes([process.returncode % 256]))
+
+
+# ---- on the workstation
+
+
+def log(text: str) -> None:
+    print(f"kubectl nodebake: {text}", file=sys.stderr, flush=True)
+
+
+def time_left(done: int, remaining: int, started: float) -> str:
+    """Return an estimate to append to a progress line, or "". `started` is from time.monotonic()."""
+    if done <= 0 or remaining <= 0:
+        return ""
+    minutes, seconds = divmod(round((time.monotonic() - started) * remaining / done), 60)
+    return f", about {minutes} min {seconds} s left"
+
+
+class Kubectl:
+    """kubectl with the operator's kubeconfig, in the namespace kube-system."""
+
+    def __init__(self, options: Sequence[str]) -> None:
+        self.command = ["kubectl", "--namespace=kube-system", *options]
+
+    def run(self, action: str, *words: str, stdin: str | None = None) -> str:
+        """Return kubectl's output, or raise a PluginError that names `action`."""
+        command = [*self.command, "--request-timeout=20s", *words]
+        result = subprocess.run(command, input=stdin, capture_output=True, text=True)
+        if result.returncode:
+            reason = result.stderr.strip().rpartition("\n")[2]
+            remedy = f"check your kubeconfig, or try another --context. If no API server works, {USE_A_LOGIN}"
+            raise PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
+        return result.stdout
+
+    def get(self, *words: str) -> Any:
+        return json.loads(self.run(f"read {words[0]}", "get", "--output=json", *words))
+
+
+def condition(node: Any, name: str) -> str:
+    return next((item["status"] for item in node["status"].get("conditions", ()) if item["type"] == name), "Unknown")
+
+
+def choose_node(kubectl: Kubectl, name: str | None) -> Any:
+    """Return the named Node, or a control plane. Prefer a Ready control plane that is not being drained."""
+    selector = f"--field-selector=metadata.name={name}" if name else "--selector=node-role.kubernetes.io/control-plane"
+    nodes = [node for node in kubectl.get("nodes", selector)["items"] if condition(node, "Ready") != "Unknown"]
+    if not nodes:
+        problem = f"cannot reach {name or 'a control plane'}: no such Node has a running kubelet"
+        raise PluginError(f"{problem}\n  -> choose a name from `kubectl get nodes`, or {USE_A_LOGIN}")
+    return min(nodes, key=lambda node: (condition(node, "Ready") != "True", "unschedulable" in node["spec"]))
+
+
+def job(name: str, node: Any, image: str) -> dict[str, Any]:
+    """Return a Job that ends after the unit `name`. Kubernetes then deletes the Job, even if the plug-in was killed."""
+    mounts = {"usr": "/usr", "lib": "/usr/lib"}  # the pause image has neither nsenter nor libraries
+    if node["status"]["nodeInfo"]["architecture"] == "amd64":
+        mounts["lib64"] = "/usr/lib64"
+    wait_for_unit = f"sleep {START_S}; while systemctl --quiet is-active {name}; do sleep 5; done"
+    container = {
+        "name": "nodebake",
+        "image": image,
+        "command": [*ON_HOST, "/bin/sh", "-c", wait_for_unit],
+        "securityContext": {"privileged": True, "runAsUser": 0, "runAsGroup": 0},
+        "volumeMounts": [{"name": folder, "mountPath": f"/{folder}", "readOnly": True} for folder in mounts],
+    }
+    pod = {
+        "nodeName": node["metadata"]["name"],
+        "hostPID": True,
+        "hostNetwork": True,  # the pod network may be the problem
+        "tolerations": [{"operator": "Exists"}],
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": False,
+        "terminationGracePeriodSeconds": 1,
+        "containers": [container],
+        "volumes": [{"name": folder, "hostPath": {"path": path}} for folder, path in mounts.items()],
+    }
+    if condition(node, "DiskPressure") == "True":  # not always, because a critical pod may displace a workload
+        pod["priorityClassName"] = "system-node-critical"
+    spec = {"backoffLimit": 0, "activeDeadlineSeconds": JOB_S, "ttlSecondsAfterFinished": 0, "template": {"spec": pod}}
+    metadata = {"name": name, "labels": {"job-name": name}}
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec}
+
+
+@contextmanager
+def running_pod(kubectl: Kubectl, name: str, node: Any) -> Iterator[str]:
+    """Create the Job `name`, yield the name of its pod, and delete both."""
+    image = kubectl.get("daemonset/nodebake-probe")["spec"]["template"]["spec"]["containers"][0]["image"]
+    selector = f"--selector=job-name={name}"
+    running = ("pods", selector, "--field-selector=status.phase=Running")
+    try:
+        kubectl.run("create a Job", "create", "--validate=false", "-f-", stdin=json.dumps(job(name, node, image)))
+        deadline = time.monotonic() + START_S
+        while not (pods := kubectl.get(*running)["items"]):
+            if time.monotonic() > deadline:
+                remedy = f"see `kubectl -n kube-system events | grep {name}`. Try another --node, or {USE_A_LOGIN}"
+                raise PluginError(f"cannot start a pod within {START_S} s\n  -> {remedy}")
+            time.sleep(0.5)
+        yield pods[0]["metadata"]["name"]
+    finally:
+        with suppress(PluginError):
+            kubectl.run("delete the Job", "delete", "jobs,pods", selector, "--timeout=20s")
+
+
+@contextmanager
+def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Channel]:
+    """Yield a channel to serve(). The command's words are arguments of `kubectl exec`, so the audit log has them."""
+    name = f"kubectl-nodebake-{os.urandom(5).hex()}"
+    source = Path(__file__).read_bytes()
+    unit = ["/usr/bin/systemd-run", f"--unit={name}", "--quiet", "--collect", "--pipe", "--setenv=HOME=/root"]
+    unit += ["--property=PrivateTmp=yes", "--working-directory=/var/tmp", "--setenv=OPENSSL_CONF=/dev/null"]
+    unit += [PYTHON, "-BIc", f"import sys; __name__ = 'machine'; exec(sys.stdin.buffer.read({len(source)})); serve()"]
+    unit += [word.replace("$", "$$") for word in words]  # systemd expands variables
+    log(f"running on {node['metadata']['name']}")
+    with running_pod(kubectl, name, node) as pod:
+        command = [*kubectl.command, "exec", "--stdin", pod, "--", *ON_HOST, *unit]
+        process: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        try:
+            process.stdin.write(source)
+            yield Channel(process.stdout, process.stdin)
+        except ConnectionError:
+            remedy = f"try again, or {USE_A_LOGIN}. If you have confirmed a plan, check: kubectl nodebake update"
+            raise PluginError(f"cannot finish the command: the connection has ended\n  -> {remedy}") from None
+        finally:
+            with suppress(subprocess.TimeoutExpired):
+                process.communicate(timeout=10)  # ends serve(), and lets the last error messages arrive
+            process.kill()
+
+
+def size_of(path: Path) -> int:
+    with path.open("rb") as file:  # stat() does not know the size of a device
+        return file.seek(0, os.SEEK_END)
+
+
+class Request:
+    """A command for the machine, and the workstation's files that it reads and writes.
+
+    Attributes:
+        words: The arguments of `nodebake`.
+        download: Where to save the file that the command writes, or None.
+    """
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self.words: list[str] = [arguments.command, *arguments.operands]
+        self.download: Path | None = None
+        self._uploads: dict[str, Path] = {}
+        if arguments.command == "update" and len(self.words) == 2 and self.words[1] not in CONTROLS:
+            self.words[1] = self._add_upload(Path(self.words[1]))
+        elif self.words[:2] == ["images", "add"]:
+            self.words[2:] = [self._add_upload(Path(name)) for name in self.words[2:]]
+        elif self.words[:2] == ["backup", "download"]:
+            self.download = arguments.output or Path(Path(self.words[-1]).name)
+        elif self.words == ["backup"]:
+            self.download = arguments.output
+        elif self.words == ["diagnose"]:
+            self.download = arguments.output or Path(time.strftime("nodebake-%Y%m%dT%H%M%SZ.tar.gz", time.gmtime()))
+            self.words.append(f"--output={self.download.name}")
+        if arguments.output and not self.download:
+            raise PluginError("cannot use --output: this command writes no file. Remove the option")
+        if self.download and (self.download.exists() or not os.access(self.download.parent, os.W_OK)):
+            raise PluginError(f"cannot create {self.download}. Use --output with a new file in a writable directory")
+        self.words += arguments.options
+        if "--help" in self.words:
+            self.download = None
+        self._sizes = {name: size_of(path) for name, path in self._uploads.items()}
+
+    def _add_upload(self, path: Path) -> str:
+        """Return the file's name on the machine. A piece such as NAME.000 brings the other pieces and SHA256SUMS."""
+        name = f"./{path.name}"
+        while name in self._uploads:
+            name += "~"
+        self._uploads[name] = path
+        if re.fullmatch(r"\.\d{3}", path.suffix):
+            pattern = re.compile(rf"{re.escape(path.stem)}\.\d{{3}}|SHA256SUMS")
+            self._uploads |= {f"./{file.name}": file for file in path.parent.iterdir() if pattern.fullmatch(file.name)}
+        return name
+
+    def send(self, channel: Channel) -> None:
+        """Send the request and its files, and show the progress."""
+        channel.send(Frame.REQUEST, json.dumps({"uploads": self._sizes, "download": bool(self.download)}).encode())
+        channel.receive()
+        started = time.monotonic()
+        size = sum(self._sizes.values())
+        sent_bytes = 0
+        shown_at = started
+        for chunk in chain.from_iterable(map(chunks, self._uploads.values())):
+            try:
+                channel.send(Frame.FILE, chunk)
+            except ConnectionError:
+                channel.receive()  # raises the machine's reason, such as a full disk
+            sent_bytes += len(chunk)
+            if sent_bytes > size:
+                break
+            if sent_bytes in (len(chunk), size) or time.monotonic() - shown_at > 5:
+                estimate = time_left(sent_bytes - len(chunk), size - sent_bytes, started)
+                log(f"uploading: {100 * sent_bytes // size}% of {size / 1e6:.1f} MB{estimate}")
+                shown_at = time.monotonic()
+        if sent_bytes != size:
+            raise PluginError("cannot upload: a file's size has changed. Run the command again")
+
+
+def send_answers(channel: Channel) -> None:
+    """Send the beginning of standard input. Endless input, as from `yes`, would block the channel."""
+    with suppress(OSError, ValueError):
+        for text in islice(iter(lambda: os.read(0, 256), b""), 16):
+            channel.send(Frame.TEXT, text)
+    with suppress(OSError, ValueError):  # the command may have ended
+        channel.send(Frame.TEXT)
+
+
+def receive_result(channel: Channel, download: Path | None) -> int | None:
+    """Print the command's output, and save its file. Return its exit code, or None once it has started a rollout."""
+    output = b""
+    with TemporaryDirectory(prefix=".nodebake-", dir=download.parent) if download else nullcontext("") as folder:
+        partial = Path(folder, "download")
+        while not ROLLOUT_STARTED.search(output):
+            kind, data = channel.receive()
+            if kind == Frame.TEXT:
+                output = output.rpartition(b"\n")[2] + data
+                sys.stdout.buffer.write(data)
+                sys.stdout.flush()
+            elif kind == Frame.FILE and download:
+                with partial.open("ab") as file:
+                    file.write(data)
+            elif kind == Frame.EXIT:
+                if download and data[0] == 0:
+                    partial.chmod(0o600)
+                    partial.replace(download)
+                    log(f"saved {download} on this computer")
+                return data[0]
+    return None
+
+
+def rollout_states(kubectl: Kubectl) -> Iterator[tuple[Any, str]]:
+    """Yield the last confirmed rollout and its message again and again. Wait while the API server is unavailable."""
+    last_answer = time.monotonic()
+    last_problem = ""
+    while time.monotonic() - last_answer < OUTAGE_S:
+        try:
+            data = kubectl.get("configmap/nodebake-update")["data"]
+        except PluginError as error:
+            problem = "waiting for the API server. To ask another one: kubectl nodebake update --context NAME"
+            if re.search("x509|Forbidden|logged in", str(error)):
+                problem = "waiting for access. If this update replaces your kubeconfig, overwrite it with the new file"
+            if problem != last_problem:
+                log(problem)
+            last_problem = problem
+        else:
+            last_answer = time.monotonic()
+            last_problem = ""
+            rollout = json.loads(data.get("covered", data["rollout"]))
+            if rollout["state"] != "offered":
+                yield rollout, rollout["message"] if "covered" in data else data["message"]
+        time.sleep(2)
+    raise PluginError(f"cannot follow the rollout, which may continue: the API is unavailable\n  -> {USE_A_LOGIN}")
+
+
+def remaining_turns(rollout: Any) -> int:
+    """Return the number of pending machine updates, including the later rounds of a key rotation."""
+    counts: dict[str, int] = rollout["counts"]
+    rounds: list[str] = rollout["rounds"]
+    later_rounds = len(rounds) - 1 - rounds.index(rollout["manifest"]) if rounds else 0
+    return sum(counts.get(phase, 0) for phase in PENDING_PHASES) + later_rounds * sum(counts.values())
+
+
+def follow(states: Iterator[tuple[Any, str]]) -> int:
+    """Print a rollout's progress, and return its exit code. This needs no pod, so drains and reboots do no harm."""
+    started = time.monotonic()
+    identities = set()
+    last_message = ""
+    total = 0
+    for rollout, message in states:
+        state = rollout["state"]
+        remaining = remaining_turns(rollout)
+        total = max(total, remaining)
+        if message != last_message:
+            estimate = f" (machine updates to go: {remaining}{time_left(total - remaining, remaining, started)})"
+            print(message + estimate if remaining and state in WORKING_STATES else message, flush=True)
+        last_message = message
+        identities.add((*rollout["rounds"], rollout["is_reboot"], state.startswith("roll")))
+        if len(identities) > 1:
+            raise PluginError("cannot follow the rollout: another command has replaced it. See kubectl nodebake update")
+        if state not in WORKING_STATES and not rollout["assignments"]:
+            break
+    if state not in ("finished", "rolled-back") or rollout["counts"].keys() & {"refused", "failed"}:
+        log("the rollout has not succeeded. For the next steps, run: kubectl nodebake update")
+        return 1
+    if state == "finished" and not rollout["is_reboot"]:
+        print(f"For a smaller bundle next time, run on the build host: doit update since={rollout['generation']}")
+    return 0
+
+
+def parse(words: Sequence[str]) -> argparse.Namespace:
+    """Parse a command line. Unknown options are refused, because the audit log would get a --token."""
+    description = "Run `nodebake` on a machine, with this computer's files. For details, add --help to a command."
+    parser = argparse.ArgumentParser("kubectl nodebake", description=description, add_help=False, allow_abbrev=False)
+    parser.set_defaults(options=[], kubectl=[])
+    add = parser.add_argument
+    add("command", choices=COMMANDS)
+    add("operands", nargs="*", default=[], metavar="ARGUMENT")
+    add("--node", metavar="NAME", help="the machine (default: a control plane)")
+    add("--output", metavar="FILE", type=Path, help="with diagnose or backup: the file to write on this computer")
+    for name in ("--kubeconfig", "--context"):
+        add(name, dest="kubectl", action="append", type=f"{name}={{}}".format, metavar="NAME", help="as in kubectl")
+    for name in OPTIONS:
+        add(name, dest="options", action="append", type=f"{name}={{}}".format, help=argparse.SUPPRESS)
+    for name in FLAGS:
+        add(name, dest="options", action="append_const", const=name, help=argparse.SUPPRESS)
+    if set(words) <= {"-h", "--help"}:
+        parser.print_help()
+        parser.exit()
+    return parser.parse_intermixed_args(words)
+
+
+def main() -> int:
+    """Run the plug-in, and return its exit code."""
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # delete the pod first
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, lambda number, frame: sys.exit(128 + number))
+    arguments = parse(sys.argv[1:])
+    kubectl = Kubectl(arguments.kubectl)
+    try:
+        request = Request(arguments)
+        with connected(kubectl, choose_node(kubectl, arguments.node), request.words) as channel:
+            request.send(channel)
+            if arguments.command in ("update", "reboot"):
+                threading.Thread(target=send_answers, args=[channel], daemon=True).start()
+            exit_code = receive_result(channel, request.download)
+        return follow(rollout_states(kubectl)) if exit_code is None else exit_code
+    except PluginError as error:
+        log(str(error))
+    except OSError as error:
+        log(f"cannot use {error.filename or 'a file'} on this computer: {error.strerror or error}")
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

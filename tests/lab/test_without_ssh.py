@@ -1,0 +1,117 @@
+"""Operate a cluster of the previous release with `kubectl nodebake`. Its only machine also has the only API server."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+from nodebake.builder.sources.components import load_components
+from nodebake.protocol.versions import NODEBAKE_VERSION
+from tests.lab import previous_release, workload
+from tests.lab.lab import Lab
+from tests.lab.operators import Operator
+from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
+from tests.lab.updates import WHOLE, build
+
+MACHINE = "only"
+
+
+def test_a_cluster_is_operated_with_only_a_kubeconfig(bake: Baker) -> None:
+    containerd = f"versions: {{containerd: {load_components()['containerd'].version}}}"
+    bake.write("single", containerd, "addons: {metricsServer: false}")
+    with previous_release.installed(bake.project):
+        bake.run("single", "accept=securityIndex")
+    with switched_on(bake, "single") as lab:
+        install(lab)
+        run_steps(
+            Operator(lab, bake.project, has_plugin=True),
+            update_the_previous_release,
+            kill_the_plugin_at_the_prompt,
+            transfer_files,
+            find_the_user_in_the_audit_log,
+            reboot,
+            find_nothing_left,
+            use_kubectl_after_a_login,
+        )
+
+
+def run(lab: Lab, script: str, exit_code: int = 0) -> str:
+    result = lab.namespaces.run(lab.workstation(f"exec 2>&1; {script}"), check=False, timeout=WHOLE)
+    print(script, result.stdout, sep="\n")
+    assert result.returncode == exit_code, result.stdout
+    return result.stdout
+
+
+def update_the_previous_release(operator: Operator) -> None:
+    lab = operator.lab
+    machine = lab.machine(MACHINE)
+    bundle = build(lab, operator.project, "kubelet: {maxPods: 90}")
+    run(lab, f"cp {bundle} update.iso; cp {lab.build}/kubectl-nodebake {lab.admin_conf} .")
+    machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
+    assert previous_release.VERSION in machine.run("nodebake --version").stdout
+    output = operator.follow("../how-to/operate-without-ssh", FILE="update.iso")
+    assert "uploading: 100%" in output and "doit update since=" in output, output
+    assert NODEBAKE_VERSION in machine.run("nodebake --version").stdout
+    wait_healthy(machine)
+
+
+def kill_the_plugin_at_the_prompt(operator: Operator) -> None:
+    lab = operator.lab
+    start = "mkfifo keys; touch plan; kubectl nodebake update update.iso <>keys >plan 2>&1 &"
+    wait = "until grep -F '[y/N]' plan; do kill -0 $! || { cat plan; exit 1; }; sleep 1; done"
+    run(lab, f"{start} {wait}; kill -KILL $!")
+    lab.wait(lambda: state(lab) == "finished", 60, "the plan is withdrawn")
+    lab.wait(lambda: not files_and_units(lab), 60, "the upload is gone")
+
+
+def transfer_files(operator: Operator) -> None:
+    lab = operator.lab
+    archive = workload.archive(lab.folder / "my $HOME %n.tar", "lab.local/app:1")
+    operator.follow("add-container-images", FILE=f"'{archive}'")
+    operator.follow("back-up-etcd", by_hand={2: None}, FILE="backup.age")
+    digest = run(lab, "sha256sum backup.age").split()[0]
+    assert digest in lab.machine(MACHINE).run("sha256sum /var/lib/nodebake-backups/*.age").stdout
+    assert "about.txt" in run(lab, "kubectl nodebake diagnose; tar -tf nodebake-*.tar.gz")
+
+
+def find_the_user_in_the_audit_log(operator: Operator) -> None:
+    lab = operator.lab
+    expected = lab.machine(MACHINE).run("nodebake admit stranger", check=False)
+    assert expected.stderr in run(lab, "kubectl nodebake admit stranger", expected.returncode)
+    search = "grep -h 'command=admit.*command=stranger' /var/log/kubernetes/*.log"
+    assert "nodebake:admin:admin" in lab.wait(lambda: lab.machine(MACHINE).run(search).stdout, 60, "it is logged")
+    lab.wait(lambda: not jobs_and_pods(lab), BOOT, "Kubernetes has deleted the killed plug-in's Job")
+
+
+def reboot(operator: Operator) -> None:
+    lab = operator.lab
+    machine = lab.machine(MACHINE)
+    wait_healthy(machine)
+    command = ThreadPoolExecutor(1).submit(run, lab, "echo y | kubectl nodebake reboot")
+    lab.wait(lambda: machine.wants_reboot or command.done(), 2 * BOOT, "the machine reboots")
+    assert not command.done(), command.result()
+    assert "console or with SSH" in run(lab, "kubectl nodebake status", 1)
+    machine.power_on()
+    assert "finished" in command.result().partition("waiting for the API server")[2]
+
+
+def find_nothing_left(operator: Operator) -> None:
+    operator.lab.wait(lambda: not jobs_and_pods(operator.lab), BOOT, "no pod is left")
+    assert files_and_units(operator.lab) == ""
+
+
+def use_kubectl_after_a_login(operator: Operator) -> None:
+    assert MACHINE in operator.lab.machine(MACHINE).run("bash", "-lc", "kubectl get nodes").stdout
+
+
+def state(lab: Lab) -> str:
+    rollout = lab.kubectl("get", "-n=kube-system", "cm/nodebake-update", "-o=jsonpath={.data.rollout}").stdout
+    return str(json.loads(rollout)["state"])
+
+
+def jobs_and_pods(lab: Lab) -> str:
+    return lab.kubectl("get", "jobs,pods", "-n=kube-system", "-l=job-name", "-o=name").stdout
+
+
+def files_and_units(lab: Lab) -> str:
+    return lab.machine(MACHINE).run("find /tmp /var/tmp /root /run/systemd/transient -name '*kubectl-nodebake*'").stdout

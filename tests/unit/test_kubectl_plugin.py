@@ -1,0 +1,73 @@
+"""The kubectl plug-in imports nothing of Nodebake, so these tests keep it in agreement with the agent."""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake import kubectl_plugin as plugin
+from nodebake.agent.update import progress
+from nodebake.builder.sources.debian.runtime import PYTHON
+from nodebake.protocol import paths
+from nodebake.protocol.rollout import Assignment, Phase, Rollout, RolloutState
+from tests.support.command_reference import nodebake_commands
+
+RUNNING = Rollout("a", 2, 0, 10, 600, state=RolloutState.UPDATING, rounds=("a",))
+
+
+def follow(*rollouts: Rollout) -> int:
+    return plugin.follow((json.loads(json.dumps(rollout.document())), rollout.message) for rollout in rollouts)
+
+
+def test_it_knows_the_agents_options_python_and_output() -> None:
+    commands = nodebake_commands()
+    usage = "".join(commands[name].format_usage() for name in plugin.COMMANDS)
+    assert {"--help", *re.findall(r"--[a-z-]+", usage)} == {*plugin.FLAGS, *plugin.OPTIONS, "--output"}
+    assert f"[BUNDLE|{'|'.join(plugin.CONTROLS)}]" in usage
+    assert set(plugin.PENDING_PHASES) == set(progress._PENDING_PHASES)
+    assert Path(plugin.PYTHON) == paths.PROGRAMS / PYTHON
+    line = re.findall(r'print\("(.*)"\)', inspect.getsource(progress.follow))[0]
+    assert plugin.ROLLOUT_STARTED.search(f"{line}\n".encode())
+    assert not plugin.ROLLOUT_STARTED.search(f"worker-1: {line}\n".encode())
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_a_rollout_ends_with_the_agents_exit_code(is_rollback: bool) -> None:
+    finished = replace(RUNNING, state=RolloutState.FINISHED, is_rollback=is_rollback)
+    for state in set(RolloutState) - {RolloutState.OFFERED}:
+        for phase in Phase:
+            rollout = replace(finished, state=state, counts={phase: 1})
+            assert follow(rollout, finished) == (0 if rollout.is_running or progress._has_succeeded(rollout) else 1)
+    assert follow(replace(finished, state=RolloutState.PAUSED, assignments={"a": Assignment.ACTIVATE}), finished) == 0
+
+
+def test_the_success_of_another_rollout_does_not_count() -> None:
+    for other in (replace(RUNNING, is_rollback=True), replace(RUNNING, manifest="b", rounds=("b",))):
+        with pytest.raises(plugin.PluginError, match="replaced"):
+            follow(RUNNING, replace(other, state=RolloutState.FINISHED))
+
+
+def test_uploads_and_rollouts_show_the_time_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(plugin, "time", Mock(monotonic=itertools.count(step=70).__next__))
+    first = replace(RUNNING, rounds=("a", "b"), counts={Phase.READY: 2})
+    follow(first, replace(first, counts={Phase.READY: 1, Phase.DONE: 1}, message="next"))
+    assert "next (machine updates to go: 3, about 3 min 30 s left)\n" in capsys.readouterr().out
+
+    (tmp_path / "bundle").write_bytes(bytes(3 * plugin.CHUNK_BYTES))
+    plugin.Request(plugin.parse(["update", str(tmp_path / "bundle")])).send(Mock())
+    assert re.search(r"66% of 3.1 MB, about .* left\n.*100% of 3.1 MB\n", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("words", ["retire", "status --token=x", "status --output x", "backup --output /etc/passwd"])
+def test_bad_arguments_are_refused_on_the_workstation(words: str) -> None:
+    with pytest.raises((SystemExit, plugin.PluginError)):
+        plugin.Request(plugin.parse(words.split()))
