@@ -211,6 +211,11 @@ EXEMPT = {
     "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",
     "media.installBy": "only concerns new keys",
     "media.isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
+    **{f"certificates.endorsements.{key}": "needs the CAs: see test_endorsements.py" for key in ("certFiles", "ca")},
+    **{
+        f"certificates.caSubject.{key}": "only concerns new keys"
+        for key in ("country", "organization", "organizationalUnit")
+    },
     "certificates.keyType": "only concerns new keys",
     "certificates.validity.ca": "only concerns new keys",
     **{

@@ -56,6 +56,7 @@ READ_AT_EACH_USE = (
     paths.METRICS_CERTIFICATE,
     paths.METRICS_KEY,
     f"{paths.API_SNI}-issuer-*",
+    f"{paths.ENDORSEMENT}-*",
     "/etc/nodebake/node.cdx.json",
     "/etc/nodebake/fetch-payload",
     "/etc/containerd/certs.d/*",  # containerd reads them for each pull

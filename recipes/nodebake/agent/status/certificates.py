@@ -20,6 +20,7 @@ _PATTERNS = (
     "/etc/kubernetes/pki/*.crt",
     "/etc/etcd/pki/*.crt",
     "/etc/nodebake/*.crt",
+    f"{paths.ENDORSEMENT}-*.pem",
     "/etc/kubernetes/metrics-server/*.crt",
     "/etc/kubernetes/*.conf",
     f"{paths.KUBELET_PKI}/*-current.pem",
@@ -107,6 +108,8 @@ def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
         problem = f"is not valid before {not_before:%Y-%m-%d %H:%M} UTC. Check the clock of this machine: timedatectl"
     elif not_after - now < warning_period:
         warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
+    if path.startswith(paths.ENDORSEMENT):  # the cluster works without a valid endorsement
+        return Certificate(path, subject, not_before, not_after, warning=problem or warning)
     return Certificate(path, subject, not_before, not_after, problem, warning)
 
 

@@ -223,6 +223,18 @@ def not_empty(text: str) -> str:
     return text
 
 
+def country(text: str) -> str:
+    if not re.fullmatch("[A-Z]{2}", text):
+        raise Malformed("the value is not a country code", "Write two capital letters, such as DE.")
+    return text
+
+
+def subject_part(text: str) -> str:
+    if len(text) > 64 or not text.isprintable():
+        raise Malformed("the value does not fit a certificate's subject", "Write one line of at most 64 characters.")
+    return not_empty(text)
+
+
 def name(text: str) -> str:
     """Parse a host name: an RFC 1123 label that programs do not take for an address or for localhost."""
     if text.isdigit() or text in ("localhost", "ip6-localhost", "ip6-loopback"):

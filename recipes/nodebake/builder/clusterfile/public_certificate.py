@@ -1,4 +1,4 @@
-"""Read the operator's certificate for the API's public names, and check it as a client would."""
+"""Read certificates from the operator's CA, for the API's public names or the cluster's CAs, and check their chains."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
-from cryptography.x509.verification import Criticality, ExtensionPolicy, PolicyBuilder, Store, VerificationError
+from cryptography.x509.verification import VerificationError
 
-from nodebake.builder.clusterfile.schema import Kubernetes
-from nodebake.builder.model.cluster import PublicCertificate
-from nodebake.builder.model.findings import Finding
+from nodebake.builder.clusterfile.schema import EndorsementsEntry, Kubernetes
+from nodebake.builder.model.cluster import Endorsement, PublicCertificate
+from nodebake.builder.model.findings import Finding, Loc
+from nodebake.builder.util import chains
 
 _LOC: Final = ("kubernetes", "apiServer", "publicCertificate")
+_ENDORSEMENTS: Final = ("certificates", "endorsements")
 _INTERNAL_NAME: Final = re.compile(r"localhost|apiserver-loopback-client|kubernetes(\.default(\.svc(\..*)?)?)?")
+_CONSTRAINT: Final = re.compile(r"(?a)(?![\d.]+$)(([\w+-]+(\.[\w+-]+)*@|\.)?[\w-]+(\.[\w-]+)*)?")  # RFC 5280, 4.2.1.10
 _CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)  # those of Go's crypto/tls
 _WARNING_PERIOD: Final = timedelta(days=90)  # as on the machines
 
 
 class _Refused(Exception):
-    """An error in the value at a path below publicCertificate."""
+    """An error in the value at a path in the cluster file."""
 
     def __init__(self, problem: str, remedy: str, *path: str | int) -> None:
-        self.finding = Finding(problem, remedy, (*_LOC, *path))
+        self.finding = Finding(problem, remedy, path)
 
 
 def read(
@@ -48,23 +51,67 @@ def read(
     if not (cert_file and ca_file):
         return None, []
     try:
-        certificates = _certificates(cert_file, "certFile")
-        roots = _certificates(ca_file, "ca")
+        certificates = _certificates(cert_file, *_LOC, "certFile")
+        roots = _certificates(ca_file, *_LOC, "ca")
         key = _key(key_file, certificates[0]) if key_file else b""
         for at, name in enumerate(entry.names):
             _check_name(kubernetes, name, at)
-            chain = _verified_chain(certificates, roots, name, now)
+            chain = _verified_chain(certificates, roots, name, now, (*_LOC, "certFile"))
     except _Refused as refused:
         return None, [refused.finding]
     pems = tuple(certificate.public_bytes(Encoding.PEM) for certificate in chain)
-    return PublicCertificate(tuple(entry.names), pems, key, key_file), list(_expiry(chain, now))
+    return PublicCertificate(tuple(entry.names), pems, key, key_file), list(_expiry(chain, now, (*_LOC, "certFile")))
 
 
-def _certificates(file: Path, field: str) -> list[x509.Certificate]:
+def read_endorsements(
+    entry: EndorsementsEntry | None, find_file: Callable[..., Path | None], now: datetime
+) -> tuple[tuple[Endorsement, ...] | None, list[Finding]]:
+    """Return the endorsements, and the errors and warnings, like read(). Comparing them with the CAs needs secrets."""
+    if entry is None or not (ca_file := find_file(entry.ca, *_ENDORSEMENTS, "ca")):
+        return None, []
+    verified: list[list[x509.Certificate]] = []
+    warnings: list[Finding] = []
     try:
-        return x509.load_pem_x509_certificates(file.read_bytes())
-    except (ValueError, x509.InvalidVersion):
-        raise _Refused(f"{file.name} is not a PEM certificate", "Convert the file to PEM.", field) from None
+        roots = _certificates(ca_file, *_ENDORSEMENTS, "ca")
+        if any(root.issuer != root.subject for root in roots):  # servers would not send this certificate
+            remedy = "Keep only the root there, and append intermediate CAs to each file of certFiles."
+            raise _Refused(f"cannot use {ca_file.name}: one certificate is not a root", remedy, *_ENDORSEMENTS, "ca")
+        for at, name in enumerate(entry.cert_files):
+            loc = (*_ENDORSEMENTS, "certFiles", at)
+            if file := find_file(name, *loc):
+                chain = _verified_chain(_certificates(file, *loc), roots, None, now, loc)
+                if any(chain[0].public_key() == other[0].public_key() for other in verified):
+                    raise _Refused(f"cannot use {name}: another file endorses the same CA", "Remove one file.", *loc)
+                for certificate in chain[:-1]:
+                    _check_constraints(certificate, loc)
+                verified.append(chain)
+                warnings += _expiry(chain, now, loc)
+    except _Refused as refused:
+        return None, [refused.finding]
+    return tuple(tuple(certificate.public_bytes(Encoding.PEM) for certificate in chain) for chain in verified), warnings
+
+
+def _check_constraints(certificate: x509.Certificate, loc: Loc) -> None:
+    """Refuse constraints that Go cannot parse. They fail every handshake, even if the client ignores the chain."""
+    try:
+        constraints = certificate.extensions.get_extension_for_class(x509.NameConstraints).value
+        for subtree in (*(constraints.permitted_subtrees or ()), *(constraints.excluded_subtrees or ())):
+            if isinstance(subtree.value, str) and not _CONSTRAINT.fullmatch(subtree.value):
+                raise ValueError(subtree.value)
+    except x509.ExtensionNotFound:
+        pass
+    except (ValueError, TypeError, x509.UnsupportedGeneralNameType) as error:
+        problem = f"cannot parse the name constraints of {certificate.subject.rfc4514_string()!r}: {error}"
+        raise _Refused(problem, "Have the certificate issued with plain domains, such as example.org.", *loc) from None
+
+
+def _certificates(file: Path, *loc: str | int) -> list[x509.Certificate]:
+    try:
+        certificates = x509.load_pem_x509_certificates(file.read_bytes())
+        _ = certificates[0].extensions, certificates[0].public_key()  # the library parses them on first use
+        return certificates
+    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension):
+        raise _Refused(f"{file.name} is not a PEM certificate", "Convert the file to PEM.", *loc) from None
 
 
 def _key(file: Path, certificate: x509.Certificate) -> bytes:
@@ -74,62 +121,51 @@ def _key(file: Path, certificate: x509.Certificate) -> bytes:
         matches = key.public_key() == certificate.public_key()
     except (ValueError, TypeError, UnsupportedAlgorithm):
         remedy = "Convert the key to PEM without a passphrase: openssl pkey -in FILE -out NEW_FILE."
-        raise _Refused(f"cannot read a private key from {file.name}", remedy, "keyFile") from None
+        raise _Refused(f"cannot read a private key from {file.name}", remedy, *_LOC, "keyFile") from None
     if not matches:
         problem = f"{file.name} is not the key of the certificate {certificate.subject.rfc4514_string()!r}"
         raise _Refused(
-            problem, "Specify the matching key, and put the server's certificate first in certFile.", "keyFile"
+            problem, "Specify the matching key, and put the server's certificate first in certFile.", *_LOC, "keyFile"
         )
     is_rsa = isinstance(key, rsa.RSAPrivateKey) and key.key_size >= 2048
     is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES)
     if not is_rsa and not is_ecdsa:
         remedy = "Request a certificate for RSA with at least 2048 bits, or for ECDSA with P-256, P-384 or P-521."
-        raise _Refused(f"cannot use {file.name}: its type or size is not supported", remedy, "keyFile")
+        raise _Refused(f"cannot use {file.name}: its type or size is not supported", remedy, *_LOC, "keyFile")
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def _check_name(kubernetes: Kubernetes, name: str, at: int) -> None:
     problem = f"cannot use the name {name}: the cluster's own clients connect to it, and trust only the cluster's CA"
     if _INTERNAL_NAME.fullmatch(name):
-        raise _Refused(problem, "Remove this name.", "names", at)
+        raise _Refused(problem, "Remove this name.", *_LOC, "names", at)
     endpoint = kubernetes.control_plane_endpoint
     if kubernetes.load_balancer == "external" and endpoint and endpoint.host == name:
         remedy = "Set controlPlaneEndpoint to the address of the load balancer, or to a second name for it."
-        raise _Refused(problem, remedy, "names", at)
+        raise _Refused(problem, remedy, *_LOC, "names", at)
 
 
 def _verified_chain(
-    certificates: Sequence[x509.Certificate], roots: list[x509.Certificate], name: str, now: datetime
+    certificates: Sequence[x509.Certificate], roots: list[x509.Certificate], name: str | None, now: datetime, loc: Loc
 ) -> list[x509.Certificate]:
     """Return the path from the first certificate to a root (RFC 5280). It is valid now, or was when it was issued."""
-    leaf, *intermediates = certificates
-    # Private CAs often leave out extensions that only public CAs must have.
-    ca_policy = ExtensionPolicy.webpki_defaults_ca().may_be_present(x509.KeyUsage, Criticality.AGNOSTIC, _signs)
-    ca_policy = ca_policy.require_present(x509.BasicConstraints, Criticality.AGNOSTIC, None)
-    ee_policy = ExtensionPolicy.webpki_defaults_ee().may_be_present(
-        x509.AuthorityKeyIdentifier, Criticality.AGNOSTIC, None
-    )
-    builder = PolicyBuilder().store(Store(roots)).extension_policies(ca_policy=ca_policy, ee_policy=ee_policy)
+    leaf = certificates[0]
     # Expiry is only a warning: it must not block a repair or a revocation, and the cluster works without the name.
     starts = {certificate.not_valid_before_utc for certificate in (*certificates, *roots)}
     errors = []
     for time in (now, *sorted(start for start in starts if leaf.not_valid_before_utc <= start < now)):
         try:
-            return builder.time(time).build_server_verifier(x509.DNSName(name)).verify(leaf, intermediates)
+            return chains.verify(certificates, roots, x509.DNSName(name) if name else None, time)
         except VerificationError as error:
             errors.append(error)
     remedy = (
-        "Check the certificate's names and start date, that certFile has all intermediate CAs, and that ca is the root."
+        "Check the certificate's names and start date, that its file has all intermediate CAs, and that ca is the root."
     )
-    raise _Refused(f"cannot verify the certificate for {name}: {errors[-1]}", remedy, "certFile")
+    subject = name or repr(leaf.subject.rfc4514_string())
+    raise _Refused(f"cannot verify the certificate for {subject}: {errors[-1]}", remedy, *loc)
 
 
-def _signs(_policy: object, _certificate: x509.Certificate, usage: x509.KeyUsage | None) -> None:
-    if usage and not usage.key_cert_sign:
-        raise ValueError("the CA may not sign certificates")
-
-
-def _expiry(chain: Sequence[x509.Certificate], now: datetime) -> Iterator[Finding]:
+def _expiry(chain: Sequence[x509.Certificate], now: datetime, loc: Loc) -> Iterator[Finding]:
     first = min(chain, key=lambda certificate: certificate.not_valid_after_utc)
     end = first.not_valid_after_utc
     if end - now < _WARNING_PERIOD:
@@ -137,4 +173,4 @@ def _expiry(chain: Sequence[x509.Certificate], now: datetime) -> Iterator[Findin
         problem = f"the certificate {first.subject.rfc4514_string()!r} {verb} on {end:%Y-%m-%d}"
         remedy = "Renew it: see recipes/docs/runbook/renew-certificates.md."
         kind = "public-certificate-expired" if end < now else "public-certificate-expires"
-        yield Finding(problem, remedy, (*_LOC, "certFile"), warning=f"{kind}:{end:%Y-%m-%d}")
+        yield Finding(problem, remedy, loc, warning=f"{kind}:{end:%Y-%m-%d}")

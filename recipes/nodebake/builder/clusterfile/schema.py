@@ -102,6 +102,8 @@ RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.e
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
 KubernetesVersion = Annotated[str, *_text(fields.kubernetes_version, examples=["v1.36.8"])]
 Text = Annotated[str, *_text(fields.not_empty)]
+Country = Annotated[str, *_text(fields.country, pattern="^[A-Z]{2}$")]
+SubjectPart = Annotated[str, *_text(fields.subject_part, maxLength=64)]
 FlagName = Annotated[str, *_text(fields.flag_name)]
 FlagValue = Annotated[str, PlainValidator(fields.flag_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 FilePath = Annotated[str, *_text(machine_fields.file_path, examples=["/etc/containerd/conf.d/gpu.toml"])]
@@ -455,9 +457,24 @@ class Access(Section):
     denied: list[NodeName] = Field([], description="Names of machines that API servers refuse")
 
 
+class EndorsementsEntry(Section):
+    cert_files: list[Text] = Field([], description="PEM files, each with one signed request and its intermediate CAs")
+    ca: Text = Field(description="PEM file with the root CA that clients trust, to check the chains")
+
+
+class CaSubject(Section):
+    country: Country | None = Field(None, description="C")
+    organization: SubjectPart | None = Field(None, description="O, instead of the cluster's name")
+    organizational_unit: SubjectPart | None = Field(None, description="OU")
+
+
 class Certificates(Section):
     key_type: KeyType = Field("ecdsa-p256", description="Type of generated keys")
     validity: ValidityEntry = _group(ValidityEntry, "Certificate lifetimes")
+    ca_subject: CaSubject = _group(CaSubject, "Subject attributes of CAs that are generated from now on")
+    endorsements: EndorsementsEntry | None = Field(
+        None, description="Your company's certificates for the cluster's CAs"
+    )
 
 
 class Kubernetes(Section):

@@ -48,6 +48,7 @@ from nodebake.builder.model.cluster import (
     ROLE_LABEL,
     Address,
     BackupTarget,
+    CaSubject,
     Cluster,
     DownloadHost,
     HelmChart,
@@ -157,6 +158,10 @@ class _Rules:
         manifests = tuple(self._manifests())
         certificate, findings = public_certificate.read(spec.kubernetes, self._file, self.now)
         self._report(findings)
+        endorsements, findings = public_certificate.read_endorsements(
+            spec.certificates.endorsements, self._file, self.now
+        )
+        self._report(findings)
         self._check_operating_system()
         local = self._local_packages({machine.node.arch for machine in machines} or {spec.arch})
         charts = tuple(self._charts())
@@ -190,6 +195,8 @@ class _Rules:
             "vip": spec.kubernetes.virtual_ip,
             "cert_sans": tuple(dict.fromkeys(spec.kubernetes.api_server.cert_sans)),
             "public_certificate": certificate,
+            "endorsements": endorsements,
+            "ca_subject": CaSubject(**dict(spec.certificates.ca_subject)),
             "validity": Lifetimes(**dict(spec.certificates.validity)),
             "bake_ssh_host_keys": spec.access.ssh_host_keys == "baked",
             "users": tuple(self._users()),

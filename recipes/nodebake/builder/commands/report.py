@@ -12,7 +12,7 @@ from nodebake.builder.addons import installed
 from nodebake.builder.artifacts import disk, payload
 from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
-from nodebake.builder.credentials import store
+from nodebake.builder.credentials import pki, store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
@@ -207,6 +207,11 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         )
     elif machines:
         steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
+    if CA in kinds and build.cluster.endorsements is not None:
+        steps.append(
+            "Have your company revoke the old endorsements. Clients that trust only its root fail from round 2 on, "
+            "until you install new endorsements: recipes/docs/how-to/use-your-company-root.md"
+        )
     lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     lines.append(f"Back up {_short(build.store_dir)} again, and commit {_short(build.ownership.history_path)}.")
@@ -483,6 +488,8 @@ def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
     yield from ((name, abbreviate(names), day) for (name, day), names in owners.items())
     if ends := [lifetime.end for lifetime in public_chain(build.cluster)]:
         yield "publicCertificate", "the cluster", _day(min(ends))
+    if pems := [pem for chain in build.cluster.endorsements or () for pem in chain]:
+        yield "endorsements", "the cluster", _day(min(pki.load_certificate(pem).not_valid_after_utc for pem in pems))
 
 
 def _issued(build: Build, node: Node) -> list[tuple[str, str]]:

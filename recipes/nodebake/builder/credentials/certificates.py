@@ -5,9 +5,12 @@ The profile table, PROFILES, is in builder/credentials/profiles.py, because the 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
-from nodebake.builder.credentials import pki
+from cryptography.x509.verification import VerificationError
+
+from nodebake.builder.credentials import endorsements, pki
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
@@ -52,10 +55,20 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
             files.append(_file(secrets, authority.key, pair.key_pem, secret=True))
             # kube-controller-manager refuses to sign with a file that has two certificates.
             files.append(_file(secrets, f"{PKI}/{authority.name}-signer.crt", pair.cert_pem))
+        if node.role == "control-plane" and (endorsement := endorsements.find(cluster, pair)):
+            first_to_expire = min(endorsement, key=lambda pem: pki.load_certificate(pem).not_valid_after_utc)
+            files.append(_file(secrets, f"{paths.ENDORSEMENT}-{authority.name}.pem", first_to_expire))
     for spec in profiles_of(cluster, node):
         key = secrets.leaf_keys[node.name, spec.name]
         certificate = _issue(cluster, node.name, spec, secrets, spec.sans.names(cluster, node) if spec.sans else ())
-        if spec.name == "kube-apiserver":
+        # The endorsement of kubelet-serving names every node, and can exceed the size limit of a TLS handshake.
+        sends_chain = spec.server and spec.authority != "kubelet-serving"
+        if sends_chain and (endorsement := endorsements.find(cluster, secrets.authorities[spec.authority])):
+            # A malformed chain would also stop the cluster's own clients. checks/endorsements.py warns instead.
+            with suppress(VerificationError):
+                endorsements.verify(certificate, endorsement)
+                certificate += b"".join(endorsement[:-1])
+        if spec.name == "kube-apiserver":  # after the endorsement, because OpenSSL follows only the first issuer
             certificate += secrets.chain
         if spec.form == "pair":
             files.append(_file(secrets, f"{spec.path}.crt", certificate))

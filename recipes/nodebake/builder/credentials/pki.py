@@ -32,6 +32,7 @@ from nodebake.builder.credentials.profiles import KeyPair
 from nodebake.builder.model.cluster import KeyType
 
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+SERVERS_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +45,8 @@ class Subject:
         server: Whether the certificate may authenticate a TLS server.
         client: Whether the certificate may authenticate a TLS client.
         sans: Subject alternative names: DNS names, and IPv4 addresses as text.
+        country: The C.
+        units: The OUs.
     """
 
     common_name: str
@@ -51,6 +54,8 @@ class Subject:
     server: bool = False
     client: bool = False
     sans: tuple[str, ...] = ()
+    country: str | None = None
+    units: tuple[str, ...] = ()
 
 
 def new_key(key_type: KeyType) -> bytes:
@@ -161,6 +166,22 @@ def leaf(
     return _sign(builder, issuer_key, serial_seed)
 
 
+def endorsement_request(pair: KeyPair, permitted: list[x509.GeneralName]) -> bytes:
+    """Return a request (PKCS #10, PEM) to certify a CA again, but only for servers with the permitted names."""
+    key = load_key(pair.key_pem)
+    builder = (
+        x509.CertificateSigningRequestBuilder()
+        .subject_name(load_certificate(pair.cert_pem).subject)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(SERVERS_ONLY, critical=False)
+        .add_extension(x509.NameConstraints(permitted, None), critical=True)
+    )
+    deterministic = True if isinstance(key, ec.EllipticCurvePrivateKey) else None
+    return builder.sign(key, hashes.SHA256(), ecdsa_deterministic=deterministic).public_bytes(Encoding.PEM)
+
+
 def _builder(subject: Subject, key: PrivateKey, start: datetime, end: datetime) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -187,10 +208,10 @@ def _sign(builder: x509.CertificateBuilder, key: PrivateKey, serial_seed: bytes)
 
 
 def _name(subject: Subject) -> x509.Name:
-    parts = [x509.NameAttribute(NameOID.COMMON_NAME, subject.common_name)]
-    if subject.organization is not None:
-        parts.insert(0, x509.NameAttribute(NameOID.ORGANIZATION_NAME, subject.organization))
-    return x509.Name(parts)
+    parts = [(NameOID.COUNTRY_NAME, subject.country), (NameOID.ORGANIZATION_NAME, subject.organization)]
+    parts += [(NameOID.ORGANIZATIONAL_UNIT_NAME, unit) for unit in subject.units]
+    parts.append((NameOID.COMMON_NAME, subject.common_name))
+    return x509.Name(x509.NameAttribute(oid, value) for oid, value in parts if value is not None)
 
 
 def _alternative(name: str) -> x509.GeneralName:

@@ -47,10 +47,14 @@ def _authorities(cluster: Cluster, present: Mapping[str, bytes], now: datetime) 
     old = _main_authority(present)
     issue = partial(pki.authority, start=now - BACKDATED, end=now + cluster.validity.ca, serial_seed=seed)
     # Some clients choose among CAs by name alone.
-    organization = f"{cluster.name[:55]} {secrets.token_hex(4)}" if old else cluster.name
+    label = f"{cluster.name[:55]} {secrets.token_hex(4)}" if old else cluster.name
+    country, organization, unit = cluster.ca_subject
+    units = [unit] if unit else []
+    if organization and old:
+        units.append(label)
     files = {}
     for spec in AUTHORITIES:
-        subject = pki.Subject(spec.common_name, organization)
+        subject = pki.Subject(spec.common_name, organization or label, country=country, units=tuple(units))
         key = pki.new_key(cluster.key_type)
         is_main = spec.name == "kubernetes"
         files[f"ca/{spec.name}.key"] = key

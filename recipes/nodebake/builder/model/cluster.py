@@ -318,6 +318,17 @@ class LogCollector:
     ca: str  # PEM
 
 
+Endorsement = tuple[bytes, ...]  # PEM, from a company's certificate for one of the cluster's CAs to the company's root
+
+
+class CaSubject(NamedTuple):
+    """The attributes that a company requires in the subject of a CA."""
+
+    country: str | None = None
+    organization: str | None = None
+    organizational_unit: str | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class PublicCertificate:
     """The operator's certificate, which API servers present to clients that ask for one of its names (SNI)."""
@@ -403,6 +414,8 @@ class Cluster:
     download_hosts: tuple[DownloadHost, ...] = ()
     backup_target: BackupTarget | None = None
     public_certificate: PublicCertificate | None = None
+    endorsements: tuple[Endorsement, ...] | None = None  # None: builds write no requests for them either
+    ca_subject: CaSubject = field(default_factory=CaSubject)
     disk_encryption: bool = False
     iso_passphrase: bool = False
     operating_system: Literal["debian", "none"] = "debian"
@@ -535,6 +548,8 @@ class Cluster:
             helm_charts=(),
             local_packages=(),
             public_certificate=self.public_certificate and PublicCertificate(self.public_certificate.names),
+            endorsements=None,
+            ca_subject=CaSubject(),
             storage_classes=(),
             warnings=(),
             acknowledged_warnings=(),

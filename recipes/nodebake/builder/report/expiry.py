@@ -87,6 +87,7 @@ def _operator_authorities(cluster: Cluster) -> Iterator[Lifetime]:
     bundles |= {(registry.host, registry.ca.read_bytes()) for registry in cluster.registries if registry.ca}
     for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
         bundles.add((entry["issuer"]["url"], entry["issuer"].get("certificateAuthority", "").encode()))
+    bundles |= {("endorsements", pem) for chain in cluster.endorsements or () for pem in chain}
     if cluster.log_collector:
         bundles.add(("the log collector", cluster.log_collector.ca.encode()))
     for use, pem in bundles:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from nodebake.builder.credentials.profiles import AUTHORITIES
 from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.site.ownership import RECORD
 
@@ -72,6 +73,12 @@ class Paths:
         """Administrator -> kubeconfig."""
         return {name: self.folder / f"{name}.conf" for name in self.cluster.admins}
 
+    @property
+    def ca_requests(self) -> dict[str, Path]:
+        """CA -> request for an endorsement."""
+        authorities = () if self.cluster.endorsements is None else AUTHORITIES
+        return {spec.name: self.folder / "ca-requests" / f"{spec.name}.csr" for spec in authorities}
+
     def update(self, generation: int, *, is_complete: bool) -> tuple[Path, Path]:
         """An update bundle: as an ISO, and as a tar archive."""
         stem = f"update-{generation}-full" if is_complete else f"update-{generation}"
@@ -116,7 +123,7 @@ class Paths:
     @property
     def artifacts(self) -> list[Path]:
         """All existing files in the build folder that steps have written, including those of removed machines."""
-        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks", "replaced"))
+        folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks", "replaced", "ca-requests"))
         others = (
             self.folder / RECORD,
             *self.folder.glob("*.conf"),

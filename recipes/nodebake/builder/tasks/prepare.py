@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from nodebake.builder.checks import advisories
+from nodebake.builder.checks import advisories, endorsements
 from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks import cluster_warnings
@@ -55,5 +55,6 @@ def _warnings(build: Build) -> list[BakeWarning]:
     warnings += history.revocation_warnings(build)
     warnings += build.cluster.warnings
     warnings += advisories.warnings(build.cluster)
+    warnings += endorsements.check(build.cluster, build.newest_secrets)
     warnings += secret_files.warnings(build)
     return warnings + cluster_warnings.about_deadlines(build)

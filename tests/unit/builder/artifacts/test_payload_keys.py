@@ -102,6 +102,10 @@ VALUES: dict[str, Any] = {
     "payloadServer": "http://192.168.10.2:8080",
     "podSubnet": "10.200.0.0/16",
     "pools.extraNetworks": [{"subnet": "10.30.0.0/24", "firstAddress": "10.30.0.1", "interface": "storage0"}],
+    "endorsements": {"ca": "root.crt", "certFiles": ["api.crt"]},
+    "country": "DE",
+    "organization": "Example",
+    "organizationalUnit": "Platform",
     "publicCertificate": company_ca.ENTRY,
     "registries": [{"host": "registry.example.internal", "mirrors": ["https://mirror.example.internal"]}],
     "removed": ["pool-1"],
@@ -133,7 +137,7 @@ def keys(section: dict[str, Any], definitions: dict[str, Any]) -> Iterator[str]:
     """Yield the paths of all keys of the schema, including those of nodes and pools."""
     for key, entry in section["properties"].items():
         reference = entry["items"]["$ref"] if key in ("nodes", "pools") else entry.get("$ref")
-        if reference is None or key in (*CHOICES.split(), "publicCertificate"):  # valid only as a whole
+        if reference is None or key in (*CHOICES.split(), "publicCertificate", "endorsements"):  # valid only as a whole
             yield key
         else:
             yield from (f"{key}.{name}" for name in keys(definitions[reference.rpartition("/")[2]], definitions))

@@ -40,6 +40,7 @@ def derive(site: Cluster) -> Cluster:
         iso_passphrase=False,
         users=(),
         public_certificate=None,
+        endorsements=None,
         backup_target=site.backup_target and BackupTarget("/mnt/backups"),
         registries=tuple(replace(registry, username=None, password_file=None) for registry in site.registries),
     )

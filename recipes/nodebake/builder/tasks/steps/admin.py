@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from nodebake.builder.artifacts import node, trust
+from nodebake.builder.checks import endorsements
 from nodebake.builder.clusterfile import schema
-from nodebake.builder.credentials import certificates
+from nodebake.builder.credentials import certificates, pki
 from nodebake.builder.render import overlays
 from nodebake.builder.site import inputs
 from nodebake.builder.site.context import Build
@@ -19,7 +20,7 @@ from nodebake.builder.util.installation import PACKAGE
 
 
 class AdminFiles(ClusterStep):
-    """Writes what administrators need: kubeconfigs, the kubectl plug-in, trust.tar.gz and known_hosts."""
+    """Writes what administrators need: kubeconfigs, the kubectl plug-in, trust.tar.gz, known_hosts and CA requests."""
 
     def inputs(self, key: None) -> Mapping[str, object]:
         build = self.build
@@ -35,10 +36,10 @@ class AdminFiles(ClusterStep):
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return admin_files(self.build)
+        return [*admin_files(self.build), *self.build.paths.ca_requests.values()]
 
     def deliverables(self, key: None) -> Sequence[Path]:
-        return [path for path in self.outputs(key) if path not in self.build.paths.kubeconfigs.values()]
+        return [path for path in admin_files(self.build) if path not in self.build.paths.kubeconfigs.values()]
 
     def run(self, key: None) -> None:
         build = self.build
@@ -48,6 +49,9 @@ class AdminFiles(ClusterStep):
         atomic.write(paths.kubectl_plugin, (PACKAGE / "kubectl_plugin.py").read_bytes(), mode=0o755)
         if build.cluster.bake_ssh_host_keys:
             atomic.write(paths.known_hosts, node.known_hosts(build.cluster, build.secrets))
+        for name, path in paths.ca_requests.items():
+            permitted = endorsements.permitted_names(build.cluster, build.secrets, name)
+            atomic.write(path, pki.endorsement_request(build.secrets.authorities[name], permitted))
         trust.write(build.cluster, build.secrets, paths.trust, mtime=build.mtime)
 
 
