@@ -86,8 +86,12 @@ class Channel:
 
 
 def chunks(path: Path) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+    try:
+        with path.open("rb") as file:
+            yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+    except OSError as error:
+        error.filename = str(path)  # read() names no file, and the operator must know which piece is unreadable
+        raise
 
 
 # ---- on the machine
@@ -308,7 +312,8 @@ class Request:
         self._uploads[name] = path
         if re.fullmatch(r"\.\d{3}", path.suffix):
             pattern = re.compile(rf"{re.escape(path.stem)}\.\d{{3}}|SHA256SUMS")
-            self._uploads |= {f"./{file.name}": file for file in path.parent.iterdir() if pattern.fullmatch(file.name)}
+            siblings = (file for file in path.parent.iterdir() if pattern.fullmatch(file.name))
+            self._uploads |= {f"./{file.name}": file for file in siblings if file.is_file()}  # a FIFO would block
         return name
 
     def send(self, channel: Channel) -> None:

@@ -130,7 +130,7 @@ def carry(outside: Host, inside: Host, name: str, arguments: str = "") -> tuple[
     """Export, and move the file. Return its path on the inside host, and the printed digest."""
     output = outside.step(2, extra=f"mirror=../mirror {arguments}")
     assert {path.name for path in outside.site.glob("fra1*")} == {"fra1.yaml", "fra1.lock"}, "no ID and no secret store"
-    export = (outside.site / "build/fra1-export.tar").rename(inside.site.parent / name)
+    export = next(outside.site.glob("build/fra1-export*.tar")).rename(inside.site.parent / name)
     assert subprocess.run(["grep", "-qF", PASSWORD, export]).returncode == 1
     os.chown(export, UID, UID)
     return f"/home/newcomer/{name}", output.split()[-1]
@@ -161,7 +161,7 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     check_missing_software(inside)
 
     edit(outside.file, CHART % "6.9.2")
-    second = carry(outside, inside, "second.tar", "os=current accept=securityIndex")  # the mirror may lag
+    second = carry(outside, inside, "second.tar", f"os=current accept=securityIndex base={first[1]}")  # mirrors may lag
     inside.step(10, *second)
     inside.run(f"rm {second[0]}")
     edit(inside.file, CHART % "6.9.2")

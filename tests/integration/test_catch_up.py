@@ -219,7 +219,8 @@ with opened(System(), [Path('{tmp_path}', name) for name in {names}]) as bundles
 
         with pytest.raises(AssertionError, match="pass the earlier bundles"):
             stage("newest")
-        stage("earlier", "newest")
+        subprocess.run(["split", "-d", "-a3", "-n3", "earlier", "earlier."], cwd=tmp_path, check=True)
+        stage("earlier.000", "newest")
         assert not blobs.missing(System(machine.root), built.payload.parts)
         entry = parse_entries(client(machine).send("GET", "/entries"))[OFFERED]
         assert omitted in entry.blobs

@@ -210,6 +210,7 @@ EXEMPT = {
     "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
     "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",
     "media.installBy": "only concerns new keys",
+    "media.maxFileSize": "only concerns bundles and exports: see tests/integration/test_pieces.py",
     "media.isoPassphrase": "only concerns ISOs: see tests/integration/test_iso_passphrase.py",
     **{f"certificates.endorsements.{key}": "needs the CAs: see test_endorsements.py" for key in ("certFiles", "ca")},
     **{

@@ -11,7 +11,8 @@ from tests.lab import previous_release, workload
 from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
-from tests.lab.updates import WHOLE, build
+from tests.lab.updates import WHOLE
+from tests.support.cluster_files import edit
 
 MACHINE = "only"
 
@@ -27,6 +28,7 @@ def test_a_cluster_is_operated_with_only_a_kubeconfig(bake: Baker) -> None:
             Operator(lab, bake.project, has_plugin=True),
             update_the_previous_release,
             kill_the_plugin_at_the_prompt,
+            name_a_damaged_piece,
             transfer_files,
             find_the_user_in_the_audit_log,
             reboot,
@@ -45,11 +47,13 @@ def run(lab: Lab, script: str, exit_code: int = 0) -> str:
 def update_the_previous_release(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine(MACHINE)
-    bundle = build(lab, operator.project, "kubelet: {maxPods: 90}")
-    run(lab, f"cp {bundle} update.iso; cp {lab.build}/kubectl-nodebake {lab.admin_conf} .")
+    edit(lab.cluster.file, "kubelet: {maxPods: 90}", "media: {maxFileSize: 2M}")
+    operator.project.doit(f"cluster={lab.cluster.file}", "update")
+    run(lab, f"cp {lab.build}/{{update-*.tar.*,SHA256SUMS,kubectl-nodebake}} {lab.admin_conf} .")
+    run(lab, "cat update-*.tar.[0-9]* >joined.tar")  # the previous release reads no pieces
     machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
     assert previous_release.VERSION in machine.run("nodebake --version").stdout
-    output = operator.follow("../how-to/operate-without-ssh", FILE="update.iso")
+    output = operator.follow("../how-to/operate-without-ssh", FILE="joined.tar")
     assert "uploading: 100%" in output and "doit update since=" in output, output
     assert NODEBAKE_VERSION in machine.run("nodebake --version").stdout
     wait_healthy(machine)
@@ -57,11 +61,17 @@ def update_the_previous_release(operator: Operator) -> None:
 
 def kill_the_plugin_at_the_prompt(operator: Operator) -> None:
     lab = operator.lab
-    start = "mkfifo keys; touch plan; kubectl nodebake update update.iso <>keys >plan 2>&1 &"
+    start = "mkfifo keys; touch plan; kubectl nodebake update update-*.tar.000 <>keys >plan 2>&1 &"
     wait = "until grep -F '[y/N]' plan; do kill -0 $! || { cat plan; exit 1; }; sleep 1; done"
     run(lab, f"{start} {wait}; kill -KILL $!")
     lab.wait(lambda: state(lab) == "finished", 60, "the plan is withdrawn")
     lab.wait(lambda: not files_and_units(lab), 60, "the upload is gone")
+
+
+def name_a_damaged_piece(operator: Operator) -> None:
+    piece = max(operator.lab.folder.glob("update-*.tar.*"))
+    script = f"truncate -s -1 {piece}; kubectl nodebake update --dry-run {piece.stem}.000"
+    assert f"{piece.stem}: {piece.name} is damaged" in run(operator.lab, script, 1)
 
 
 def transfer_files(operator: Operator) -> None:

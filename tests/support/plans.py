@@ -79,7 +79,7 @@ class Site:
         digest = hashlib.sha256(encoded).hexdigest()
         bundle = Mock(manifest=manifest, signed_manifest=encoded, digest=digest, rounds=lambda: {digest: manifest})
         bundle.node_files.return_value = {paths.FACTS: b"{}"}
-        self._patch.setattr(command, "Bundle", Mock(return_value=bundle))
+        self._patch.setattr("nodebake.agent.update.bundle.Bundle", Mock(return_value=bundle))
         assert command.start(self.cluster.system, Path("/dev/null"), self.cluster.content, replace(OPTIONS, **options))
 
     def run(self, function: Callable[..., bool], **options: Any) -> None:

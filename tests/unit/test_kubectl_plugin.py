@@ -67,6 +67,11 @@ def test_uploads_and_rollouts_show_the_time_left(
     assert re.search(r"66% of 3.1 MB, about .* left\n.*100% of 3.1 MB\n", capsys.readouterr().err)
 
 
+def test_a_read_error_names_the_file() -> None:
+    with pytest.raises(OSError, match="Input/output error: '/proc/self/mem'"):
+        next(plugin.chunks(Path("/proc/self/mem")))
+
+
 @pytest.mark.parametrize("words", ["retire", "status --token=x", "status --output x", "backup --output /etc/passwd"])
 def test_bad_arguments_are_refused_on_the_workstation(words: str) -> None:
     with pytest.raises((SystemExit, plugin.PluginError)):

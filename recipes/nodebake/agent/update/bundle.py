@@ -5,9 +5,15 @@ from __future__ import annotations
 import hashlib
 import io
 import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import BinaryIO
 
-from nodebake.protocol import archive, paths
+from nodebake.protocol import archive, paths, pieces
+from nodebake.protocol.errors import InstallError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.manifest import COPY_AGAIN
 from nodebake.protocol.update_round import UpdateRound, parse
 
 from ..host.crypto import decrypt, verify_manifest
@@ -53,3 +59,22 @@ class Bundle:
             return {
                 f"/{item.name}": file.read() for item in packed if item.isfile() and (file := packed.extractfile(item))
             }
+
+
+@contextmanager
+def open_bundle(system: System, path: Path) -> Iterator[Bundle]:
+    """Yield the bundle in a file, on a device or in pieces. If the block meets damage, the error names the piece."""
+    try:
+        with pieces.open_joined(path) as file:
+            yield Bundle(system, file)
+    except InstallError as error:
+        if not pieces.is_piece(path) or error.exit_code not in (ExitCode.CORRUPT_ARTIFACT, ExitCode.BAD_SIGNATURE):
+            raise
+        if faults := pieces.faults(path, pieces.listed(path, path.with_name("SHA256SUMS"))):
+            problem = f"cannot accept {path.stem}: {faults}"
+            raise InstallError(error.exit_code, problem, pieces.COPY_AGAIN.capitalize()) from error
+        if error.remedy != COPY_AGAIN:
+            raise
+        remedy = f"Found the pieces up to {pieces.present(path)[-1].name}. "
+        remedy += "To name the damaged or missing piece, put the SHA256SUMS of their build next to them, and try again"
+        raise InstallError(error.exit_code, error.problem, remedy) from error

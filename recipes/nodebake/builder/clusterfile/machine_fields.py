@@ -127,12 +127,27 @@ def device(text: str) -> str:
     return text
 
 
-def disk_size(text: str) -> int:
+def _bytes(text: str) -> int:
     """Parse a quantity such as 100Gi, and return bytes."""
     unit = quantity(text).lstrip("0123456789.")
     base = 1024 if unit.endswith("i") else 1000
     exponent = "KMGTPE".index(unit[0].upper()) + 1 if unit else 0
-    size = int(float(text.removesuffix(unit)) * base**exponent)
+    return int(float(text.removesuffix(unit)) * base**exponent)
+
+
+def file_size(text: str) -> int:
+    """Parse the size limit of a file, such as 4000M or 4000MB, and return bytes."""
+    size = _bytes(text.removesuffix("B"))
+    if size < 10**6:
+        raise Malformed("this limit is below one megabyte", "Use a value like 4000M.")
+    if size == 4 << 30:
+        raise Malformed("a file of 4Gi is one byte too large for FAT32", "Write 4095Mi.")
+    return size
+
+
+def disk_size(text: str) -> int:
+    """Parse the size of a system disk, and return bytes."""
+    size = _bytes(text)
     if size < SMALLEST_DISK:
         raise Malformed("the operating system needs a larger disk", f"Write at least {SMALLEST_DISK >> 30}Gi.")
     return size

@@ -74,6 +74,7 @@ LinkName = Annotated[str, *_text(fields.link_name, maxLength=15, examples=["eno1
 Serial = Annotated[str, *_text(fields.serial, maxLength=128)]
 DiskModel = Annotated[str, *_text(fields.disk_model, maxLength=128)]
 DiskSerial = Annotated[str, *_text(fields.disk_serial, maxLength=128)]
+FileSize = Annotated[int, *_text(machine_fields.file_size, examples=["4000M"])]
 DiskSize = Annotated[int, *_text(machine_fields.disk_size, examples=["100Gi", "400G"])]
 DebianPackage = Annotated[str, *_text(machine_fields.debian_package)]
 Duration = Annotated[timedelta, *_text(fields.duration, pattern="^[1-9][0-9]*[dw]$")]
@@ -437,6 +438,7 @@ class ClusterMedia(Section):
     payload_server: PayloadServer | None = Field(
         None, description="URL of the directory from which machines with thin media download the payload"
     )
+    max_file_size: FileSize | None = Field(None, description="Size of the pieces of update bundles and exports")
     iso_passphrase: bool = Field(
         False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
     )

@@ -6,12 +6,13 @@ import hashlib
 import re
 import tarfile
 from collections.abc import Iterator
-from datetime import UTC
+from datetime import UTC, datetime
 from pathlib import Path
 
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.checks import advisories, named_images
+from nodebake.builder.formats import split
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site import secret_files
 from nodebake.builder.site.context import Build
@@ -27,40 +28,73 @@ from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.builder.util.progress import amount
+from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol import pieces
 from nodebake.protocol.manifest import Part
 
 _CHECKERS = ("kubernetes", "etcd")  # the build host runs these components to check settings and objects
+_CARRIERS = "carriers"  # section of an export's record: SHA-256 (hex) of a file -> the export that carried the file
 _ACCEPT_OLDER = "olderExport"  # for `doit accept=`
 
 
-def write_export(build: Build) -> None:
-    """Download what builds of the cluster file need, and write it into one file. Print the file's SHA-256."""
+def write_export(build: Build, base: str | None = None) -> None:
+    """Download what builds of the cluster file need, and write it into one file. Print the file's SHA-256.
+
+    Args:
+        base: SHA-256 (hex) of an earlier export. Leave out the files that a site has after importing that export.
+    """
     host = build.host
     if host.imported:
         remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
         raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
+    carriers = _carriers(build, base.lower()) if base else {}
     build.examine_host()
-    path = host.build / f"{build.cluster.name}-export.tar"
+    suffix = f"-after-{base.lower()[:12]}" if base else ""  # the base must not be overwritten
+    path = host.build / f"{build.cluster.name}-export{suffix}.tar"
+    nodebake = hashlib.sha256(wheels.own_wheel()).hexdigest()
     with host.cache.temporary_folder() as folder:
-        files = {export_file.DOWNLOADS + file.name: file for file in _downloads(build)}
-        wheels.collect(folder, host)
+        downloads = {file.name: file for file in _downloads(build)}
+        needed = sorted([nodebake, *downloads])
+        files = {export_file.DOWNLOADS + name: file for name, file in downloads.items() if name not in carriers}
+        if nodebake not in carriers:  # all wheels or none, because pip installs from one export
+            wheels.collect(folder, host)
         files |= {f"wheels/{file.name}": file for file in folder.iterdir()}
         blobs = [Blob(Part(name, sha256_of(file), file.stat().st_size), file) for name, file in sorted(files.items())]
         lock = host.choices.read()
         manifest = export_file.Manifest(
             created=build.now,
-            nodebake=hashlib.sha256(wheels.own_wheel()).hexdigest(),
+            nodebake=nodebake,
             lock=lock,
             verified={(name, key) for name in lock for key in lock[name] if LockEntry(host, name, key).verified()},
             parts=[blob.part for blob in blobs],
+            omitted={name: carriers[name] for name in needed if name in carriers},
         )
-        digest = export_file.write(path, manifest, blobs, host)
+        digest = export_file.write(path, manifest, blobs, host, build.cluster.max_file_size)
+    title = f"{_date(build.now)}: {path.name}, SHA-256 {digest}"
+    StateFile(build.paths.export_records / digest).replace({_CARRIERS: dict.fromkeys(needed, title) | manifest.omitted})
     # The connected host runs no build, and inside the air gap another version would cost another trip.
     for warning in (*advisories.warnings(build.cluster), *secret_files.warnings(build)):
         host.progress.warn(warning)
-    print(f"Wrote {path} ({amount(path.stat().st_size, 'bytes')}). {security_status(host.choices)}")
+    print(f"Wrote {path} ({split.describe(path)}). {security_status(host.choices)}")
+    if build.cluster.max_file_size:
+        print(f"Copy all pieces and {path.name}{export_file.CHECKSUMS} into one directory, and import the first piece.")
     print(f"Transfer its SHA-256 separately from the file: {digest}")
+
+
+def _carriers(build: Build, base: str) -> dict[str, str]:
+    """Return the record of an earlier export, or raise BakeError."""
+    records = {path.name: path for path in build.paths.export_records.glob("*")}
+    if base not in records:
+        raise BakeError(
+            f"cannot use base={base}: this site has no record of an export with that SHA-256",
+            where=build.paths.export_records,
+            remedy=f'use the 64 digits in the section "{IMPORTED}" of the inside host\'s lock file, or omit base=',
+        )
+    return StateFile(records[base]).section(_CARRIERS)
+
+
+def _date(time: datetime) -> str:
+    return f"{time.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _downloads(build: Build) -> Iterator[Path]:
@@ -100,14 +134,16 @@ def import_export(build: Build, name: str, sha256: str) -> None:
     path = Path(name)
     digest = sha256.lower()
     try:
-        with path.open("rb") as file:
+        with pieces.open_joined(path) as file:
             manifest = export_file.verify(file, digest, host)
-            created = f"{manifest.created.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+            created = _date(manifest.created)
             _check(path, manifest, created, host)
             export_file.unpack(file, manifest, host)
     except OSError as error:
         problem = f"cannot import this file: {error.strerror or error}"
-        raise BakeError(problem, where=path, remedy="specify a regular file that you can read") from error
+        raise BakeError(
+            problem, where=error.filename or path, remedy="specify a regular file that you can read"
+        ) from error
     for section, entries in manifest.lock.items():
         for key, value in entries.items():
             if (section, key) in manifest.verified:
@@ -124,6 +160,16 @@ def _check(path: Path, manifest: export_file.Manifest, created: str, host: Build
             where=path,
             remedy=f"use the newest export. To go back, and lose security fixes, add accept={_ACCEPT_OLDER}",
         )
-    if manifest.nodebake != hashlib.sha256(wheels.own_wheel()).hexdigest():
+    nodebake = hashlib.sha256(wheels.own_wheel()).hexdigest()
+    if bases := sorted(
+        {base for name, base in manifest.omitted.items() if name != nodebake and not host.cache.find(name)}
+    ):
+        permission = f" with accept={_ACCEPT_OLDER}" if bases[0] < host.imported else ""  # a title begins with its date
+        raise BakeError(
+            "\n  ".join(["cannot import this export: it needs files from these earlier exports:", *bases]),
+            where=path,
+            remedy=f"import those in this order{permission}, and then this export. Or export again without base=",
+        )
+    if manifest.nodebake != nodebake:
         problem = "cannot import this export: another Nodebake version wrote it, and may need other downloads"
         raise BakeError(problem, where=path, remedy=export_file.INSTALL)

@@ -152,6 +152,8 @@ def finish(
     if "lab" in selected or kinds & {"node", "disk"}:
         last_build.remember(build, _built_machines(build.cluster, selected))
     current = handover.parts_in(receipts)
+    # An update may carry a revocation, so the ISOs that come with it must not stop it.
+    handover.check_sizes(build, current, isos_must_fit="node" in kinds and "update" not in kinds)
     listed = handover.write(build, current) if current else {}
     if is_idle:
         print(report.up_to_date(build))

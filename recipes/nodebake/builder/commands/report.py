@@ -14,6 +14,7 @@ from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import pki, store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
+from nodebake.builder.formats import split
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import public_chain
@@ -26,6 +27,7 @@ from nodebake.builder.tasks.steps.boot_media import BootMedia
 from nodebake.builder.util.errors import printable
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.builder.util.progress import abbreviate, amount, warning_line
+from nodebake.protocol.pieces import is_piece
 from nodebake.protocol.rotation import CA
 from nodebake.protocol.tables import table
 
@@ -90,14 +92,21 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
     return "\n".join(lines)
 
 
-def update(build: Build, iso: Path, tar: Path) -> str:
-    """Describe the update bundle, and how to use it."""
+def update(build: Build, first: Path, *others: Path) -> str:
+    """Describe the update bundle, and how to use it. The files are the ISO and the tar archive, or the pieces."""
+    if is_piece(first):
+        bundle = first.with_suffix("")
+        form = f"({split.describe(bundle)}).\nCopy all pieces and SHA256SUMS into one directory. BUNDLE is {first.name}"
+        form += ".\nIf the cluster runs Nodebake 0.2, join the pieces with cat, and pass that file"
+    else:
+        bundle = first
+        form = f"({_size(first)}), and the same as {others[0].name}"
     return (
-        f"\nWrote the update bundle {_short(iso)} ({_size(iso)}), and the same as {tar.name}.\n"
+        f"\nWrote the update bundle {_short(bundle)} {form}.\n"
         "Its secrets are encrypted.\n"
         f"{security_status(build.host.choices)}\n"
         "Next: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
-        f"{_new_isos(build)}\n{_media_to_keep(build, iso)}"
+        f"{_new_isos(build)}\n{_media_to_keep(build, bundle)}"
     )
 
 
@@ -419,7 +428,9 @@ def _next_steps(build: Build) -> list[str]:
     install = f"give each machine its ISO from {_short(build.paths.seeds)} ({guide})."
     if number == 1:
         return [f"Next: {install}"]
-    bundles = (build.paths.update(number, is_complete=is_complete)[0] for is_complete in (False, True))
+    bundles = split.existing(
+        *build.paths.update(number, is_complete=False), *build.paths.update(number, is_complete=True)
+    )
     bundle = next((path for path in bundles if path in handover.current_files(build)), None)
     step = f"carry {_short(bundle)} there, and run sudo nodebake update BUNDLE" if bundle else "doit update"
     return [f"Next, for a running cluster: {step}", f"For an installation, {install}"]

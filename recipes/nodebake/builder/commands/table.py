@@ -159,15 +159,18 @@ _ROWS: Sequence[Command] = (
     ),
     Command(
         "export",
-        with_lock(export.write_export),
+        with_lock(lambda build: export.write_export(build, command_line.options.get("base"))),
         "write the lock file, all downloads and Nodebake into one file, for a build host in the air gap",
-        options=_arguments("cluster", "source", "mirror", "os"),
+        options=[
+            Option("base", "SHA256", "leave out what a site has after it has imported the export with this digest"),
+            *_arguments("cluster", "source", "mirror", "os"),
+        ],
     ),
     Command(
         "import",
         with_lock(export.import_export),
         "verify the file from doit export, and build only from its contents from now on",
-        "SHA256 is the digest that `doit export` printed.",
+        "FILE may be the first piece. SHA256 is the digest that `doit export` printed.",
         operands={"FILE": None, "SHA256": None},
         options=_arguments("cluster", "accept"),
     ),

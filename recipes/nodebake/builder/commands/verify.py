@@ -9,7 +9,9 @@ from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
+from nodebake.protocol import pieces
 from nodebake.protocol.generation import Generation
+from nodebake.protocol.manifest import Part
 
 
 class Verifier:
@@ -21,13 +23,14 @@ class Verifier:
         self._lists: set[Path] = set()
         self._known: dict[str, tuple[int, str]] = {}  # SHA-256 (hex) -> its last generation or 0, and its name
         self._forked: set[str] = set()  # SHA-256 (hex) of the files of generations that the history lacks
+        self._listed_with: dict[str, list[Part]] = {}  # SHA-256 (hex) of a piece -> the files in all its lists
         self._history = build.ownership.history()
         self._newest = self._history.newest.number
         for path in (build.paths.checksums[0], *build.paths.kept_checksums.glob("*")):
             self._read_list(path)
 
     def verify(self, path: Path) -> str:
-        """Return a description of an intact file, or raise BakeError."""
+        """Return a description of an intact file, or raise BakeError. The first piece stands for all pieces."""
         if not os.path.isfile(path):  # noqa: PTH113 - never raises. A device may have no end
             raise BakeError("cannot verify this path: it is not a regular file", where=path, remedy="check the path")
         try:
@@ -50,6 +53,11 @@ class Verifier:
                 remedy="do not hand it over. If it was built elsewhere, put the SHA256SUMS of that build next to it",
             )
         number, name = self._known[digest]
+        if path.suffix == ".000" and pieces.is_piece(Path(name)):
+            name = Path(name).stem
+            parts = [part for part in self._listed_with[digest] if Path(part.name).stem == name]
+            if faults := pieces.faults(path, {Path(part.name).suffix: part.digest for part in parts}):
+                raise BakeError(f"cannot verify {name}: {faults}", where=path.parent, remedy=pieces.COPY_AGAIN)
         age = "" if number == self._newest else f", but the history is at generation {self._newest}"
         return f"{name} of the cluster {self._build.cluster.name}, intact; generation {number or 'unknown'}{age}"
 
@@ -64,3 +72,5 @@ class Verifier:
                 return
             for name, digest, _ in manifest.parts:
                 self._known[digest] = max((int(number), name), self._known.get(digest, (0, "")))
+                if pieces.is_piece(Path(name)):
+                    self._listed_with.setdefault(digest, []).extend(manifest.parts)

@@ -418,6 +418,7 @@ class Cluster:
     ca_subject: CaSubject = field(default_factory=CaSubject)
     disk_encryption: bool = False
     iso_passphrase: bool = False
+    max_file_size: int | None = None  # bytes in each piece of a bundle or an export; None: whole files
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
     local_packages: tuple[LocalPackage, ...] = ()  # the .deb files among extraPackages
@@ -437,8 +438,9 @@ class Cluster:
         return tuple(registry.host for registry in self.registries if registry.pull_all)
 
     def without_download_settings(self) -> Cluster:
-        """Return the cluster with constant values for `downloads`, which must change no artifact and no generation."""
-        return replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
+        """Return the cluster with constant values for `downloads` and maxFileSize, which must change no generation."""
+        cluster = replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
+        return replace(cluster, max_file_size=None)
 
     def needs_passphrase(self, node: Node) -> bool:
         """Return whether the node files in a machine's ISO are encrypted."""

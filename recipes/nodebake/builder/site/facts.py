@@ -160,6 +160,7 @@ def _settings(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
             settings[name] = str(value)
         elif field.name not in _NOT_SETTINGS:
             settings[name] = conceal(value)
+    del settings["max file size"]  # always None here, which a plan would show as a new setting
     return settings
 
 

@@ -15,12 +15,15 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials import pki, store
 from nodebake.builder.site import inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of_each
+from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
 
@@ -60,6 +63,24 @@ def parts_in(receipts: Iterable[Mapping[str, str]]) -> dict[str, Part]:
     """Return the files of receipts that are not forged, by their paths below the cluster's build folder."""
     parts = (Part(*fields) for stored in receipts for fields in json.loads(stored.get("checksums", "[]")))
     return {part.name: part for part in parts}
+
+
+def check_sizes(build: Build, files: Mapping[str, Part], *, isos_must_fit: bool) -> None:
+    """Report the files above media.maxFileSize. With `isos_must_fit`, raise BakeError for installation ISOs."""
+    limit = build.cluster.max_file_size
+    oversized = sorted(name for name, part in files.items() if limit and part.size > limit)
+    isos = [name for name in oversized if name.startswith(("seeds/", "boot-"))]
+    if isos and isos_must_fit:
+        remedy = f"raise the limit to {max(files[name].size for name in isos) // 10**6 + 1}M"
+        if any(node.media == "full" and f"seeds/{node.name}.iso" in isos for node in build.cluster.nodes):
+            remedy = f"set media.type: thin (recipes/docs/reference/thin-media.md), or {remedy}"
+        raise BakeError(
+            f"cannot fit {abbreviate(isos)} into media.maxFileSize: a machine cannot start from an ISO in pieces",
+            where=locations.parse(build.cluster.file).place("media", "maxFileSize"),
+            remedy=remedy,
+        )
+    if oversized:
+        build.host.progress.note(f"Larger than media.maxFileSize, so carry with split and cat: {abbreviate(oversized)}")
 
 
 def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:

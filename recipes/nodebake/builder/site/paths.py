@@ -9,6 +9,7 @@ from pathlib import Path
 from nodebake.builder.credentials.profiles import AUTHORITIES
 from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.site.ownership import RECORD
+from nodebake.protocol.pieces import ANY_SUFFIX
 
 
 @dataclass(frozen=True)
@@ -86,8 +87,8 @@ class Paths:
 
     @property
     def updates(self) -> list[Path]:
-        """The existing update bundles of all generations."""
-        return sorted([*self.folder.glob("update*.iso"), *self.folder.glob("update*.tar")])
+        """The existing update bundles of all generations, and their pieces."""
+        return sorted(path for end in ("iso", "tar", f"tar{ANY_SUFFIX}") for path in self.folder.glob(f"update*.{end}"))
 
     @property
     def kubectl_plugin(self) -> Path:
@@ -111,6 +112,11 @@ class Paths:
     def kept_checksums(self) -> Path:
         """A folder with every SHA256SUMS so far, for `doit verify`. `doit clean` keeps it."""
         return self.folder / "checksums"
+
+    @property
+    def export_records(self) -> Path:
+        """A folder that lists the content of each export so far, for `doit export base=`. `doit clean` keeps it."""
+        return self.build / f"{self.cluster.name}.exports"
 
     @property
     def report(self) -> Path:

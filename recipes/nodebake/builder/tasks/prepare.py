@@ -39,7 +39,7 @@ def _remove_temporary_files(build: Build) -> None:
     site_files = (build.host.choices.path, build.ownership.id_path, build.ownership.history_path)
     files = (*admin_files(build), *paths.checksums, paths.report, paths.schema, *site_files)
     others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
-    for path in {*in_folders, *others, *build.paths.folder.glob(".update-*")}:
+    for path in {*in_folders, *others, *build.paths.folder.glob(".*update-*")}:
         path.unlink()
 
 

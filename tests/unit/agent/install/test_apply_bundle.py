@@ -40,7 +40,7 @@ def test_a_member_without_data_gets_its_files_and_is_left_for_the_recovery(
 
     monkeypatch.setattr(transient_unit, "run_in_unit", run_in_unit)
     monkeypatch.setattr(apply_bundle, "subprocess", Mock(run=lambda command: Mock(returncode=cli.main(command[1:]))))
-    monkeypatch.setattr(apply_bundle, "Bundle", lambda system, file: bundle)
+    monkeypatch.setattr("nodebake.agent.update.bundle.Bundle", lambda system, file: bundle)
     monkeypatch.setattr(apply, "require_root", Mock())
     for module in (apply, apply_bundle):
         monkeypatch.setattr(module, "System", lambda: machine.system)

@@ -82,6 +82,7 @@ VALUES: dict[str, Any] = {
     "localStorage": "/srv/other",
     "mac": "52:54:00:00:00:03",
     "macs": ["52:54:00:00:00:04"],
+    "maxFileSize": "4000M",
     "maxPods": 90,
     "type": "thin",
     "maxSize": "1T",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import subprocess
+import tarfile
 import zipfile
 from collections.abc import Callable
 from dataclasses import replace
@@ -105,6 +106,85 @@ def test_a_file_that_changes_after_its_verification_is_refused(outside: Build, i
         Path(path).write_bytes(Path(path).read_bytes().replace(b"foreign", b"hostile"))
         with pytest.raises(BakeError, match="differs from the export's manifest"):
             export_file.unpack(file, manifest, inside.host)
+
+
+def in_pieces(build: Build, size: int) -> tuple[list[Path], str]:
+    export.write_export(replace(build, cluster=replace(build.cluster, max_file_size=size)))
+    pieces = sorted(build.host.build.glob("ha-export.tar.[0-9]*"))
+    return pieces, sha256(b"".join(map(Path.read_bytes, pieces)))
+
+
+def test_the_pieces_of_an_export_replace_earlier_files_and_are_imported(outside: Build, inside: Build) -> None:
+    path, whole_digest = exported(outside)
+    in_pieces(outside, 1000)
+    pieces, digest = in_pieces(outside, 1539)
+    assert digest == whole_digest and not Path(path).exists()
+    assert {piece.stat().st_mode & 0o777 for piece in pieces} == {0o600}
+    export.import_export(inside, str(pieces[0]), digest)
+    assert inside.host.cache.find(plant(outside.host))
+
+
+def test_a_wrong_piece_is_named_and_its_list_is_not_trusted(outside: Build, inside: Build) -> None:
+    (first, second, third), digest = in_pieces(outside, 2000)
+    words = (str(first), digest)
+    first.with_suffix(".003").write_text("stale")
+    assert_refused(inside, words, "tar.003 is from another export")
+    second.write_bytes(bytes(2000))
+    third.unlink()
+    assert_refused(inside, words, f"because {second.name} is damaged, {third.name} is missing")
+    subprocess.run(["sh", "-c", "sha256sum *.00[01] >ha-export.tar.pieces"], cwd=first.parent, check=True)
+    assert_refused(inside, words, "SHA-256 does not match")
+    first.with_suffix(".pieces").unlink()
+    assert_refused(inside, words, "put ha-export.tar.pieces next to")
+
+
+def exported_after(build: Build, base: str, *added: bytes) -> tuple[str, str]:
+    """Export with further downloads, one day later for each."""
+    files = list(export._downloads(build))
+    for content in added:
+        files.append(build.host.cache.path(sha256(content)))
+        files[-1].write_bytes(content)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(export, "_downloads", lambda _: files)
+        export.write_export(replace(build, now=NOW + timedelta(days=len(added))), base)
+    path = build.host.build / f"ha-export-after-{base[:12]}.tar"
+    return str(path), hash_file(path)
+
+
+def test_an_export_leaves_out_its_bases_and_an_import_names_those_that_it_lacks(outside: Build, inside: Build) -> None:
+    first = exported(outside)
+    second = exported_after(outside, first[1], b"tree")
+    third = exported_after(outside, second[1], b"tree", b"htop")
+    with tarfile.open(third[0]) as tar:
+        assert tar.getnames() == ["manifest", f"downloads/{sha256(b'htop')}"]
+    assert_refused(inside, third, f"ha-export.tar, SHA-256 {first[1]}\n.*{second[1]}\n.*order, and")
+    for words in (first, second, third):
+        export.import_export(inside, *words)
+
+    inside.host.cache.path(sha256(b"tree")).unlink()
+    with pytest.raises(BakeError, match=f"exports:\n.*{second[1]}\n.*accept=olderExport"):
+        export.import_export(inside, *third)
+    inside.host.accepted = frozenset({"olderExport"})
+    for words in (second, third):
+        export.import_export(inside, *words)
+
+
+def test_a_new_nodebake_is_carried_once(outside: Build, inside: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = exported(outside)
+    export.import_export(inside, *first)
+    with monkeypatch.context() as patch:
+        patch.setattr(wheels, "own_wheel", lambda: b"a newer Nodebake")
+        second = exported_after(outside, first[1])
+        third = exported_after(outside, second[1])
+    assert subprocess.check_output(["tar", "-xOf", second[0], "wheels"]) == b"wheel"
+    with pytest.raises(BakeError, match=second[1]):
+        export.import_export(inside, *third)
+
+
+@pytest.mark.parametrize("base", ["0" * 64, "../../ha.lock"])
+def test_an_unknown_base_is_refused(outside: Build, base: str) -> None:
+    with pytest.raises(BakeError, match="no record of an export"):
+        export.write_export(outside, base)
 
 
 def test_a_manifest_cannot_name_a_path(outside: Build, inside: Build, tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from ...host.system import System
 from ...install import cluster_head
 from ...kube import api_servers
 from .. import progress
-from ..bundle import Bundle
+from ..bundle import open_bundle
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from ..machine import catch_up, kept_objects, target_record
@@ -78,10 +78,9 @@ class _Proposal:
 
 
 def start(system: System, bundle_path: Path, content: Client, options: Options) -> bool:
-    """Make the generation of an update bundle the target. `bundle_path` is a file or a device."""
+    """Make the generation of an update bundle the target. `bundle_path` is a file, its first piece, or a device."""
     node = identity.identity(system).node
-    with control.connect(system) as config_map, bundle_path.open("rb") as file:
-        bundle = Bundle(system, file)
+    with control.connect(system) as config_map, open_bundle(system, bundle_path) as bundle:
         manifest = bundle.manifest
         current = _current_target(system, config_map)
         fast_forward = FastForward(system, bundle, current)

@@ -23,7 +23,7 @@ from ...host.identity import identity
 from ...host.system import System, run
 from ...install import blobs, generation_store, layers, media, share_payloads
 from ...install.artifact import Artifact, Reason
-from ..bundle import Bundle
+from ..bundle import Bundle, open_bundle
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def opened(system: System, files: Sequence[Path]) -> Iterator[list[Bundle]]:
             "Run on a control plane: sudo nodebake update BUNDLE",
         )
     with ExitStack() as stack:
-        bundles = [Bundle(system, stack.enter_context(file.open("rb"))) for file in files]
+        bundles = [stack.enter_context(open_bundle(system, file)) for file in files]
         bundles.sort(key=lambda bundle: bundle.manifest.generation.number, reverse=True)
         if machine.node not in bundles[0].manifest.machines:
             raise UsageError(

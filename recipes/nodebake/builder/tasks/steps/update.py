@@ -11,6 +11,7 @@ from nodebake.builder.artifacts.node import Packed
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation
+from nodebake.builder.formats import split
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.site import history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
@@ -23,7 +24,7 @@ from nodebake.builder.util.hashing import sha256_of
 
 
 class UpdateBundle(ClusterStep):
-    """Writes the bundle as a tar archive and as an ISO. The bundles of other generations stay.
+    """Writes the bundle as a tar archive and as an ISO, or in pieces. The bundles of other generations stay.
 
     Args:
         is_complete: Also include the blobs and key rotations that the cluster should have.
@@ -40,6 +41,9 @@ class UpdateBundle(ClusterStep):
         return self.build.paths.updates  # for `doit clean`: the next bundle's name is not known before the build
 
     def deliverables(self, key: None) -> Sequence[Path]:
+        return split.existing(*self._whole_files())
+
+    def _whole_files(self) -> tuple[Path, Path]:
         return self.build.paths.update(history.generation(self.build).number, is_complete=self._is_complete)
 
     def run(self, key: None) -> None:
@@ -59,10 +63,14 @@ class UpdateBundle(ClusterStep):
             for secrets in rounds
             if secrets.authorities_end > build.now
         ]
-        iso, tar = self.deliverables(key)
+        iso, tar = self._whole_files()
         with keeping_other_bundles(build, [iso, tar], scope.base):
-            bundle.write(tar, omitted=scope.omitted, earlier=earlier)
-            update.write_iso(tar, iso, mtime=build.mtime)
+            with split.writing(tar, build.cluster.max_file_size) as whole:
+                bundle.write(whole, omitted=scope.omitted, earlier=earlier)
+            if build.cluster.max_file_size:
+                iso.unlink(missing_ok=True)
+            else:
+                update.write_iso(tar, iso, mtime=build.mtime)
         last_build.record(build, build.cluster.nodes, lambda machine: packed[machine.name])
         build.host.progress.note(
             f"This bundle works from generation {scope.base} on, even if earlier bundles were skipped."
@@ -84,14 +92,16 @@ def keeping_other_bundles(build: Build, files: Sequence[Path], base: int) -> Ite
     def identity(file: Path) -> str:
         return digest({"file": stamp(file), "generation": history.generation(build), "base": base})
 
-    for file in files:
-        if file.exists() and build.record_digests.get("bundles", file.name) != identity(file):
-            kept = build.paths.folder / "replaced" / f"{file.stem}-{sha256_of(file)[:12]}{file.suffix}"
+    earlier = split.existing(*files)
+    if any(build.record_digests.get("bundles", file.name) != identity(file) for file in earlier):
+        tag = sha256_of(earlier[0])[:12]  # the same for all pieces, which are found by their common name
+        for file in earlier:
+            kept = build.paths.folder / "replaced" / file.name.replace(".", f"-{tag}.", 1)
             kept.parent.mkdir(mode=0o700, exist_ok=True)
             file.rename(kept)
             build.host.progress.note(f"Moved the existing {file.name} to {kept}: it may be a different bundle.")
     yield
-    build.record_digests.update({"bundles": {file.name: identity(file) for file in files}})
+    build.record_digests.update({"bundles": {file.name: identity(file) for file in split.existing(*files)}})
 
 
 def _round(build: Build, systems: Mapping[Arch, OsImage], base: int, title: str) -> tuple[Update, dict[str, Packed]]:
