@@ -97,6 +97,7 @@ VALUES: dict[str, Any] = {
     "gateway": "192.168.10.1",
     "host": "192.168.10.6",
     "images.image": "registry.example.internal/a:2",
+    "images.public": True,
     "images.pools": ["pool"],
     "ingress": True,
     "interface": "eno2",
@@ -206,6 +207,7 @@ EXEMPT = {
         f"kubernetes.apiServer.publicCertificate.{key}": "changes with the other files: see test_public_certificate.py"
         for key in ("certFile", "keyFile", "ca")
     },
+    "images.signedBy": "needs cosign: see tests/integration/test_oci_artifacts.py",
     "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
     "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
     "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",

@@ -37,7 +37,7 @@ from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.apt import Deb
 from nodebake.builder.sources.download import NETWORK_CHUNK, WrongBytes, fetch
 from nodebake.builder.sources.http_client import NotServed, Unreachable
-from nodebake.builder.sources.oci.pull import pull_image
+from nodebake.builder.sources.oci.pull import pull_artifact, pull_image
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError, reported_for
@@ -289,20 +289,14 @@ def test_any_documents_from_a_registry(document: Any, config: Any, work_dir: Pat
         (repository / kind / digest).write_bytes(data)
         return digest
 
-    described = {"digest": put("blobs", config), "size": 1000, "mediaType": "c"}
+    described = {"digest": put("blobs", config), "size": 1000, "mediaType": "application/vnd.oci.image.config.v1+json"}
     manifest = put("manifests", {"config": described, "layers": document})
     platform = {"os": "linux", "architecture": "amd64"}
     for top in (document, {"manifests": document}, {"manifests": [{"digest": manifest, "platform": platform}]}):
         digest = put("manifests", top)
-        accepts(
-            functools.partial(
-                pull_image,
-                "registry.invalid/a",
-                digest,
-                "amd64",
-                new_build_host(work_dir, mirror=str(work_dir / "mirror")),
-            )
-        )
+        host = new_build_host(work_dir, mirror=str(work_dir / "mirror"))
+        accepts(functools.partial(pull_image, "registry.invalid/a", digest, "amd64", host))
+        accepts(functools.partial(pull_artifact, "registry.invalid/a", digest, host))
     assert {path.name for path in work_dir.parent.iterdir()} == {"work"}
 
 

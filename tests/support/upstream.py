@@ -34,6 +34,8 @@ _MODULES = {
         "github.com/stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
     ),
+    "flux": ("github.com/fluxcd/source-controller@v1.9.0", "5msg2yyjVYDULZos+2ve8MZzcSqTpusiXmrOeBhc9yY="),
+    "flux-api": ("github.com/fluxcd/source-controller/api@v1.9.0", "kO5elmtCk227YKAfpTY+8Q6rgozOYmeyRRskGZBEbbo="),
     "prometheus-operator": (
         "github.com/prometheus-operator/prometheus-operator@v0.93.0",
         "AohlYJT+En8TmNpAcEUJ3GsaJTAqfEBwHmGTVpRm/Io=",
@@ -81,6 +83,16 @@ def _sources(name: str) -> Path:
 def program(name: str, command: str) -> Path:
     """Return the program cmd/COMMAND of a project. The first call builds it."""
     return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", _sources(name), f"./cmd/{command}", *_BUILD)
+
+
+def source_controller() -> tuple[Path, Path]:
+    """Return Flux's source-controller, and the folder with its resource definitions. The first call builds it."""
+    sources = _sources("flux")
+    with tempfile.TemporaryDirectory() as temporary:
+        module = shutil.copytree(sources, Path(temporary) / "module")
+        module.chmod(0o755)
+        shutil.copytree(_sources("flux-api"), module / "api")  # go.mod expects it here, but it is a module of its own
+        return _build(sources.name, module, ".", *_BUILD), sources / "config/crd/bases"
 
 
 def prometheus_operator() -> tuple[Path, Path]:

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 API_PORT = 6443
 CONTENT_PORT = 6444
+REGISTRY_SERVICE = "nodebake-registry"  # in kube-system: the Service for that port, and the ConfigMap with its CA
 METRICS_PORT = 6445
 PROXY_METRICS_PORT = 10249
 KUBELET_PORT = 10250

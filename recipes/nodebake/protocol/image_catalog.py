@@ -37,12 +37,14 @@ class Catalog(NamedTuple):
         names: Name of an image to serve -> digest of its manifest or index.
         pinned: Name of an image to keep in containerd -> digests of its manifest or index, and then of its other blobs.
         blobs: Digest -> blob.
+        public: One of `names` that anybody may read -> digests of all its blobs.
     """
 
     architectures: Sequence[str] = ()
     names: Mapping[str, str] = {}
     pinned: Mapping[str, Sequence[str]] = {}
     blobs: Mapping[str, BakedBlob] = {}
+    public: Mapping[str, Sequence[str]] = {}
 
     def encode(self) -> bytes:
         """Return the content of FILE."""
@@ -58,7 +60,8 @@ def parse(content: bytes) -> Catalog:
     """Parse the content of FILE."""
     document = json.loads(content)
     blobs = {digest: BakedBlob(*fields) for digest, fields in document["blobs"].items()}
-    return Catalog(document["architectures"], document["names"], document["pinned"], blobs)
+    public = document.get("public", {})  # catalogs of 0.2 have none
+    return Catalog(document["architectures"], document["names"], document["pinned"], blobs, public)
 
 
 def read(path: Path) -> Catalog:

@@ -23,6 +23,7 @@ from .client import Client, client_context
 from .new_workers import NewWorkers
 from .node_users import NodeUsers
 from .payloads import PayloadDownloads
+from .public_images import PublicImages
 from .registry import Registry
 from .relay import Relay
 from .replication import Replication
@@ -55,6 +56,7 @@ def main(
     folder = Path(paths.CONTENT_STORE)
     store = Store(folder, _size_limit(folder))
     replication = Replication(store, _other_control_planes(certificate, key))
+    baked = BakedImages(nodes)
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
         Route("GET /update/generation", AccessLevel.ANYBODY, send_generation),
@@ -66,7 +68,8 @@ def main(
         *NewWorkers(store, workers_key, client_context(authority=paths.KUBERNETES_CA)).routes,
         *PayloadDownloads(store, Path(paths.BLOBS)).routes,
         *StoreApi(store, replication).routes,
-        *Registry(store, replication, BakedImages(nodes)).routes,
+        *Registry(store, replication, baked).routes,
+        *PublicImages(baked).routes,
     ]
     context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA])
     api_context = client_context(api_certificate, api_key, authority=paths.KUBERNETES_CA)

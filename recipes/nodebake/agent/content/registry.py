@@ -72,13 +72,7 @@ class Registry:
         tags = sorted(name.removeprefix(prefix) for name in names if name.startswith(prefix))
         if not tags:
             raise _not_found(prefix.removesuffix(":"))
-        tags = [tag for tag in tags if tag > request.query.get("last", "")]
-        page = tags[: int(request.query["n"])] if request.query.get("n", "").isdecimal() else tags
-        headers = {"Content-Type": "application/json"}
-        if page and page != tags:
-            query = urlencode({**request.query, "last": page[-1]})
-            headers["Link"] = f'</v2/{repository}/tags/list?{query}>; rel="next"'
-        request.answer(HTTPStatus.OK, json.dumps({"name": repository, "tags": page}).encode(), headers)
+        answer_tags(request, repository, tags)
 
     def _get_manifest(self, request: Request, repository: str, reference: str) -> None:
         digest = reference.partition(":")[2]
@@ -106,7 +100,7 @@ class Registry:
         return not may_be_push and self._baked.offers(digest, request.peer)
 
     def _send_blob(self, request: Request, digest: str, media_type: str, *, is_baked: bool) -> None:
-        headers = {"Content-Type": media_type, **_digest_header(digest)}
+        headers = {"Content-Type": media_type, **digest_header(digest)}
         if is_baked:
             self._baked.send(request, digest, headers)
             return
@@ -228,6 +222,17 @@ class Registry:
             yield from self._blobs(manifest)
 
 
+def answer_tags(request: Request, repository: str, tags: list[str]) -> None:
+    """Answer with the requested page of a sorted list of tags."""
+    tags = [tag for tag in tags if tag > request.query.get("last", "")]
+    page = tags[: int(request.query["n"])] if request.query.get("n", "").isdecimal() else tags
+    headers = {"Content-Type": "application/json"}
+    if page and page != tags:
+        query = urlencode({**request.query, "last": page[-1]})
+        headers["Link"] = f'</v2/{repository}/tags/list?{query}>; rel="next"'
+    request.answer(HTTPStatus.OK, json.dumps({"name": repository, "tags": page}).encode(), headers)
+
+
 def _full_name(request: Request, repository: str, tag: str) -> str:
     origin = request.query.get("ns", "")
     if origin and not origin.endswith(f":{CONTENT_PORT}"):
@@ -249,8 +254,8 @@ def _not_found(name: str) -> RequestError:
 
 
 def _answer_created(request: Request, folder: str, digest: str) -> None:
-    request.answer(HTTPStatus.CREATED, b"", {"Location": f"{folder}/sha256:{digest}", **_digest_header(digest)})
+    request.answer(HTTPStatus.CREATED, b"", {"Location": f"{folder}/sha256:{digest}", **digest_header(digest)})
 
 
-def _digest_header(digest: str) -> dict[str, str]:
+def digest_header(digest: str) -> dict[str, str]:
     return {"Docker-Content-Digest": f"sha256:{digest}"}

@@ -200,7 +200,7 @@ class Request:
 
 
 def dispatch(request: Request, routes: Iterable[Route]) -> None:
-    """Answer a request through the first route that matches, or answer with an error."""
+    """Answer a request through the first route that matches and that the client may use, or answer with an error."""
     try:
         _route(request, routes)
     except RequestError as error:
@@ -223,16 +223,18 @@ def dispatch(request: Request, routes: Iterable[Route]) -> None:
 
 
 def _route(request: Request, routes: Iterable[Route]) -> None:
+    refusal = RequestError(HTTPStatus.NOT_FOUND, "nodebake-content does not support this HTTP method and URL")
     for route in routes:
         match = re.fullmatch(route.pattern, f"{request.method} {request.path}")
         if match is None:
             continue
         if request.peer.access < route.access:
             user = route.access.name.lower().replace("_", " ")
-            raise request.peer.refusal or RequestError(
+            refusal = request.peer.refusal or RequestError(
                 HTTPStatus.FORBIDDEN,
                 f"access denied: this request needs the client certificate of a current {user} of the cluster",
             )
+            continue
         route.handle(request, *match.groups())
         return
-    raise RequestError(HTTPStatus.NOT_FOUND, "nodebake-content does not support this HTTP method and URL")
+    raise refusal

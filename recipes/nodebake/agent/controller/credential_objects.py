@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 
 from nodebake.protocol.administrators import ADMIN_BINDING, ADMIN_USER
+from nodebake.protocol.daemons import REGISTRY_SERVICE
 from nodebake.protocol.facts import Facts, Topic, is_revoked
 from nodebake.protocol.types import Json
 
@@ -19,8 +20,10 @@ from .inventory import DesiredState
 _BINDING = "ClusterRoleBinding.rbac.authorization.k8s.io"
 _KUBELET_CA = "ConfigMap kube-system/kubelet-serving-ca"
 _METRICS_API = "APIService.apiregistration.k8s.io v1beta1.metrics.k8s.io"
+_REGISTRY_CA = f"ConfigMap kube-system/{REGISTRY_SERVICE}"
 _TITLES = re.compile(
     f"{_BINDING} {ADMIN_BINDING}|{_KUBELET_CA}|{_METRICS_API}|ConfigMap .*/(kubelet-ca|nodebake-metrics)"
+    f"|{_REGISTRY_CA}|EndpointSlice.discovery.k8s.io kube-system/{REGISTRY_SERVICE}"
 )
 
 
@@ -45,6 +48,8 @@ def renewed(wanted: DesiredState, local: DesiredState, front_proxy_ca: Path) -> 
     if _METRICS_API in outdated.keys() - current.keys():
         spec = objects[_METRICS_API]["spec"] | {"caBundle": base64.b64encode(front_proxy_ca.read_bytes()).decode()}
         objects[_METRICS_API] = objects[_METRICS_API] | {"spec": spec}
+    if _REGISTRY_CA in outdated.keys() - current.keys():
+        objects[_REGISTRY_CA] = objects[_REGISTRY_CA] | {"data": {"ca.crt": front_proxy_ca.read_text()}}
     return objects | {name: item for name, item in current.items() if name in outdated}
 
 

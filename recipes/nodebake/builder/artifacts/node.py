@@ -315,7 +315,8 @@ def _control_plane(
     kubelet_ca = secrets.trusted["kubelet-serving"]
     others = objects.other_objects(cluster, image)
     inputs = addons.Inputs(cluster, image, definitions, kubelet_ca, secrets.trusted["front-proxy"])
-    cluster_objects = [*objects.kubelet_serving_ca(kubelet_ca), *addons.objects(inputs, others), *others]
+    registry = objects.public_registry(cluster, secrets.trusted["front-proxy"])
+    cluster_objects = [*objects.kubelet_serving_ca(kubelet_ca), *registry, *addons.objects(inputs, others), *others]
     documents = {
         "00-rights.yaml": compact_json.json_list(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))

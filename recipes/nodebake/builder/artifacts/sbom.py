@@ -29,7 +29,7 @@ from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources import licenses
 from nodebake.builder.sources.components import Component, load_components
 from nodebake.builder.sources.debian.metadata import Package, SourcePackage
-from nodebake.builder.sources.oci.archive import images_in
+from nodebake.builder.sources.oci.archive import contents_of
 from nodebake.protocol.image_names import containerd_name, parse
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
@@ -191,14 +191,14 @@ class Document:
         """Add an image. If Nodebake built the image, also add what it contains."""
         origin = image.archive.origin
         reference = parse(image.reference)
-        archived = {entry.name: entry for entry in images_in(image.archive.path, image.archive.sha256)}
+        archived = {entry.name: entry for entry in contents_of(image)}
         architectures = archived[containerd_name(image.reference)].platforms
         url = purl(
             "oci",
             reference.repository.rpartition("/")[2].lower(),
             reference.digest or f"sha256:{archived[containerd_name(image.reference)].digest}",
             qualifiers={
-                "arch": self._arch if self._arch in architectures else min(architectures),
+                "arch": self._arch if self._arch in architectures else min(architectures, default=""),
                 "repository_url": f"{reference.registry}/{reference.repository}".lower(),
                 "tag": reference.tag,
             },

@@ -10,14 +10,13 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
-from nodebake.builder.sources.oci.archive import images_in, upstream_manifest
+from nodebake.builder.sources.oci.archive import contents_of, upstream_manifest
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import image_catalog
 from nodebake.protocol.image_archive import OCI, ArchivedImage
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
-from nodebake.protocol.image_names import containerd_names
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import IMAGES
 
@@ -42,11 +41,14 @@ def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]])
     }
     by_name: dict[str, dict[Arch, ArchivedImage]] = defaultdict(dict)
     sources: dict[str, list[Image]] = defaultdict(list)
+    public: dict[str, set[str]] = defaultdict(set)
     for arch, listed in sorted(served.items()):
         for image in listed:
             for archived in builder.add_image(image):
                 by_name[archived.name][arch] = archived
                 sources[archived.name].append(image)
+                if image.is_public:
+                    public[archived.name].update([archived.digest, *archived.blobs])
             if image.digest:
                 builder.add_document(upstream_manifest(image), image.pools)
     names = {}
@@ -58,7 +60,8 @@ def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]])
         manifest = _manifest_for_all(variants, len(served))
         for image in sources[name]:
             names[name] = builder.add_document(manifest, image.pools)
-    catalog = Catalog(sorted(served), names, pinned, builder.blobs)
+    readable = {name: sorted({names[name], *digests}) for name, digests in public.items()}
+    catalog = Catalog(sorted(served), names, pinned, builder.blobs, readable)
     parts = [builder.parts[digest] for digest in sorted(builder.parts)]
     return [File(f"{CURRENT}/{image_catalog.FILE}", data=catalog.encode())], parts
 
@@ -92,13 +95,12 @@ class _Builder:
                 problem = f"cannot pack the image {image.reference}: its content changed after it was checked"
                 raise BakeError(problem, where=file.path, remedy="remove the changed file, then run doit again")
         compressed = {file.name: Blob(_part(file.sha256, file.size), file.path) for file in image.compressed}
-        for archived in images_in(image.archive.path, image.archive.sha256):
-            if archived.name in containerd_names(image.reference):
-                self.add_document(archived.manifest, image.pools)
-                for digest, span in archived.blobs.items():
-                    plain = Blob(_part(digest, span.size), image.archive.path, span.offset)
-                    self._add_blob(digest, span.size, compressed.get(digest, plain), image.pools)
-                yield archived
+        for archived in contents_of(image):
+            self.add_document(archived.manifest, image.pools)
+            for digest, span in archived.blobs.items():
+                plain = Blob(_part(digest, span.size), image.archive.path, span.offset)
+                self._add_blob(digest, span.size, compressed.get(digest, plain), image.pools)
+            yield archived
 
     def add_document(self, content: bytes, pools: Sequence[str]) -> str:
         """Add a manifest or an index, and return its SHA-256 (hex)."""

@@ -369,8 +369,10 @@ class RegistryEntry(Section):
 
 
 class ImageEntry(Section):
-    image: Text = Field(description="An archive, or a reference")
+    image: Text = Field(description="An archive, or a reference to an image or another OCI artifact")
     pools: list[Name] = Field([], description="Only the nodes of these pools get the image, from the control planes")
+    public: bool = Field(False, description="Anybody who reaches a control plane may read it, such as Flux or Argo CD")
+    signed_by: Text | None = Field(None, description="PEM file with the public key whose cosign signature it must have")
 
 
 def _expand_image(value: object) -> object:

@@ -30,6 +30,7 @@ from nodebake.builder.clusterfile import (
     reachability,
     schema,
     settings_rules,
+    signing_keys,
     version_rules,
 )
 from nodebake.builder.clusterfile.locations import Document
@@ -155,6 +156,7 @@ class _Rules:
         backup_target = self._backup_target()
         images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
         image_pools = tuple(self._image_pools(images))
+        image_keys = tuple(self._image_keys(images))
         manifests = tuple(self._manifests())
         certificate, findings = public_certificate.read(spec.kubernetes, self._file, self.now)
         self._report(findings)
@@ -202,6 +204,8 @@ class _Rules:
             "users": tuple(self._users()),
             "images": images,
             "image_pools": image_pools,
+            "image_keys": image_keys,
+            "public_images": [image for image, entry in zip(images, spec.images, strict=True) if entry.public],
             "registries": registries,
             "download_hosts": download_hosts,
             "backup_target": backup_target,
@@ -772,8 +776,28 @@ class _Rules:
             for position, pool in enumerate(entry.pools):
                 if pool not in names:
                     self.error(f"no pool with the name {pool} runs pods", remedy, "images", at, "pools", position)
+            if entry.pools and entry.public:
+                self.error(
+                    "a public image cannot be limited to pools", "Remove public or pools.", "images", at, "public"
+                )
             if entry.pools:
                 yield image, tuple(sorted(set(entry.pools)))
+
+    def _image_keys(self, images: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+        """Yield each image that must be signed, with the public key."""
+        for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
+            loc = ("images", at, "signedBy")
+            if "signed_by" not in entry.model_fields_set:
+                continue
+            if image.startswith("/"):
+                self.error("cannot verify the signature of an archive", "List the image by its reference.", *loc)
+            elif not entry.signed_by:  # a template's empty variable must not turn the check off
+                self.error("signedBy is empty", "Specify the file with the public key.", *loc)
+            elif path := self._file(entry.signed_by, *loc):
+                try:
+                    yield image, signing_keys.read(path)
+                except fields.Malformed as error:
+                    self.error(f"cannot use {entry.signed_by}: {error.problem}", error.remedy, *loc)
 
     def _parse(self, parse: Callable[[str], str], text: str, *loc: str | int) -> str:
         try:

@@ -16,6 +16,7 @@ from nodebake.builder.addons.metrics.objects import METRICS_HOST, METRICS_PKI
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.protocol import paths
 from nodebake.protocol.administrators import ADMIN_USER
+from nodebake.protocol.daemons import REGISTRY_SERVICE
 
 Authority = Literal["kubernetes", "kubelet-serving", "etcd", "front-proxy"]
 Holder = Literal["control-plane", "worker", "load-balancer", "etcd", "etcd-member", "without-kubelet", "build-host"]
@@ -139,6 +140,10 @@ _API_SERVER = Sans(
     _api_server_names,
 )
 _MACHINE = Sans("node name, localhost, 127.0.0.1, node addresses", _machine_names)
+_REGISTRY_HOST = f"{REGISTRY_SERVICE}.kube-system.svc"
+_CONTENT = Sans(
+    f"{_MACHINE.text}, {_REGISTRY_HOST}", lambda cluster, node: (*_machine_names(cluster, node), _REGISTRY_HOST)
+)
 
 
 AUTHORITIES: tuple[AuthoritySpec, ...] = (
@@ -280,7 +285,7 @@ PROFILES: tuple[CertificateSpec, ...] = (
         f"{PKI}/content",
         server=True,
         client=True,
-        sans=_MACHINE,
+        sans=_CONTENT,
     ),
     CertificateSpec(
         "content-api-client",

@@ -401,6 +401,8 @@ class Cluster:
     warnings: tuple[BakeWarning, ...] = field(compare=False)  # printed by each build, which continues
     acknowledged_warnings: tuple[str, ...] = field(default=(), compare=False)  # names
     image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
+    public_images: tuple[str, ...] = ()  # the entries of `images` that anybody may read
+    image_keys: tuple[tuple[str, bytes], ...] = ()  # an entry of `images`, and the public key (DER) of its signer
     helm_charts: tuple[HelmChart, ...] = ()  # in the order in which they are installed
     has_helm: bool = False  # the cluster file has helmCharts. An empty list keeps Helm, to uninstall the last release
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
@@ -546,6 +548,8 @@ class Cluster:
             admins=(),
             images=(),
             image_pools=(),
+            public_images=(),
+            image_keys=(),
             extra_objects=(),
             helm_charts=(),
             local_packages=(),

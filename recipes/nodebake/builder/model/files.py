@@ -79,7 +79,7 @@ class Fetched:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A container image in the payload.
+    """A container image or another OCI artifact in the payload.
 
     Attributes:
         name: "pause", "coredns", or the operator's reference.
@@ -88,6 +88,8 @@ class Image:
         pools: If not empty, no node has the image in advance, and only the nodes of these pools may pull it.
         compressed: Copies with gzip of the archive's uncompressed layers, each named after the layer's SHA-256 (hex).
         digest: For a pulled workload image, "sha256:<hex>" of upstream's index or manifest. The archive has that blob.
+        is_artifact: True for a chart, a signature or other data. Control planes serve it, and no node imports it.
+        is_public: Control planes serve it to anybody.
     """
 
     name: str
@@ -96,6 +98,13 @@ class Image:
     pools: tuple[str, ...] = ()
     compressed: tuple[Fetched, ...] = ()
     digest: str = ""
+    is_artifact: bool = False
+    is_public: bool = False
+
+    @property
+    def is_pinned(self) -> bool:
+        """True if nodes keep the image in containerd from their first boot."""
+        return not self.pools and not self.is_artifact
 
 
 class NamedImage(NamedTuple):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from nodebake.builder.credentials.profiles import CONTENT_API_USER
@@ -21,6 +22,7 @@ from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.quoting import word
 from nodebake.protocol import rollout
 from nodebake.protocol.administrators import ADMIN_BINDING
+from nodebake.protocol.daemons import CONTENT_PORT, REGISTRY_SERVICE
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
@@ -77,6 +79,31 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
     return [
         resource("v1", "ConfigMap", name, namespace=namespace, data={"ca.crt": certificate.decode()}),
         *grant(name, _subject("Group", "system:serviceaccounts"), rules, namespace),
+    ]
+
+
+def public_registry(cluster: Cluster, certificate: bytes) -> list[Object]:
+    """Return the objects with which pods reach the public entries of `images`. `certificate` is the CA in PEM."""
+    if not cluster.public_images:
+        return []
+    labels = {ADDON_LABEL: "images.public"}
+    named = partial(resource, name=REGISTRY_SERVICE, namespace="kube-system", labels=labels)
+    ports = [{"name": "https", "port": CONTENT_PORT, "protocol": "TCP"}]
+    # The requests of one download must reach the same generation. A longer time would tie a pod to a dead machine.
+    affinity = {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 10}}}
+    owner = {"kubernetes.io/service-name": REGISTRY_SERVICE, "endpointslice.kubernetes.io/managed-by": "nodebake"}
+    endpoints = [{"addresses": [str(node.address)]} for node in cluster.control_planes]
+    return [
+        named("v1", "ConfigMap", data={"ca.crt": certificate.decode()}),
+        named("v1", "Service", spec={"ports": ports, **affinity}),
+        named(
+            "discovery.k8s.io/v1",
+            "EndpointSlice",
+            labels=labels | owner,
+            addressType="IPv4",
+            ports=ports,
+            endpoints=endpoints,
+        ),
     ]
 
 

@@ -59,7 +59,7 @@ def inside(cluster: Cluster) -> Iterator[Rule]:
     yield Rule(ports.API, [*balancers, *kubelets, _PODS], planes)
     if balancers:
         yield Rule(ports.API, kubelets, [_VIRTUAL_IP])
-    yield Rule(ports.CONTENT, everybody, planes)
+    yield Rule(ports.CONTENT, [*everybody, _PODS] if cluster.public_images else everybody, planes)
     yield Rule(ports.KUBELET, planes, kubelets)
     if cluster.monitoring_namespace:
         yield Rule(ports.METRICS, [*kubelets, _PODS], everybody)

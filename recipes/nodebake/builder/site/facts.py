@@ -33,6 +33,7 @@ SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> 
 BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
 _NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
+_ONLY_IF_SET = ("public_images", "image_keys")  # otherwise the first plan after 0.2 would announce public images
 _COMPONENT_TOPICS = {components.Category.PROGRAM: Topic.PROGRAMS, components.Category.IMAGE: Topic.IMAGES}
 Conceal = Callable[[object], str]
 
@@ -158,7 +159,7 @@ def _settings(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
             settings[name] = str(value).lower()
         elif isinstance(value, str | int | IPv4Address | IPv4Network | Endpoint) and "://" not in str(value):
             settings[name] = str(value)
-        elif field.name not in _NOT_SETTINGS:
+        elif field.name not in _NOT_SETTINGS and (value or field.name not in _ONLY_IF_SET):
             settings[name] = conceal(value)
     del settings["max file size"]  # always None here, which a plan would show as a new setting
     return settings

@@ -69,6 +69,7 @@ def portable_cluster(build: Build) -> Cluster:
         images=(),
         public_certificate=cluster.public_certificate and replace(cluster.public_certificate, key=b"", key_file=None),
         image_pools=(),
+        public_images=tuple(Path(image).name if image.startswith("/") else image for image in cluster.public_images),
         extra_objects=(),
         helm_charts=(),
         local_packages=tuple(package._replace(path=Path()) for package in cluster.local_packages),

@@ -28,6 +28,7 @@ from nodebake.builder.sources.components import Component, used_components
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.debian.runtime import requests as runtime_requests
 from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.sources.oci.signatures import key_id
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import paths, restarts
 from nodebake.protocol.image_names import parse
@@ -144,6 +145,10 @@ def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
         if role == "worker" and image in limited:
             continue
         pools = "".join(f" for {pool}" for pool in limited.get(image, ()))
+        if role == "control-plane" and image in build.cluster.public_images:
+            pools += " for anybody"
+        if role == "control-plane" and (key := dict(build.cluster.image_keys).get(image)):
+            yield f"{IMAGE}signature of {parse(image)}", f"by {key_id(key)}"
         if image.startswith("/"):  # an archive
             yield f"{IMAGE}archive {Path(image).name}{pools}", sha256_of(Path(image))[:12]
         elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):

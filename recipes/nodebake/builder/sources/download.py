@@ -120,7 +120,7 @@ def at_mirror_of_host(url: str, build_host: BuildHost) -> str:
     parts = urlsplit(url)
     mirror = urlsplit(settings.mirror.rstrip("/"))
     path = mirror.path + parts.path
-    if re.fullmatch("/v2/.+/(blobs|manifests)/[^/]+", parts.path):
+    if re.fullmatch("/v2/.+/(blobs|manifests|referrers)/[^/]+", parts.path):
         api = mirror.path if "v2" in mirror.path.split("/") else f"/v2{mirror.path}"
         path = api + parts.path.removeprefix("/v2")
     return mirror._replace(path=path, query=parts.query).geturl()

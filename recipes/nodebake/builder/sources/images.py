@@ -19,8 +19,16 @@ from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci.archive import Member, build_image, compress_layers, pack_image
-from nodebake.builder.sources.oci.pull import OtherPlatform, has_manifest, pull_image, resolve_tag
+from nodebake.builder.sources.oci import signatures
+from nodebake.builder.sources.oci.archive import Member, build_image, compress_layers, pack_artifact, pack_image
+from nodebake.builder.sources.oci.pull import (
+    NotAnImage,
+    OtherPlatform,
+    has_manifest,
+    pull_artifact,
+    pull_image,
+    resolve_tag,
+)
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.warnings import BakeWarning
@@ -70,9 +78,10 @@ def obtain(
             listed = _operators_archive(Path(source), arch, cluster, build_host)
             provided.update(name for name in listed if not _may_complete_archive(name, build_host))
         else:
-            listed = {source: _listed_reference(source, arch, cluster, build_host)}
+            listed = _listed_reference(source, arch, cluster, build_host)
             provided.update(containerd_names(source))
-        images += [replace(image, pools=pools) for image in listed.values() if image]
+        is_public = source in cluster.public_images
+        images += [replace(image, pools=pools, is_public=is_public) for image in listed.values() if image]
         if arch in cluster.architectures_of(pools):
             expected.update(map(containerd_name, listed))
     by_name: dict[str, Image] = {}
@@ -95,7 +104,7 @@ def obtain(
     for name in sorted(expected.difference(*(containerd_names(image.reference) for image in images))):
         text = f"the {arch} nodes cannot run {name}. Keep its pods off them with a nodeSelector for kubernetes.io/arch"
         build_host.progress.warn(BakeWarning(f"image-architecture:{name}", text))
-    return list({(image.reference, image.pools): image for image in images}.values())
+    return list({(image.reference, image.pools, image.is_public): image for image in images}.values())
 
 
 # -- Nodebake's own images ---------------------------------------------------------------------------------------------
@@ -209,12 +218,23 @@ def _images_of_charts(
     return images
 
 
-def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> Image | None:
-    """Pull an entry of `images`. If the image is missing or none of its nodes can run it, the error has its line."""
+def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> dict[str, Image | None]:
+    """Pull an entry of `images` and its signatures. Return name -> image, or None for another architecture.
+
+    If the image is missing or not signed, or none of its nodes can run it, the error has its line.
+    """
+    key = dict(cluster.image_keys).get(reference)
     usable = cluster.architectures_of(dict(cluster.image_pools).get(reference, ()))
     try:
-        return _operators_reference(reference, arch, build_host, usable)
-    except (NotServed, OtherPlatform) as error:
+        digest = _digest_of(reference, build_host)
+        signed = signatures.obtain(reference, digest, key, build_host) if key else []  # before the digest is locked
+        try:
+            image = _operators_reference(reference, arch, build_host, usable, digest)
+        except NotAnImage:
+            image = pack_artifact(reference, pull_artifact(reference, digest, build_host), build_host)
+            _lock(reference, digest, build_host)
+        return {reference: image, **{signature.reference: signature for signature in signed}}
+    except (NotServed, OtherPlatform, signatures.NotSigned) as error:
         if isinstance(error, NotServed) and error.status != 404:
             raise
         where = locations.parse(cluster.file).place("images", cluster.images.index(reference))
@@ -222,13 +242,8 @@ def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: 
         raise BakeError(f"{error.problem} ({error.where})", where=where, remedy=remedy) from error
 
 
-def _operators_reference(
-    reference: str, arch: Arch, build_host: BuildHost, usable: Sequence[Arch] = ()
-) -> Image | None:
-    """Pull an image by its digest. The lock file pins the digest that a tag has at its first use.
-
-    Return None if the image lacks this architecture, but has one of those in `usable`.
-    """
+def _digest_of(reference: str, build_host: BuildHost) -> str:
+    """Return the digest to pull. The lock file pins the digest that a tag has at its first use."""
     name = parse(reference)
     entry = LockEntry(build_host, TAGS, str(name))
     digest = name.digest or entry.claimed()
@@ -236,15 +251,31 @@ def _operators_reference(
     is_unverified = digest and not name.digest and not entry.verified()
     if is_unverified and not has_manifest(reference, str(digest), build_host):
         raise entry.refusal("names an image that this repository does not serve")
-    digest = digest or resolve_tag(reference, build_host)
+    return digest or resolve_tag(reference, build_host)
+
+
+def _lock(reference: str, digest: str, build_host: BuildHost) -> None:
+    name = parse(reference)
+    if not name.digest:
+        LockEntry(build_host, TAGS, str(name)).replace(digest)
+
+
+def _operators_reference(
+    reference: str, arch: Arch, build_host: BuildHost, usable: Sequence[Arch] = (), digest: str = ""
+) -> Image | None:
+    """Pull an image by a digest, by default that of _digest_of(), and lock the digest.
+
+    Return None if the image lacks this architecture, but has one of those in `usable`.
+    """
+    name = parse(reference)
+    digest = digest or _digest_of(reference, build_host)
     try:
         parts = pull_image(reference, digest, arch, build_host)
     except OtherPlatform as error:
         if not any(f"linux/{other}" in error.available for other in usable):
             raise
         parts = None
-    if not name.digest:
-        entry.replace(digest)
+    _lock(reference, digest, build_host)
     origin = Origin(str(name._replace(digest="")), digest, "operator")
     return replace(pack_image(reference, str(name), parts, build_host, origin), digest=digest) if parts else None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -71,8 +71,7 @@ def read_images(path: Path) -> list[Image]:
 def _image(entry: dict[str, Any]) -> Image:
     archive = _fetched(entry["archive"])
     compressed = tuple(map(_fetched, entry["compressed"]))
-    digest = entry.get("digest", "")  # records of 0.2 have none
-    return Image(entry["name"], entry["reference"], archive, tuple(entry["pools"]), compressed, digest)
+    return replace(Image(**entry), archive=archive, pools=tuple(entry["pools"]), compressed=compressed)
 
 
 def _key(path: Path) -> str:

@@ -95,6 +95,7 @@ def test_an_add_on_returns_with_the_current_authorities(tmp_path: Path) -> None:
             resource("v1", "ConfigMap", "kubelet-ca", namespace="metrics", data={"ca.crt": authority}),
             resource("apps/v1", "Deployment", "metrics-server", spec=hashlib.sha256(authority.encode()).hexdigest()),
             resource("apiregistration.k8s.io/v1", "APIService", "v1beta1.metrics.k8s.io", spec={"caBundle": bundle}),
+            resource("v1", "ConfigMap", "nodebake-registry", namespace="kube-system", data={"ca.crt": authority[:-1]}),
         ]
 
     (tmp_path / "ca").write_text("new")

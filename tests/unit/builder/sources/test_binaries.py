@@ -196,7 +196,10 @@ def test_a_release_image_is_unpacked(tmp_path: Path) -> None:
         for layer in layers
     ]
     config = put("blobs", json.dumps({"architecture": "amd64"}).encode())
-    manifest = {"config": {"mediaType": "c", "digest": config, "size": 1}, "layers": descriptors}
+    manifest = {
+        "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": config, "size": 1},
+        "layers": descriptors,
+    }
     entry = {
         "digest": put("manifests", json.dumps(manifest).encode()),
         "platform": {"os": "linux", "architecture": "amd64"},

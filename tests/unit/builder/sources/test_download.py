@@ -372,7 +372,11 @@ def publish(server: Server, registry: str, repository: str) -> str:
             {
                 "schemaVersion": 2,
                 "mediaType": "application/vnd.oci.image.manifest.v1+json",
-                "config": {"mediaType": "c", "digest": config_digest, "size": len(config)},
+                "config": {
+                    "mediaType": "application/vnd.oci.image.config.v1+json",
+                    "digest": config_digest,
+                    "size": len(config),
+                },
                 "layers": [{"mediaType": "l", "digest": layer_digest, "size": len(layer)}],
             }
         )

@@ -7,22 +7,23 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.checks import closure, named_images
 from nodebake.builder.commands import export
-from nodebake.builder.model.cluster import Arch
-from nodebake.builder.model.files import Image, NamedImage
+from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import images, records, wheels
+from nodebake.builder.sources import wheels
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import image_catalog
-from tests.support.artifacts import Parts
 from tests.support.build_host import FILE, Host
-from tests.support.charts import job, publish_image, publish_index
+from tests.support.charts import job, publish_image, publish_index, upload
 from tests.support.image_archives import docker, tar_of
+from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 from tests.support.sources import plant
 
 APP = "docker.io/team/app:1"
@@ -33,24 +34,10 @@ pools:
 """
 
 
-@pytest.fixture(autouse=True)
-def without_own_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pause = Parts(tmp_path / "parts").images[0]
-    monkeypatch.setattr(images, "_pause", lambda *_: pause)
-    monkeypatch.setattr(images, "_with_shell", lambda *_: pause)
-
-
 def site(folder: Path, keys: str) -> Build:
     host = Host(folder)
     build = host.create_build(host.file("ha.yaml", f"{FILE}{keys}\n{POOLS}"))
     return replace(build, host=replace(build.host, mirror=str(folder)))
-
-
-def obtain(build: Build, arch: Arch) -> list[Image]:
-    """Run the build step, and return the operator's images."""
-    records.write(build.paths.record("binaries", arch), [], build.record_digests)
-    sources.Images(build).run(arch)
-    return records.read_images(build.record("images", arch))[1:]
 
 
 @pytest.mark.parametrize(
@@ -91,6 +78,38 @@ def test_an_object_may_name_the_locked_digest(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text(job("j", f"{APP}@{publish_index(tmp_path, APP, 'amd64')}"))
     build = site(tmp_path, f"images: [{APP}]\nextraObjects: [job.yaml]")
     assert named_images.check(build.cluster, obtain(build, "amd64")) == []
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+def test_an_artifact_is_served_completely_and_never_pinned(tmp_path: Path, has_index: bool) -> None:
+    folder = tmp_path / "r.example/v2/data"
+    config, layer = (upload(folder / "blobs", content, "text/plain") for content in (b"", b"data"))
+    content = json.dumps({"config": config, "layers": [layer]}).encode()
+    if has_index:
+        content = json.dumps({"manifests": [upload(folder / "manifests", content, "")]}).encode()
+    name = f"r.example/data@{upload(folder / 'manifests', content, '')['digest']}"
+    build = site(tmp_path, f"images: [{{image: {name}, public: true}}]")
+    assert [image.is_pinned for image in obtain(build, "arm64")] == [False]
+    assert served(build).public == {name: sorted(path.name[7:] for path in folder.glob("*/*"))}
+    assert not build.host.progress.warning_log.entries
+
+
+@pytest.mark.parametrize(
+    ("entry", "problem"),
+    [
+        (f"{APP}, public: true, pools: [gpu]", "cannot be limited to pools"),
+        (f"{APP}, signedBy: missing.pub", "no such file"),
+        (f"{APP}, signedBy: null", "signedBy"),
+        (f"{APP}, signedBy: ha.yaml", "not a public key"),
+        (f"{APP}, signedBy: ed25519.pub", "neither ECDSA P-256 nor RSA"),
+        ("./ha.yaml, signedBy: ed25519.pub", "signature of an archive"),
+    ],
+)
+def test_a_mistake_in_an_entry_has_its_line(tmp_path: Path, entry: str, problem: str) -> None:
+    key = Ed25519PrivateKey.generate().public_key()
+    (tmp_path / "ed25519.pub").write_bytes(key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
+    with pytest.raises(BakeError, match=f"ha.yaml:7:.*{problem}"):
+        site(tmp_path, f"images: [{{image: {entry}}}]")
 
 
 def with_chart(folder: Path, monkeypatch: pytest.MonkeyPatch, entries: str, *, is_guess: bool = False) -> Build:

@@ -27,7 +27,7 @@ from nodebake.builder.sources.oci.registry import MANIFEST
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.hashing import hash_file, sha256_of
 from nodebake.protocol.image_archive import ArchivedImage, Span, read_archive
-from nodebake.protocol.image_names import NAME, REF_NAME, containerd_names
+from nodebake.protocol.image_names import NAME, REF_NAME, containerd_names, parse
 
 _CONFIG = "application/vnd.oci.image.config.v1+json"
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
@@ -93,7 +93,7 @@ def _build(
         }
         (folder / "manifest").write_bytes(canonical_json(document))
         parts = ImageParts(_blob(MANIFEST, folder / "manifest"), configuration, (layer,))
-        return _pack(reference, parts, build_host)
+        return _pack(reference, parts.blobs, build_host)
 
 
 def _blob(media_type: str, path: Path) -> Blob:
@@ -102,16 +102,25 @@ def _blob(media_type: str, path: Path) -> Blob:
 
 def pack_image(name: str, reference: str, parts: ImageParts, build_host: BuildHost, origin: Origin) -> Image:
     """Write an image into an archive in the cache. The manifest is unchanged, so its digest stays valid."""
-    return _image(name, reference, _pack(reference, parts, build_host), build_host, origin)
+    return _image(name, reference, _pack(reference, parts.blobs, build_host), build_host, origin)
 
 
-def _pack(reference: str, parts: ImageParts, build_host: BuildHost) -> Path:
+def pack_artifact(reference: str, blobs: Sequence[Blob], build_host: BuildHost) -> Image:
+    """Write the result of pull_artifact() into an archive in the cache."""
+    name = parse(reference)
+    archive = _pack(reference, blobs, build_host)
+    origin = Origin(str(name._replace(digest="")), blobs[0].digest, "operator")
+    fetched = Fetched(f"{reference}.tar", archive, archive.name, archive.stat().st_size, origin)
+    return Image(reference, str(name), fetched, digest=blobs[0].digest, is_artifact=True)
+
+
+def _pack(reference: str, parts: Sequence[Blob], build_host: BuildHost) -> Path:
+    """Write an archive in which the reference names the first part."""
     index = [
-        {**parts.manifest.descriptor, "annotations": {NAME: full_name, REF_NAME: full_name.rpartition(":")[2]}}
+        {**parts[0].descriptor, "annotations": {NAME: full_name, REF_NAME: full_name.rpartition(":")[2]}}
         for full_name in containerd_names(reference)
     ]
-    all_blobs = (*parts.indices, parts.manifest, parts.config, *parts.layers)
-    blobs = {blob.digest: blob.path for blob in all_blobs}  # layers can be equal
+    blobs = {blob.digest: blob.path for blob in parts}  # layers can be equal
     members = [
         *(Member(_blob_path(digest), 0o644, source=path) for digest, path in blobs.items()),
         Member("index.json", 0o644, canonical_json({"schemaVersion": 2, "manifests": index})),
@@ -180,6 +189,16 @@ def upstream_manifest(image: Image) -> bytes:
     """Return the index or manifest that Image.digest names."""
     with tarfile.open(image.archive.path) as tar:
         return cast(IO[bytes], tar.extractfile(_blob_path(image.digest))).read()
+
+
+def contents_of(image: Image) -> list[ArchivedImage]:
+    """Return an image or artifact as its archive has it, once for each of its names."""
+    names = containerd_names(image.reference)
+    if not image.is_artifact:
+        return [entry for entry in images_in(image.archive.path, image.archive.sha256) if entry.name in names]
+    with tarfile.open(image.archive.path) as tar:
+        blobs = {Path(file.name).name: Span(file.offset_data, file.size) for file in tar if "blobs/" in file.name}
+    return [ArchivedImage(name, upstream_manifest(image), {}, blobs) for name in names]
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Pull container images by digest."""
+"""Pull container images and other OCI artifacts by digest."""
 
 from __future__ import annotations
 
@@ -17,6 +17,14 @@ from nodebake.builder.sources.oci.registry import MANIFEST, Registry, Repository
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_names import parse, server_of
+
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError)  # raised by reading JSON of an unexpected shape
+MAX_MANIFESTS = 1000  # of one artifact; nested indices could have any number
+_IMAGE_CONFIGS = (
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+    "application/octet-stream",  # early Docker versions
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +55,11 @@ class ImageParts:
     layers: tuple[Blob, ...]
     indices: tuple[Blob, ...] = ()
 
+    @property
+    def blobs(self) -> list[Blob]:
+        """All parts, beginning with the manifest."""
+        return [self.manifest, self.config, *self.layers, *self.indices]
+
 
 class OtherPlatform(BakeError):
     """The image exists, but only for the platforms in `available`, such as "linux/amd64"."""
@@ -54,6 +67,13 @@ class OtherPlatform(BakeError):
     def __init__(self, problem: str, available: Sequence[str], *, where: str) -> None:
         super().__init__(problem, where=where, remedy="use an image for the architecture of the nodes that run it")
         self.available = available
+
+
+class NotAnImage(OtherPlatform):
+    """The reference names an artifact that no platform can run, such as a Helm chart."""
+
+    def __init__(self, reference: str) -> None:
+        super().__init__("cannot use this OCI artifact: it is not a container image", (), where=reference)
 
 
 def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -> ImageParts:
@@ -67,28 +87,55 @@ def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -
         Unreachable: If the registry does not answer.
         NotServed: If the registry refuses a request.
         WrongBytes: If a download does not match its digest.
+        NotAnImage: If the digest names another kind of artifact.
         BakeError: If the image does not exist for this architecture, or violates the specification.
     """
-    registry = Registry(_repository(reference), build_host)
+    registry = registry_of(reference, build_host)
     try:
         top, document = _document(registry, digest)
         indices = (top,) if "manifests" in document else ()
         if indices:
             top, document = _document(registry, _for_arch(document, arch, reference))
+        if document["config"]["mediaType"] not in _IMAGE_CONFIGS:
+            raise NotAnImage(reference)
         config = _blob(registry, document["config"], untrusted.LARGEST_DOCUMENT)
         architecture = untrusted.document(config.path.read_bytes()).get("architecture")
+        if not architecture:
+            raise NotAnImage(reference)
         if architecture != arch:
             problem = f"cannot use this image: it is for {architecture}, not for {arch}"
             available = [] if indices else [f"linux/{architecture}"]  # nodes would follow an index that is wrong
             raise OtherPlatform(problem, available, where=f"{reference}@{digest}")
         layers = tuple(_blob(registry, layer, int(layer["size"])) for layer in document["layers"])
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise BakeError(
-            f"cannot use this image: it violates the OCI specification: {error}",
-            where=f"{reference}@{digest}",
-            remedy="build and push the image again, or use another one",
-        ) from error
+    except MALFORMED as error:
+        raise _violation(f"{reference}@{digest}", error) from error
     return ImageParts(top, config, layers, indices)
+
+
+def pull_artifact(reference: str, digest: str, build_host: BuildHost, limit: int = LARGEST) -> list[Blob]:
+    """Download a manifest or an index, and return it, followed by all blobs that it refers to.
+
+    `limit` is the maximum size of a blob in bytes. The other arguments and the errors are those of pull_image().
+    """
+    registry = registry_of(reference, build_host)
+    blobs = []
+    manifests = [digest]
+    try:
+        for manifest in manifests:
+            blob, document = _document(registry, manifest)
+            parts = [] if "manifests" in document else [document["config"], *document["layers"]]
+            blobs += [blob, *(_blob(registry, part, min(part["size"], limit)) for part in parts)]
+            manifests += [entry["digest"] for entry in document.get("manifests", ())]
+            if len(manifests) > MAX_MANIFESTS:
+                raise ValueError(f"it has more than {MAX_MANIFESTS} manifests")
+    except MALFORMED as error:
+        raise _violation(f"{reference}@{digest}", error) from error
+    return blobs
+
+
+def _violation(where: str, error: Exception) -> BakeError:
+    problem = f"cannot use this image: it violates the OCI specification: {error}"
+    return BakeError(problem, where=where, remedy="build and push the image again, or use another one")
 
 
 def resolve_tag(reference: str, build_host: BuildHost) -> str:
@@ -98,7 +145,7 @@ def resolve_tag(reference: str, build_host: BuildHost) -> str:
         Unreachable: If the registry does not answer.
         NotServed: If the registry refuses a request.
     """
-    content = Registry(_repository(reference), build_host).fetch_tag(parse(reference).tag)
+    content = registry_of(reference, build_host).fetch_tag(parse(reference).tag)
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
@@ -107,7 +154,7 @@ def has_manifest(reference: str, digest: str, build_host: BuildHost) -> bool:
     if not re.fullmatch("sha256:[0-9a-f]{64}", digest):
         return False
     try:
-        content = Registry(_repository(reference), build_host).fetch_tag(digest)
+        content = registry_of(reference, build_host).fetch_tag(digest)
     except NotServed as refusal:
         if refusal.remedy and refusal.status != 404:  # access is denied, which says nothing about the digest
             raise
@@ -123,19 +170,20 @@ def find_index(reference: str, build_host: BuildHost) -> str:
         NotServed: If the registry refuses a request.
         BakeError: If the tag names no index, or the index lacks an architecture that Nodebake supports.
     """
-    content = Registry(_repository(reference), build_host).fetch_tag(parse(reference).tag)
+    content = registry_of(reference, build_host).fetch_tag(parse(reference).tag)
     try:
         index = untrusted.document(content)
         for arch in get_args(Arch):
             _for_arch(index, arch, reference)
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
+    except MALFORMED as error:
         raise BakeError("cannot pin this image: its tag does not refer to an image index", where=reference) from error
     return hashlib.sha256(content).hexdigest()
 
 
-def _repository(reference: str) -> Repository:
+def registry_of(reference: str, build_host: BuildHost) -> Registry:
+    """Return a client for the repository that a reference names."""
     name = parse(reference)
-    return Repository(f"https://{server_of(name.registry)}", name.repository)
+    return Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host)
 
 
 def _document(registry: Registry, digest: str) -> tuple[Blob, dict[str, Any]]:
@@ -164,6 +212,8 @@ def _for_arch(index: dict[str, Any], arch: Arch, reference: str) -> str:
         BakeError: If the index has none.
     """
     platforms = [(entry.get("platform", {}), entry["digest"]) for entry in index["manifests"]]
+    if platforms and not any(platform for platform, _ in platforms):
+        raise NotAnImage(reference)
     # Nodes choose from the same index, and containerd takes the baseline variant even if amd64/v3 comes first.
     platforms.sort(key=lambda entry: entry[0].get("variant", "") not in ("", "v1", "v8"))
     for platform, digest in platforms:

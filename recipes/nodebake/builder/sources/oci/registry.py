@@ -20,8 +20,9 @@ from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login
 from nodebake.protocol import untrusted
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+INDEX = "application/vnd.oci.image.index.v1+json"
 _TYPES = (
-    "application/vnd.oci.image.index.v1+json",
+    INDEX,
     "application/vnd.docker.distribution.manifest.list.v2+json",
     MANIFEST,
     "application/vnd.docker.distribution.manifest.v2+json",
@@ -78,14 +79,14 @@ class Registry:
             lambda login: fetch(url, digest, self._build_host, title=title, headers=accept | login, limit=limit)
         )
 
-    def fetch_tag(self, tag: str) -> bytes:
-        """Return the manifest or index that a tag names now.
+    def fetch_tag(self, tag: str, kind: Literal["manifests", "referrers"] = "manifests") -> bytes:
+        """Return the manifest or index that a tag names now, or the index of a digest's referrers.
 
         Raises:
             Unreachable: If the registry does not answer.
             NotServed: If the registry refuses a request.
         """
-        url = f"{self.repository.url}/manifests/{tag}"
+        url = f"{self.repository.url}/{kind}/{tag}"
         limit = untrusted.LARGEST_DOCUMENT
         title = f"{self.repository.host}/{self.repository.name}:{tag}"
         return self._authorize(

@@ -103,7 +103,7 @@ class Payloads(PayloadStep):
             components.setdefault(file.origin.component, []).append(file)
         archive, *debs = records.read_fetched(build.record("packages", self.name(key)))
         images = records.read_images(build.record("images", arch)) if role in ("control-plane", "worker") else []
-        images = [image for image in images if addons.needs_image(role, image.name) and not image.pools]
+        images = [image for image in images if addons.needs_image(role, image.name) and image.is_pinned]
         served = self._served_images(arch) if role == "control-plane" else {}
         carried = list(dict.fromkeys(chain(images, *served.values())))
         image_files, image_blobs = served_images.for_payload(images, served)

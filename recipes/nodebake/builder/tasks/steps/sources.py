@@ -93,6 +93,8 @@ class Images(ArchitectureStep):
             "pause": versions_of(self.build.cluster)["pause"],
             "versions": [request.entry(self.build.host).claimed() for request in requests],
             "pools": self.build.cluster.image_pools,
+            "public": self.build.cluster.public_images,
+            "keys": self.build.cluster.image_keys,
             "architectures": self.build.cluster.node_architectures,
             "pool architectures": [
                 self.build.cluster.architectures_of(pools) for _, pools in self.build.cluster.image_pools
