@@ -208,6 +208,20 @@ EXEMPT = {
         for key in ("certFile", "keyFile", "ca")
     },
     "images.signedBy": "needs cosign: see tests/integration/test_oci_artifacts.py",
+    **dict.fromkeys(
+        (
+            "networking.ipv6.podSubnet",
+            "networking.ipv6.serviceSubnet",
+            "nodes.address6",
+            "pools.firstAddress6",
+            *(
+                f"{owner}machineNetwork.ipv6.{key}"
+                for owner in ("", "nodes.", "pools.")
+                for key in ("subnet", "gateway")
+            ),
+        ),
+        "needs the other IPv6 keys: see tests/unit/builder/clusterfile/test_ipv6_rules.py",
+    ),
     "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
     "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
     "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",

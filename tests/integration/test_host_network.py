@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from nodebake.protocol import paths
 from tests.support import namespaces
 from tests.support.namespaces import Host, connects
 from tests.support.needs import require, unavailable
@@ -183,3 +184,13 @@ def test_a_smaller_mtu_of_another_machine_is_found(prober: Host, hosts: Hosts) -
     hosts[2].run("ip link set eth0 mtu 1300")
     [warning] = prober.probe(*hosts[1:])
     assert "large packets do not reach the pods on control-3, although" in warning
+
+
+def test_a_dual_stack_node_must_forward_ipv6(hosts: Hosts) -> None:
+    host = hosts[0]
+    variables = host.system.text(paths.NODE_ENV) or ""
+    host.write(paths.NODE_ENV, f"{variables}NODE_IP6=fd00::1\n")
+    problems = host.problems()
+    host.write(paths.NODE_ENV, variables)
+    assert "net.ipv6.conf.all.forwarding is 0" in problems[0]
+    assert host.problems() == []

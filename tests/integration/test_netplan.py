@@ -17,7 +17,7 @@ from nodebake.builder.util.statefile import StateFile
 from tests.conftest import REMEMBERED
 from tests.support import samples
 from tests.support.cache import TEST_CACHE
-from tests.support.cluster_files import load
+from tests.support.cluster_files import load, merged
 
 pytestmark = pytest.mark.built
 TEXT = """\
@@ -72,6 +72,17 @@ def test_the_settings_reach_networkd(tools: Tools, tmp_path: Path) -> None:
     }
     for name, lines in expected.items():
         assert lines <= set((tmp_path / f"run/systemd/network/10-netplan-{name}").read_text().splitlines())
+
+
+def test_ipv6_reaches_networkd(tools: Tools, tmp_path: Path) -> None:
+    text = merged(
+        TEXT.replace("count: 3", "count: 3\n    firstAddress6: fd00:60::11"),
+        'networking: {ipv6: {podSubnet: "fd00:244::/56", serviceSubnet: "fd00:96::/112"}}',
+        'machineNetwork: {ipv6: {subnet: "fd00:60::/64", gateway: "fe80::1"}}',
+    )
+    check(text, tools, tmp_path)
+    lines = (tmp_path / "run/systemd/network/10-netplan-br-mgmt.network").read_text().splitlines()
+    assert {"Address=fd00:60::12/64", "Gateway=fe80::1", "LinkLocalAddressing=ipv6", "IPv6AcceptRA=no"} <= set(lines)
 
 
 @pytest.mark.parametrize(

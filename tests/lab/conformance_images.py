@@ -12,18 +12,20 @@ from tests.lab.workload import write_image
 from tests.support import upstream
 
 _Files = dict[str, Path]  # path in the image -> path on this host
+_StandIns = dict[str, tuple[_Files, dict[str, object]]]
 _PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/bin"
 
 
-def write_archives(references: Iterable[str], etcd: Path, folder: Path) -> Iterator[Path]:
+def write_archives(references: Iterable[str], etcd: Path, folder: Path, *, only_agnhost: bool) -> Iterator[Path]:
     """Yield an archive for each image that has a stand-in. Each archive is deleted when the next one is requested.
 
     Args:
         references: The output of `e2e.test --list-images`. It includes images that no conformance test uses.
         etcd: The etcd binary.
         folder: A directory for temporary files.
+        only_agnhost: Do not compile the programs of the other images.
     """
-    stand_ins = _stand_ins(etcd, folder)
+    stand_ins = _stand_ins(etcd, folder, only_agnhost)
     for reference in references:
         name = reference.rpartition("/")[2].partition(":")[0]
         if name in stand_ins:
@@ -33,24 +35,28 @@ def write_archives(references: Iterable[str], etcd: Path, folder: Path) -> Itera
             archive.unlink()
 
 
-def _stand_ins(etcd: Path, folder: Path) -> dict[str, tuple[_Files, dict[str, object]]]:
+def _stand_ins(etcd: Path, folder: Path, only_agnhost: bool) -> _StandIns:
     """Return the files and the configuration of each image, by name."""
     sources = upstream.kubernetes_sources() / "test/images"
     agnhost = upstream.kubernetes_program("k8s.io/kubernetes/test/images/agnhost")
-    nonewprivs = upstream.kubernetes_program("k8s.io/kubernetes/test/images/nonewprivs")
-    api_server = upstream.kubernetes_program("k8s.io/sample-apiserver")
-    static = rootfs.obtain(rootfs.STATIC_TOOLS) / "usr/bin"
-
     (folder / "agnhost-2").symlink_to("agnhost")
     debian = _contents(rootfs.obtain(rootfs.NETWORK_CLIENTS))
     debian |= {"agnhost": agnhost, "agnhost-2": folder / "agnhost-2"}
     debian |= {name: sources / "agnhost/porter" / name for name in ("localhost.crt", "localhost.key")}
+    basic: _StandIns = {"agnhost": (debian, {"Entrypoint": ["/agnhost"], "Cmd": ["pause"]})}
+    if only_agnhost:
+        return basic
+
+    nonewprivs = upstream.kubernetes_program("k8s.io/kubernetes/test/images/nonewprivs")
+    api_server = upstream.kubernetes_program("k8s.io/sample-apiserver")
+    static = rootfs.obtain(rootfs.STATIC_TOOLS) / "usr/bin"
+
     nautilus = {"agnhost": agnhost, **_contents(sources / "nautilus/html")}
     # A spec mounts this image as a volume, and recognizes it by the name of the distribution.
     (folder / "os-release").write_text('NAME="Stand-in for Alpine Linux"\n')
     kitten = {"etc/os-release": folder / "os-release", **_contents(sources / "kitten/html")}
     return {
-        "agnhost": (debian, {"Entrypoint": ["/agnhost"], "Cmd": ["pause"]}),
+        **basic,
         "busybox": (_busybox(static, folder), {"Cmd": ["sh"]}),
         "etcd": ({"usr/local/bin/etcd": _copy(etcd, folder, 0o755)}, {}),
         "glibc-dns-testing": (debian, {"Cmd": ["bash"]}),

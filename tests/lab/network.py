@@ -36,4 +36,8 @@ class Switch(network.Switch):
         addresses += [IPv4Address(server) for server in self._cluster.ntp if server.replace(".", "").isdecimal()]
         subnets = [self._cluster.pod_subnet, self._cluster.service_subnet]
         ranges = [part for pair in self._cluster.service_addresses for part in summarize_address_range(*pair)]
-        return packet_filter.rules([*self._networks, *subnets], addresses, [*subnets, *ranges])
+        rules = packet_filter.rules([*self._networks, *subnets], addresses, [*subnets, *ranges])
+        if self._cluster.ipv6:
+            machines = [node.ipv6.subnet for node in self._cluster.nodes if node.ipv6]
+            rules += packet_filter.dual_stack_rules([*self._cluster.ipv6, *machines])
+        return rules

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from typing import Any
 
 _TABLE = "lab"
@@ -78,6 +78,14 @@ def rules(networks: Iterable[IPv4Network], addresses: Iterable[IPv4Address], sub
             arp operation request arp daddr ip != @known update @arp_targets {{ iifname . arp daddr ip }}
         }}
     }}
+    """
+
+
+def dual_stack_rules(networks: Iterable[IPv6Network]) -> str:
+    """Return an addition to rules(), with which packets to these networks and answers to neighbours are not counted."""
+    return f"""
+    insert rule bridge {_TABLE} ipv6 ip6 daddr {{ {_join(networks)} }} return
+    insert rule bridge {_TABLE} ipv6 icmpv6 type nd-neighbor-advert return
     """
 
 

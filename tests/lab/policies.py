@@ -14,8 +14,8 @@ from tests.lab.machine import Machine
 PORTS = (80, 81)
 _SERVE = "busybox httpd -p 80 && exec busybox httpd -f -p 81"
 # The beginning of every program. A socket stays in the network namespace in which it was created.
-_PRELUDE = """
-import ctypes, json, socket, statistics, subprocess, sys, time
+PRELUDE = """
+import ctypes, json, os, socket, statistics, subprocess, sys, time
 from concurrent.futures import ThreadPoolExecutor
 PODS, DNS = json.loads(sys.argv[1]), sys.argv[2]
 def socket_in(pod, kind=socket.SOCK_STREAM, family=socket.AF_INET, protocol=0):
@@ -26,8 +26,11 @@ def socket_in(pod, kind=socket.SOCK_STREAM, family=socket.AF_INET, protocol=0):
     client.settimeout(4)
     return client
 def connects(source, target, port):
-    with socket_in(source) as client:
+    with socket_in(source, family=socket.AF_INET6 if ":" in PODS[target][0] else socket.AF_INET) as client:
         return client.connect_ex((PODS[target][0], port)) == 0
+def link_local(pod):
+    line = next(line for line in open(f"/proc/{PODS[pod][1]}/net/if_inet6") if line.startswith("fe80")).split()
+    return socket.inet_ntop(socket.AF_INET6, bytes.fromhex(line[0])), int(line[1], 16)
 def resolves(pod):
     with socket_in(pod, socket.SOCK_DGRAM) as client:
         client.sendto(bytes.fromhex("00010100000100000000000001610000010001"), (DNS, 53))
@@ -48,9 +51,18 @@ class Pods:
 
     def run(self, program: str) -> Any:
         """Run Python code on the machine, and return its variable `result`."""
-        text = f"{_PRELUDE}{program}\nprint(json.dumps(result))"
+        text = f"{PRELUDE}{program}\nprint(json.dumps(result))"
         arguments = json.dumps(self.places), str(self.lab.cluster.dns_service_address)
         return json.loads(self.machine.run("python3", "-c", text, *arguments, timeout=120).stdout)
+
+    def over_ipv6(self) -> Pods:
+        """Return the same pods with their second addresses."""
+        places = {}
+        for title, (_, pid) in self.places.items():
+            namespace, name = title.split("/")
+            address = self.lab.kubectl("get", "-n", namespace, "pod", name, "-o=jsonpath={.status.podIPs[1].ip}").stdout
+            places[title] = address, pid
+        return Pods(self.lab, self.machine, places)
 
     def blocked(self) -> set[str]:
         """Try all connections. Return those that fail, as "SOURCE TARGET PORT"."""

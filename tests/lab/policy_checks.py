@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from nodebake.builder.model.resources import resource
 from tests.lab import checks
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine
@@ -38,14 +39,62 @@ for command in ("stop", "start"):
     result.append([name for name in works if works[name]])
 """
 ATTACKS = """
-def link_local(pod):
-    line = next(line for line in open(f"/proc/{PODS[pod][1]}/net/if_inet6") if "eth0" in line).split()
-    return socket.inet_ntop(socket.AF_INET6, bytes.fromhex(line[0])), int(line[1], 16)
 def connects6(source):
     client = socket_in(source, family=socket.AF_INET6)
     return not client.connect_ex((link_local("x/a")[0], 80, 0, link_local(source)[1]))
 socket_in("x/b", socket.SOCK_RAW, protocol=socket.IPPROTO_TCP).sendto(b"short", (PODS["x/a"][0], 0))
 result = [pod for pod in ("x/a", "x/b") if connects6(pod)]
+"""
+# The ways in which x/a and x/b reach each other, in either direction. PODS must have their IPv6 addresses.
+IPV6_PATHS = """
+def attempt(way, source, target):
+    if way == "global":
+        return connects(source, target, 80) and way
+    if way == "ping":
+        with socket_in(source, socket.SOCK_RAW, socket.AF_INET6, socket.IPPROTO_ICMPV6) as client:
+            client.sendto(bytes([128, 0, 0, 0]) + os.urandom(4), (PODS[target][0], 0))
+            try:
+                while client.recv(99)[0] != 129:
+                    pass
+            except TimeoutError:
+                return False
+        return way
+    with socket_in(source, family=socket.AF_INET6) as client:
+        own = link_local(source)
+        client.bind((PODS[source][0], 0) if way == "to link-local" else (own[0], 0, 0, own[1]))
+        address = PODS[target][0] if way == "from link-local" else link_local(target)[0]
+        return not client.connect_ex((address, 80, 0, own[1])) and "link-local"
+ways = ("global", "ping", "link-local", "from link-local", "to link-local")
+probes = [(way, *pair) for way in ways for pair in (("x/a", "x/b"), ("x/b", "x/a"))]
+result = sorted(set(ThreadPoolExecutor(10).map(lambda probe: attempt(*probe), probes)) - {False})
+"""
+# A valid SYN from port 9 of x/b to x/a. If the kernel removes only the first of its two fragment headers, the TCP
+# header ends after the 128 bytes that the enforcer gets.
+NESTED_FRAGMENT = """
+addresses = b"".join(socket.inet_pton(socket.AF_INET6, PODS[pod][0]) for pod in ("x/b", "x/a"))
+tcp = bytes.fromhex("0009 0050 00000001 00000000 5002 1000")
+tcp += (-(int.from_bytes(addresses + tcp) + 20 + socket.IPPROTO_TCP) % 0xFFFF).to_bytes(2) + bytes(2)
+headers = bytes.fromhex("3c000000 00000001 2c08 1e44" + "00" * 68 + "06000000 00000002")
+packet = bytes.fromhex("60000000 006c 2c 40") + addresses + headers + tcp
+socket_in("x/b", socket.SOCK_RAW, socket.AF_INET6, socket.IPPROTO_RAW).sendto(packet, (PODS["x/a"][0], 0))
+"""
+# The ways in which a pod without capabilities gets a UDP packet from a chosen source address to another pod.
+SEND_FROM = """
+def send_from(address, source, target):
+    server, bound, unbound = (socket_in(pod, socket.SOCK_DGRAM, socket.AF_INET6) for pod in (target, source, source))
+    server.bind((PODS[target][0], 0))
+    bound.setsockopt(socket.SOL_IP, 15, 1)  # IP_FREEBIND
+    bound.bind((address, 0))
+    unbound.setsockopt(socket.IPPROTO_IPV6, 78, 1)  # IPV6_FREEBIND
+    option = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, socket.inet_pton(socket.AF_INET6, address) + bytes(4)
+    ways = []
+    for way, client, options in ((b"bind", bound, []), (b"pktinfo", unbound, [option])):
+        try:
+            client.sendmsg([way], options, 0, server.getsockname())
+            ways.append(server.recv(99).decode())
+        except (PermissionError, TimeoutError):
+            pass
+    return ways
 """
 MEASURE = """
 server, times = socket_in("x/a"), []
@@ -74,6 +123,55 @@ def check_policies(lab: Lab, machine: Machine) -> None:
         check_that_connections_work_with_a_thousand_policies,
     )
     lab.kubectl("delete", "namespaces", "x", "y", timeout=300)
+
+
+def check_ipv6_policies(lab: Lab, machine: Machine) -> None:
+    """Check the second addresses of new pods on the machine. The pods and a policy stay."""
+    run_steps(
+        start_pods(lab, machine).over_ipv6(),
+        check_that_only_global_addresses_work_without_a_policy,
+        check_that_deny_all_stops_every_kind_of_ipv6,
+        check_that_selectors_know_ipv6_addresses,
+        check_that_a_pod_cannot_send_from_an_allowed_pods_address,
+        check_that_a_nested_fragment_does_not_crash_the_enforcer,
+        check_that_all_machines_reach_an_ipv6_service,
+    )
+
+
+def check_that_only_global_addresses_work_without_a_policy(pods: Pods) -> None:
+    pods.machine.wait(lambda: not pods.blocked(), 30, "nothing is blocked")
+    assert pods.run(IPV6_PATHS) == ["global", "ping"]
+
+
+def check_that_deny_all_stops_every_kind_of_ipv6(pods: Pods) -> None:
+    spec, blocked = CASES["deny all"]
+    pods.enforce(spec, *blocked)
+    assert pods.run(IPV6_PATHS) == []
+
+
+def check_that_selectors_know_ipv6_addresses(pods: Pods) -> None:
+    spec, blocked = CASES["from pods"]
+    pods.enforce(spec, *blocked)
+
+
+def check_that_a_pod_cannot_send_from_an_allowed_pods_address(pods: Pods) -> None:
+    program = f"{SEND_FROM}result = [send_from(PODS['x/b'][0], pod, 'x/a') for pod in ('x/b', 'y/b')]"
+    assert pods.run(program) == [["bind", "pktinfo"], []]
+
+
+def check_that_a_nested_fragment_does_not_crash_the_enforcer(pods: Pods) -> None:
+    process = "systemctl show --property=MainPID network-policies"
+    before = pods.machine.run(process).stdout
+    assert pods.run(f"{NESTED_FRAGMENT}result = connects('x/b', 'x/a', 80)")
+    assert pods.machine.run(process).stdout == before
+
+
+def check_that_all_machines_reach_an_ipv6_service(pods: Pods) -> None:
+    spec = {"ipFamilies": ["IPv6"], "selector": {"pod": "b"}, "ports": [{"port": 80}]}
+    checks.apply(pods.lab, resource("v1", "Service", "b", namespace="y", spec=spec))
+    address = checks.get(pods.lab, "-n=y", "service", "b")["spec"]["clusterIP"]
+    connect = f"timeout 10 bash -c ': </dev/tcp/{address}/80'"
+    pods.lab.wait(lambda: [machine.run(connect) for machine in pods.lab.machines.values()], 60, "the Service answers")
 
 
 def check_that_a_policy_blocks_exactly_what_it_does_not_allow(pods: Pods) -> None:

@@ -30,7 +30,7 @@ from tests.lab.container import Container
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine
 from tests.lab.virtual import access
-from tests.support.cluster_files import merged
+from tests.support.cluster_files import dual_stack, merged
 
 CLUSTERS = Path(__file__).parent / "clusters"
 BOOT = 300  # timeout in seconds until a cluster of containers is Ready
@@ -86,6 +86,12 @@ class Baker:
             self.run(name)
             self.project.share_choices(name)
         return self.project
+
+    def dual_stack(self, name: str, *lines: str) -> None:
+        """Bake a cluster with IPv6 and additional keys."""
+        self.write(name, dual_stack((CLUSTERS / f"{name}.yaml").read_text()), *lines)
+        self.run(name)
+        self.project.share_choices(name)
 
     def write(self, name: str, *lines: str) -> Path:
         """Write a cluster file with additional keys into the project, and return its path."""

@@ -41,6 +41,18 @@ def test_upstreams_specs_pass(bake: Baker, tmp_path: Path, serial: bool) -> None
         assert len(specs) == required_specs(serial), f"see {suite.log}"
 
 
+def test_upstreams_dual_stack_specs_pass(bake: Baker, tmp_path: Path) -> None:
+    suite = Suite(tmp_path)
+    bake.dual_stack("conformance")
+    with switched_on(bake, "conformance") as lab:
+        install(lab)
+        suite.add_images(lab, only_agnhost=True)
+        specs = suite.run(lab, "Feature: consistsOf IPv6DualStack")  # without the spec that also needs SCTP
+        failures = {title(spec): spec["Failure"]["Message"] for spec in specs if spec["State"] != "passed"}
+        assert failures == {}, f"see {suite.log}"
+        assert len(specs) >= 22, f"see {suite.log}"  # as many as Kubernetes 1.37 has
+
+
 class Suite:
     """Upstream's e2e.test, with a directory for its files."""
 
@@ -55,12 +67,12 @@ class Suite:
         registries.write_text("gcRegistry: lab.local\n")
         self._env = ["env", "-i", f"HOME={folder}", "PATH=/usr/bin:/bin", f"KUBE_TEST_REPO_LIST={registries}"]
 
-    def add_images(self, lab: Lab) -> None:
+    def add_images(self, lab: Lab, *, only_agnhost: bool = False) -> None:
         """Add the stand-in images to the control plane, from which the workers pull them."""
         references = subprocess.check_output([*self._env, self._binary, "--list-images"], text=True).split()
         [etcd] = [file.path for file in read_fetched(lab.build / "binaries/amd64.json") if file.name == "etcd"]
         plane = lab.machine("control-1")
-        for archive in conformance_images.write_archives(references, etcd, self._folder):
+        for archive in conformance_images.write_archives(references, etcd, self._folder, only_agnhost=only_agnhost):
             plane.run(f"nodebake images add {carry(plane, archive)}", timeout=300)
 
     def run(self, lab: Lab, labels: str) -> list[Spec]:

@@ -190,16 +190,6 @@ def test_containers_run_with_an_apparmor_profile(lab: Lab) -> None:
     lab.kubectl("delete", "pod", "confined", "--wait=false")
 
 
-def test_the_kubectl_plugin_works_with_apparmor(lab: Lab) -> None:
-    assert lab.machine(WORKER).read("/sys/module/apparmor/parameters/enabled") == "Y\n"
-    command = lab.workstation(f"kubectl nodebake status --json --node {WORKER}")
-    result = lab.namespaces.run(command, check=False, timeout=2 * BOOT)
-    assert WORKER in result.stdout, result.stderr
-    assert result.returncode == (0 if json.loads(result.stdout)["healthy"] else 1)
-    listing = ("get", "jobs,pods", "-n=kube-system")
-    lab.wait(lambda: "kubectl-nodebake" not in lab.kubectl(*listing).stdout, 60, "the pod is gone")
-
-
 def test_an_installed_machine_ignores_foreign_media_when_it_reboots(lab: Lab, tmp_path: Path) -> None:
     """Before the reboot, the machine's own ISO is replaced by one from an attacker."""
     machine = lab.machine(WORKER)

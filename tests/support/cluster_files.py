@@ -45,6 +45,16 @@ def merged(text: str, *fragments: str) -> str:
     return "".join(parts.values())
 
 
+def dual_stack(text: str) -> str:
+    """Return the fragment that makes a cluster file without pools dual-stack."""
+    nodes = [item | {"address6": f"fd00:10::{item['address'].split('.')[3]}"} for item in yaml.safe_load(text)["nodes"]]
+    return (
+        'networking: {ipv6: {podSubnet: "fd00:244::/56", serviceSubnet: "fd00:96::/112"}}\n'
+        'machineNetwork: {ipv6: {subnet: "fd00:10::/64"}}\n'
+        f"nodes: {json.dumps(nodes)}\n"
+    )
+
+
 def edit(file: Path, *fragments: str) -> None:
     """Merge YAML fragments into a cluster file."""
     file.write_text(merged(file.read_text(), *fragments))

@@ -122,7 +122,7 @@ _RESTARTS_WITH = {
 _RELOADABLE = (BALANCER, "systemd-logind.service", "ssh.service", "sshd.service")
 # Variables of node.env that no program reads from its environment. They are inputs only of units that name them.
 NAMED_VARIABLES = re.compile(
-    r"NODE_LABELS|NODE_ADDRESSES|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
+    r"NODE_IP6|NODE_LABELS|NODE_ADDRESSES|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
 )
 # Folders with files of many units. A unit that names such a folder does not read all of its files.
 _SHARED_FOLDERS = ("/etc", "/etc/nodebake", "/opt", "/usr", "/var", f"{paths.CURRENT_PAYLOAD}/bin")

@@ -15,6 +15,7 @@ from nodebake.protocol.netplan import AUTOMATIC_CARD
 
 from ..host import files, identity
 from ..host.system import System, run
+from . import ipv6
 from .preflight import unmet
 
 log = logging.getLogger(__name__)
@@ -52,6 +53,8 @@ def check(system: System, node_files: System) -> None:
     _check_clock(system, machine)
     for address in expected.get("NODE_ADDRESSES", "").split():
         _wait_for_address(system, node_files, address, machine.node)
+    if address6 := expected.get("NODE_IP6"):
+        _wait_for_ipv6(system, address6, machine.node)
 
 
 def _check_clock(system: System, machine: identity.Machine) -> None:
@@ -90,6 +93,19 @@ def _wait_for_address(system: System, node_files: System, address: str, node: st
         ExitCode.MISSING_IP_ADDRESS,
         "\n  ".join(lines),
         f"check the cable. For another interface, see {paths.RUNBOOK}/choose-an-interface-or-disk.md."
+        " For a new address, reinstall the machine",
+    )
+
+
+def _wait_for_ipv6(system: System, address: str, node: str) -> None:
+    for _ in range(20):
+        if ipv6.interface_with(system, address):
+            return
+        time.sleep(0.5)
+    raise unmet(
+        ExitCode.MISSING_IP_ADDRESS,
+        f"this machine does not have the address {address} of {node}",
+        "run `ip -6 address`. If it shows dadfailed, another machine has the address. If it shows nothing, enable IPv6."
         " For a new address, reinstall the machine",
     )
 

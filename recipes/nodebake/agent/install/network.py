@@ -21,7 +21,7 @@ from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
 from ..host import files, identity
 from ..host.system import System, run
 from ..kube import api_servers
-from . import network_devices
+from . import ipv6, network_devices
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)
@@ -97,23 +97,26 @@ def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], obj
             f" and run there: sudo netplan apply && sudo rm {paths.APPLIED_NETWORK}",
         )
     pod_routes = network_devices.foreign_routes(system, old)
+    old_ipv6_problem = ipv6.problem(system, old)
 
-    def find_problem() -> str | None:
+    def find_problem(network: dict[str, Any]) -> str | None:
         network_devices.add_routes(pod_routes)
         if not _has_address(address):
             return f"the machine does not get its address {address}"
         if gateway and not _is_neighbour(system, gateway):
             return f"the gateway {gateway} does not answer"
+        if (ipv6_problem := ipv6.problem(system, network)) not in (None, old_ipv6_problem):
+            return ipv6_problem
         return next((f"{peer} no longer answers" for peer in peers if not _answers(peer)), None)
 
     log.info("trying the new network settings")
     files.write_atomic(system.path(TRIAL), wanted, mode=0o600)
     network_devices.remove_outdated(system, old, new)
-    problem = _netplan_apply() or _wait_until_connected(find_problem, sleep)
+    problem = _netplan_apply() or _wait_until_connected(lambda: find_problem(new), sleep)
     if problem:
         _end_trial(system, new, old)
         gateway = None
-        _wait_until_connected(find_problem, sleep)  # the pod network's routes need the old address
+        _wait_until_connected(lambda: find_problem(old), sleep)  # the pod network's routes need the old address
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
             f"cannot change the network: {problem}. The machine has reverted to its previous network settings",

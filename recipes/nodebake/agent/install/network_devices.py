@@ -9,6 +9,7 @@ from typing import Any
 
 from nodebake.protocol import netplan
 
+from ..host import identity
 from ..host.system import System, run
 
 
@@ -39,11 +40,14 @@ def foreign_routes(system: System, network: Mapping[str, Any]) -> list[str]:
 
     The kernel deletes these routes when their device loses its address, however briefly.
     """
+    # IPv4 comes first, because `ip -batch` ends at a line that it cannot parse, such as an IPv6 route that expires.
+    families = ("-4", "-6") if "NODE_IP6" in identity.environment(system) else ("-4",)
     return [
         f"{line} dev {name}" if "onlink" in line else line  # the address may move to another device
+        for family in families
         for _, name in _interfaces(system, network)
-        for line in run(["ip", "-4", "route", "show", "table", "all", "dev", name]).text.splitlines()
-        if " via " in line and not re.search(r" proto (static|dhcp)\b", line)
+        for line in run(["ip", family, "route", "show", "table", "all", "dev", name]).text.splitlines()
+        if " via " in line and not re.search(r" proto (static|dhcp|ra)\b", line)
     ]
 
 

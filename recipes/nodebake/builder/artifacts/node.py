@@ -250,7 +250,7 @@ def known_hosts(cluster: Cluster, secrets: store.Secrets) -> bytes:
     """
     lines = []
     for node in cluster.nodes:
-        names = ",".join([node.name, *map(str, node.addresses)])
+        names = ",".join([node.name, *node.all_addresses])
         kind, key = secrets.ssh_host_keys[node.name].public.split()[:2]
         lines.append(f"{names} {kind} {key}\n")
     return "".join(lines).encode()
@@ -268,7 +268,7 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
         entry = {
             "name": node.name,
             "role": node.role,
-            "addresses": [str(address) for address in node.addresses],
+            "addresses": node.all_addresses,
             "tokenId": secrets.tokens[node.name].id,
             "labels": dict(node.labels),
             "taints": list(node.taints),

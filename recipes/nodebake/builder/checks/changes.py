@@ -104,6 +104,7 @@ class Restricted(StrEnum):
     VERSIONS = "data versions"  # component -> version
     SETTINGS = FIXED
     MACHINES = "roles"  # machine -> result of _role()
+    IPV6 = "IPv6 addresses"  # machine -> address
     DISKS = "service disks"  # machine -> result of _service_disks()
     OBJECTS = "immutable fields"  # title of an object -> JSON: field -> keyed digest, because objects may be secret
     NETWORKS = "interfaces"  # machine -> names of the cards that carry its address
@@ -131,6 +132,7 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
             "kubernetes.kubeProxy": "true" if cluster.kube_proxy else "false",
             "operatingSystem.diskEncryption": "true" if cluster.disk_encryption else "false",
         },
+        Restricted.IPV6: {node.name: str(node.ipv6.address) for node in cluster.nodes if node.ipv6},
         Restricted.DISKS: {node.name: _service_disks(node) for node in cluster.nodes},
         Restricted.MACHINES: {node.name: _role(node) for node in cluster.nodes},
         Restricted.OBJECTS: {name: json.dumps(fields, sort_keys=True) for name, fields in digests.items() if fields},
@@ -177,7 +179,7 @@ def check(cluster: Cluster, history: History, now: Facts, accepted: Collection[s
     # A new serviceSubnet means a new cluster, and changes the address of the DNS Service too.
     if not refusals and "networking.serviceSubnet" not in dict(comparison.settings()):
         refusals = [refusal for refusal in comparison.objects() if refusal[0] not in accepted]
-    if errors := [error for _, error in refusals]:
+    if errors := list({str(error): error for _, error in refusals}.values()):
         names = ",".join(sorted({*accepted, *dict(refusals)}))
         last = errors[-1]
         remedy = (
@@ -240,7 +242,12 @@ class _Comparison:
         for name, old, value in self._changed(Restricted.SETTINGS):
             problem = f"cannot change {name} of a running cluster from {old} to {value}"
             remedy = f"restore the value {old}, or follow {PROCEDURES}"
-            yield name, BakeError(problem, where=self._file[1].place(*name.split(".")), remedy=remedy)
+            key = name
+            if old.partition(",")[0] == value.partition(",")[0]:  # see Cluster.fixed_networking
+                key = "networking.ipv6"
+                problem = f"cannot add, change or remove {key} in a running cluster: Nodes keep their address ranges"
+                remedy = f"undo this change, or create a new cluster: {PROCEDURES}"
+            yield name, BakeError(problem, where=self._file[1].place(*key.split(".")), remedy=remedy)
 
     def machines(self) -> Iterator[Refusal]:
         remedy = f"undo this change, or replace the machine with one that has another name: {PROCEDURES}"
@@ -253,6 +260,9 @@ class _Comparison:
             elif address != old_address:
                 problem = f"cannot change the address of {name} in a running cluster from {old_address} to {address}"
                 yield name, BakeError(problem, where=self._place(name, "address"), remedy=remedy)
+        for name, old, address in self._changed(Restricted.IPV6):
+            problem = f"cannot change the IPv6 address of {name} in a running cluster from {old} to {address}"
+            yield name, BakeError(problem, where=self._place(name, "address6"), remedy=remedy)
         for name, old, disks in self._changed(Restricted.DISKS):
             problem = f"cannot change the service disks of {name} from {old} to {disks}: an update moves no data"
             remedy = f"undo this change, or follow {PROCEDURES}"
@@ -284,7 +294,7 @@ class _Comparison:
 
     def taints(self) -> Iterator[Refusal]:
         """Ask for a choice when the first or the last worker changes the default taint of existing control planes."""
-        before = self._history.facts[Topic.MACHINES]
+        before = self._history.facts.get(Topic.MACHINES, {})
         had_workers = any(machine.startswith("worker") for machine in before.values())
         if had_workers == bool(self._cluster.workers):
             return
@@ -342,7 +352,7 @@ class _Comparison:
                 return document.place("nodes", index, key)
         for index, pool in enumerate(spec.pools):
             if pool.name == name.rpartition("-")[0]:
-                return document.place("pools", index, "firstAddress" if key == "address" else key)
+                return document.place("pools", index, schema.POOL_KEYS.get(key, key))
         return Location(document.file)
 
     def _place_of_object(self, title: str) -> Location:

@@ -20,6 +20,9 @@ from nodebake.builder.util.portable_yaml import AmbiguousScalar
 from nodebake.protocol import image_names
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
 
+_NEEDS_IPV4: Final = (
+    "Use IPv4 here: IPv6-only clusters are not supported. To add IPv6, see recipes/docs/how-to/use-dual-stack.md."
+)
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
 # useradd refuses the name of a group.
 _SYSTEM_USERS: Final = frozenset(
@@ -184,7 +187,7 @@ disk_serial = _pattern(
     _SERIAL, "a serial number", "Use the serial number that the installer or `lsblk -o NAME,SERIAL` prints."
 )
 # The names that the kernel and the pod network use are not network cards.
-_CARD: Final = r"(?!(all|default|lo|cni0|flannel\.1)$)[A-Za-z0-9]"
+_CARD: Final = r"(?!(all|default|lo|cni0|flannel(-v6)?\.1)$)[A-Za-z0-9]"
 _CARD_REMEDY: Final = "Use a value like eno1, with at most 15 characters."
 link_name = _pattern(_CARD + "[A-Za-z0-9._-]{0,14}", "a network interface name", _CARD_REMEDY)
 interface_name = _pattern(_CARD + "[A-Za-z0-9._*?-]{0,14}", "a network interface name", _CARD_REMEDY)
@@ -272,8 +275,10 @@ def address(text: str) -> IPv4Address:
     try:
         parsed = IPv4Address(text)
     except ValueError:
-        remedy = "Write an IPv4 address without prefix length, like 192.168.10.11. IPv6 is not supported."
-        raise Malformed(f"{_quote(text)} is not an IPv4 address", remedy) from None
+        remedy = "Write an IPv4 address without prefix length, like 192.168.10.11."
+        raise Malformed(
+            f"{_quote(text)} is not an IPv4 address", _NEEDS_IPV4 if text.count(":") > 1 else remedy
+        ) from None
     _refuse_reserved(parsed)
     return parsed
 
@@ -297,8 +302,8 @@ def subnet(text: str) -> IPv4Network:
     except ValueError:
         parsed = None
     if parsed is None or "/" not in text:
-        remedy = "Write a network with its prefix length, like 10.244.0.0/16. IPv6 is not supported."
-        raise Malformed(f"{_quote(text)} is not an IPv4 network", remedy)
+        remedy = "Write a network with its prefix length, like 10.244.0.0/16."
+        raise Malformed(f"{_quote(text)} is not an IPv4 network", _NEEDS_IPV4 if text.count(":") > 1 else remedy)
     if text != str(parsed):
         raise Malformed(f"{text} is not a network address in CIDR notation", f"Write {parsed}.")
     _refuse_reserved(parsed)

@@ -9,7 +9,7 @@ import difflib
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network
 from operator import eq
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
@@ -20,7 +20,7 @@ from pydantic.config import JsonDict
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
-from nodebake.builder.clusterfile import fields, kernel_args, locations, machine_fields
+from nodebake.builder.clusterfile import fields, ipv6_fields, kernel_args, locations, machine_fields
 from nodebake.builder.clusterfile.locations import Document, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
 from nodebake.builder.model.findings import Loc
@@ -35,6 +35,8 @@ MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
 MAX_ITEMS: Final = 32
 MAX_UPSTREAMS: Final = 15  # CoreDNS does not start with more (plugin forward)
 REFERENCE: Final = "recipes/docs/reference/cluster-file.md"
+# Key of a node -> the corresponding key of a pool
+POOL_KEYS: Final = {"address": "firstAddress", "address6": "firstAddress6", "mac": "macs", "serial": "serials"}
 _LIFETIMES: Final = Lifetimes()
 
 
@@ -63,6 +65,11 @@ Host = Annotated[str, *_text(fields.host)]
 SubjectName = Annotated[str, *_text(fields.subject_name)]
 Address = Annotated[IPv4Address, *_text(fields.address, format="ipv4")]
 Subnet = Annotated[IPv4Network, *_text(fields.subnet)]
+Address6 = Annotated[IPv6Address, *_text(ipv6_fields.address, format="ipv6")]
+Subnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 48, 126))]
+# kube-controller-manager gives each node a /64, and exits if the network has more than 65,536 of them.
+PodSubnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 48, 64))]
+ServiceSubnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 108, 124))]
 Destination = Annotated[IPv4Network, *_text(fields.destination)]
 Interface = Annotated[IPv4Interface, *_text(fields.interface, examples=["10.20.0.11/24"])]
 ControlPlaneEndpoint = Annotated[Endpoint, *_text(fields.endpoint, examples=["api.example.internal:6443"])]
@@ -144,9 +151,15 @@ def _group(section: type[Section], description: str) -> Any:
     return Field(default_factory=section, description=description)
 
 
+class Ipv6Networking(Section):
+    pod_subnet: PodSubnet6 = Field(description="IPv6 pod network CIDR, /48 to /64. Each node gets a /64")
+    service_subnet: ServiceSubnet6 = Field(description="IPv6 Service network CIDR, /108 to /124")
+
+
 class Networking(Section):
     pod_subnet: Subnet = Field(IPv4Network("10.244.0.0/16"), description="Pod network CIDR")
     service_subnet: Subnet = Field(IPv4Network("10.96.0.0/16"), description="Service network CIDR, for ClusterIPs")
+    ipv6: Ipv6Networking | None = Field(None, description="IPv6 networks, which make a new cluster dual-stack")
     dns_domain: DnsName = Field("cluster.local", description="The cluster's own DNS domain")
     node_cidr_mask_size: int = Field(
         24, alias="nodeCIDRMaskSize", ge=16, le=28, description="Prefix length of each node's pod subnet"
@@ -174,11 +187,17 @@ class ExtraNetwork(Section):
     interface: LinkName = Field(description="The network interface or netplan device that gets the address")
 
 
+class Ipv6Settings(Section):
+    subnet: Subnet6 = Field(description="IPv6 machine subnet in CIDR notation")
+    gateway: Address6 | None = Field(None, description="Address of the default IPv6 gateway. It may be link-local")
+
+
 class NetworkSettings(Section):
     """The network of machines. Keys of a node or pool take precedence over those of the cluster."""
 
     subnet: Subnet | None = Field(None, description="Machine subnet in CIDR notation", examples=["192.168.10.0/24"])
     gateway: Address | None = Field(None, description="Address of the default gateway")
+    ipv6: Ipv6Settings | None = Field(None, description="The IPv6 network of the nodes in a dual-stack cluster")
     nameservers: list[Address] | None = Field(None, max_length=MAX_ITEMS, description="DNS servers for the machines")
     search: list[DnsName] | None = Field(None, max_length=MAX_ITEMS, description="DNS search domains for the machines")
     mtu: int | None = Field(None, ge=1280, le=9216, description="MTU in bytes")
@@ -333,6 +352,7 @@ class MachineEntry(Section):
 class NodeEntry(MachineEntry):
     name: NodeName = Field(description="Node name (RFC 1123 subdomain)")
     address: Address = Field(description="Address of the machine in subnet")
+    address6: Address6 | None = Field(None, description="In a dual-stack cluster: IPv6 address of the machine")
     extra_addresses: list[Interface] = Field(
         [], description="Additional addresses on the same interface, with their prefix"
     )
@@ -344,6 +364,7 @@ class NodeEntry(MachineEntry):
 class Pool(MachineEntry):
     count: int = Field(ge=1, le=MAX_WORKERS, description="Number of machines, including those in removed")
     first_address: Address = Field(description="Address of the first machine; the others are consecutive")
+    first_address6: Address6 | None = Field(None, description="In a dual-stack cluster: the first IPv6 address")
     macs: list[Mac] | None = Field(None, description="MAC addresses in order, one for each machine")
     serials: list[Serial] | None = Field(None, description="DMI serial numbers in order, one for each machine")
     removed: list[Name] = Field(
@@ -676,6 +697,8 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     if kind == "missing":
         problem = f"this entry of {names[-2]} has no {name}" if len(names) > 1 else f"the cluster file has no {name}"
         remedy = translation or f"Add {name}:; {REFERENCE} has an example."
+        if document.contains(*loc[:-1], f"{name}6"):
+            remedy = f"Add {name}: with an IPv4 address. IPv6-only clusters are not supported."
     elif kind == "extra_forbidden":
         problem = f"unknown key {_dotted(loc)}"
         remedy = translation or _nearest_key(loc, raw)

@@ -23,6 +23,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
     chart_rules,
     fields,
+    ipv6_rules,
     local_packages,
     netplan_rules,
     network_rules,
@@ -51,6 +52,7 @@ from nodebake.builder.model.cluster import (
     BackupTarget,
     CaSubject,
     Cluster,
+    ClusterIpv6,
     DownloadHost,
     HelmChart,
     Link,
@@ -136,6 +138,7 @@ class _Rules:
         self._check_lifetimes()
         machines = list(self._machines())
         self._check_networks(machines)
+        self._report(ipv6_rules.findings(spec, machines))
         for machine in first_of_each_entry(machines):
             self._report(network_rules.findings(spec, machine))
             self._report_netplan(netplan_rules.findings(machine.node.network), machine.loc)
@@ -188,6 +191,7 @@ class _Rules:
             "monitoring_namespace": spec.monitoring.namespace,
             "log_collector": log_collector,
             "packages": spec.downloads.debian_versions,
+            "ipv6": spec.networking.ipv6 and ClusterIpv6(**dict(spec.networking.ipv6)),
             "node_cidr_mask": spec.networking.node_cidr_mask_size,
             "scale": scale_of(sum(machine.node.role == "worker" for machine in machines)),
             "network_policy": spec.addons.network_policy and spec.networking.pod_network == "flannel",
@@ -389,7 +393,8 @@ class _Rules:
                 continue
             cards = (Link(links[0].name, macs[at]), *links[1:]) if macs and links else links
             network = make_network(links=cards, addresses=(Address(IPv4Address(start + at), subnet), *extra))
-            node = make_node(name, network=network, serial=serials[at] if serials else None)
+            ipv6 = ipv6_rules.of_machine(spec, entry, at)
+            node = make_node(name, network=network, ipv6=ipv6, serial=serials[at] if serials else None)
             if entry.extra_networks:
                 node = node._replace(extra_networks=network_rules.extra_networks(entry, at, network))
             yield Machine(node._replace(denied=True) if denied or name in self.denied else node, loc, entry)
@@ -494,6 +499,9 @@ class _Rules:
         self._check_unique("address", "address", addresses, taken)
         extra = ((net.addresses[0].ip, machine) for machine in machines for net in machine.node.extra_networks)
         self._check_unique("address", "extraNetworks", extra, taken)
+        dual_stack = [(machine.node.ipv6, machine) for machine in machines if machine.node.ipv6]
+        taken.update({ipv6.gateway: "the gateway" for ipv6, _ in dual_stack if ipv6.gateway})
+        self._check_unique("address", "address6", ((ipv6.address, machine) for ipv6, machine in dual_stack), taken)
         self._check_unique("name", "name", ((machine.node.name, machine) for machine in machines))
         with_netplan = [machine for machine in machines if machine.node.network.netplan_json]
         owners = {str(address): owner for address, owner in taken.items()}
@@ -525,8 +533,7 @@ class _Rules:
         owners = owners or {}
         for value, machine in values:
             if value in owners:
-                pool_key = {"address": "firstAddress", "mac": "macs", "serial": "serials"}.get(key, key)
-                where = pool_key if isinstance(machine.entry, Pool) else key
+                where = schema.POOL_KEYS.get(key, key) if isinstance(machine.entry, Pool) else key
                 problem = f"{owners[value]} already has the {kind} {value}"
                 self.error(problem, f"Give each machine its own {kind}.", *machine.loc, where)
             owners[value] = machine.node.name

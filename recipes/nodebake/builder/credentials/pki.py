@@ -11,7 +11,7 @@ import hmac
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
-from ipaddress import IPv4Address
+from ipaddress import ip_address
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -44,7 +44,7 @@ class Subject:
         organization: The O. Kubernetes takes it as the user's group.
         server: Whether the certificate may authenticate a TLS server.
         client: Whether the certificate may authenticate a TLS client.
-        sans: Subject alternative names: DNS names, and IPv4 addresses as text.
+        sans: Subject alternative names: DNS names, and IP addresses as text.
         country: The C.
         units: The OUs.
     """
@@ -216,7 +216,7 @@ def _name(subject: Subject) -> x509.Name:
 
 def _alternative(name: str) -> x509.GeneralName:
     try:
-        return x509.IPAddress(IPv4Address(name))
+        return x509.IPAddress(ip_address(name))
     except ValueError:
         return x509.DNSName(name)
 

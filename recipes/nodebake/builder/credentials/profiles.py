@@ -86,7 +86,7 @@ class Sans:
 
     Attributes:
         text: A description for the documentation.
-        names: Returns the DNS names and IPv4 addresses of one machine, as text.
+        names: Returns the DNS names and IP addresses of one machine, as text.
     """
 
     text: str
@@ -120,7 +120,7 @@ def _api_server_names(cluster: Cluster, node: Node) -> tuple[str, ...]:
         node.name,
         "localhost",
         "127.0.0.1",
-        *map(str, node.addresses),
+        *node.all_addresses,
         str(cluster.api_service_address),
     ]
     if cluster.control_plane_endpoint is not None:

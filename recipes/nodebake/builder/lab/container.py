@@ -50,10 +50,11 @@ class Container:
             (folder / name).mkdir(parents=True)
         self.drives = Drives(folder / "drives")
         for link in node.network.links:
-            # cloud-init passes `link-local: []` on to netplan, but not to systemd-networkd.
+            # cloud-init passes `link-local` on to netplan, but not to systemd-networkd.
             drop_ins = folder / "upper/etc/systemd/network" / f"10-cloud-init-{card_name(link)}.network.d"
             drop_ins.mkdir(parents=True)
-            (drop_ins / "90-lab.conf").write_text("[Network]\nLinkLocalAddressing=no\n")
+            link_local = "ipv6" if node.ipv6 else "no"
+            (drop_ins / "90-lab.conf").write_text(f"[Network]\nLinkLocalAddressing={link_local}\nIPv6AcceptRA=no\n")
         if node.serial is not None:
             (folder / "serial").write_text(f"{node.serial}\n")
         shutil.copytree(SHIMS, folder / "upper", dirs_exist_ok=True)

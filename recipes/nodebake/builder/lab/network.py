@@ -31,6 +31,18 @@ class Switch:
         )
         if is_router:
             namespaces.run(["sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"])
+        self._route_ipv6()
+
+    def _route_ipv6(self) -> None:
+        """Act as the IPv6 gateways if the nodes are in several networks. Otherwise the lab itself needs no IPv6."""
+        networks = [node.ipv6 for node in self._cluster.nodes if node.ipv6]
+        if len({network.subnet for network in networks}) > 1:
+            script = f"cd /proc/sys/net/ipv6/conf && echo 0 >{BRIDGE}/disable_ipv6 && echo 1 >all/forwarding"
+            self._namespaces.run(["sh", "-c", script])
+            self._batch(
+                *{f"address add {network.gateway} dev {BRIDGE} nodad" for network in networks if network.gateway},
+                *{f"route add {network.subnet} dev {BRIDGE}" for network in networks},
+            )
 
     def create_cards(self, node: Node) -> str:
         """Create a container's network cards in a new network namespace, and return the namespace's name."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from urllib.parse import urlsplit
@@ -142,6 +142,24 @@ class Network(NamedTuple):
         return [name for name in netplan.stack(config, self.device) if name not in config.get("ethernets", {})]
 
 
+class NodeIpv6(NamedTuple):
+    """A node's IPv6 settings in a dual-stack cluster. They apply to the device with its IPv4 address."""
+
+    address: IPv6Address
+    subnet: IPv6Network
+    gateway: IPv6Address | None = None
+
+    def __str__(self) -> str:
+        return f"{self.address}/{self.subnet.prefixlen}" + (f" via {self.gateway}" if self.gateway else "")
+
+
+class ClusterIpv6(NamedTuple):
+    """The second networks of a dual-stack cluster."""
+
+    pod_subnet: IPv6Network
+    service_subnet: IPv6Network
+
+
 @dataclass(frozen=True, slots=True)
 class LocalVolume:
     """A directory or mount point on one node that becomes a local PersistentVolume."""
@@ -176,6 +194,7 @@ class Node(NamedTuple):
     system: MachineSettings | None = None
     extra_networks: tuple[Network, ...] = ()
     install_disk: DiskRule | None = None  # None: the only empty disk
+    ipv6: NodeIpv6 | None = None
 
     @property
     def address(self) -> IPv4Address:
@@ -184,6 +203,11 @@ class Node(NamedTuple):
     @property
     def addresses(self) -> tuple[IPv4Address, ...]:
         return tuple([address.ip for address in self.network.addresses])
+
+    @property
+    def all_addresses(self) -> list[str]:
+        """The addresses of both families in their canonical form, because machines compare them as text."""
+        return [*map(str, self.addresses), *([str(self.ipv6.address)] if self.ipv6 else [])]
 
     @property
     def kernel_args(self) -> str:
@@ -405,6 +429,7 @@ class Cluster:
     image_keys: tuple[tuple[str, bytes], ...] = ()  # an entry of `images`, and the public key (DER) of its signer
     helm_charts: tuple[HelmChart, ...] = ()  # in the order in which they are installed
     has_helm: bool = False  # the cluster file has helmCharts. An empty list keeps Helm, to uninstall the last release
+    ipv6: ClusterIpv6 | None = None  # None: only IPv4
     kube_proxy: bool = True  # False: the nodes have no kube-proxy
     core_dns: bool = True  # False: the operator installs the cluster's DNS
     settings: Settings = field(default_factory=Settings)
@@ -511,11 +536,22 @@ class Cluster:
         return tuple(sorted({(node.role, node.arch) for node in self.nodes}))
 
     @property
+    def pod_cidrs(self) -> str:
+        """The pod networks as Kubernetes' flags take them: separated by a comma, and IPv4 first."""
+        return f"{self.pod_subnet},{self.ipv6.pod_subnet}" if self.ipv6 else str(self.pod_subnet)
+
+    @property
+    def service_cidrs(self) -> str:
+        """The Service networks, in the format of pod_cidrs."""
+        return f"{self.service_subnet},{self.ipv6.service_subnet}" if self.ipv6 else str(self.service_subnet)
+
+    @property
     def fixed_networking(self) -> dict[str, str]:
         """The network settings that a running cluster cannot change, by their keys in the cluster file."""
+        # IPv6 has no keys of its own here, because builds and machines compare only the keys that both sides have.
         return {
-            "networking.podSubnet": str(self.pod_subnet),
-            "networking.serviceSubnet": str(self.service_subnet),
+            "networking.podSubnet": self.pod_cidrs,
+            "networking.serviceSubnet": self.service_cidrs,
             "networking.dnsDomain": self.dns_domain,
             "networking.nodeCIDRMaskSize": str(self.node_cidr_mask),
             "networking.podNetwork": self.pod_network,

@@ -23,6 +23,7 @@ def _configuration(cluster: Cluster, node: Node, neighbours: Sequence[Node]) -> 
     device = _add_network(config, network)
     if routes := [*device.get("routes", ()), *_default_routes(cluster, node, neighbours), *_routes(network)]:
         device["routes"] = routes
+    _add_ipv6(device, cluster, node)
     if names := _nameservers(network):
         device["nameservers"] = names | device.get("nameservers", {})
     for extra in node.extra_networks:
@@ -68,6 +69,21 @@ def _add_network(config: dict[str, Any], network: Network) -> dict[str, Any]:
     if addresses:
         device["addresses"] = [*addresses, *device.get("addresses", ())]
     return device
+
+
+def _add_ipv6(device: dict[str, Any], cluster: Cluster, node: Node) -> None:
+    if cluster.ipv6 is None or node.ipv6 is None:
+        return
+    address, subnet, gateway = node.ipv6
+    device.setdefault("addresses", []).append(f"{address}/{subnet.prefixlen}")
+    # Without a link-local address, the kernel sends no neighbour solicitations for the packets that it forwards.
+    device.setdefault("link-local", ["ipv6"])
+    if gateway:
+        route = {"to": "::/0", "via": str(gateway)}
+    else:  # as in _default_routes()
+        neighbour = next(host for host in subnet.hosts() if host != address)
+        route = {"to": str(cluster.ipv6.service_subnet), "via": str(neighbour)}
+    device.setdefault("routes", []).append(route)
 
 
 def _routes(network: Network) -> list[dict[str, str]]:

@@ -37,12 +37,12 @@ class Rule(NamedTuple):
 def address_groups(cluster: Cluster) -> dict[str, list[str]]:
     """Return name -> addresses, except of denied machines. Consecutive addresses are written as FIRST-LAST."""
     groups = {
-        f"{ROLES[role]}s": list(map(address_range, address_runs(without_denied(nodes))))
+        f"{ROLES[role]}s": [*map(address_range, address_runs(without_denied(nodes))), *_ipv6_ranges(nodes)]
         for role, nodes in by_role(cluster.nodes).items()
     }
     if cluster.vip:
         groups[_VIRTUAL_IP] = [str(cluster.vip)]
-    return {**groups, _PODS: [str(cluster.pod_subnet)]}
+    return {**groups, _PODS: cluster.pod_cidrs.split(",")}
 
 
 def address_range(run: Sequence[Node]) -> str:
@@ -121,6 +121,13 @@ def outbound(cluster: Cluster) -> Iterator[Rule]:
     for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
         url = entry["issuer"].get("discoveryURL") or entry["issuer"]["url"]
         yield _to_web_server(url, "OIDC", _groups_of(cluster.control_planes))
+
+
+def _ipv6_ranges(nodes: Sequence[Node]) -> list[str]:
+    addresses = sorted(node.ipv6.address for node in without_denied(nodes) if node.ipv6)
+    offsets = {address: int(address) - index for index, address in enumerate(addresses)}
+    runs = grouped(addresses, offsets.get).values()
+    return [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
 
 
 def _groups_of(nodes: Sequence[Node]) -> list[str]:

@@ -95,6 +95,8 @@ def attachments(nodes: Sequence[Node]) -> list[str]:
     for node in nodes:
         texts = _link_texts(node.network)
         texts += [f"also {address.network}" for address in node.network.addresses[1:]]
+        if node.ipv6:
+            texts.append(f"also {node.ipv6.subnet}")
         for network in node.extra_networks:
             subnets = [str(address.network) for address in network.addresses]
             texts.append(" ".join(["also", *subnets, *_link_texts(network)]))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, fields, replace
+from dataclasses import MISSING, asdict, fields, replace
 from functools import cache, partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload as payload_recipe
@@ -16,7 +16,7 @@ from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
 from nodebake.builder.formats import helm
 from nodebake.builder.model import distribution
-from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Network, Node
+from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Network, Node, NodeIpv6
 from nodebake.builder.model.history import blob_id
 from nodebake.builder.report import components
 from nodebake.builder.report.machines import grouped
@@ -42,9 +42,10 @@ def declared(build: Build) -> Facts:
     """Return the facts that follow from the site's files and the secret store, and need no download."""
     cluster = build.cluster
     conceal = partial(_conceal, build)
+    before = build.ownership.history().facts
     return {
-        Topic.MACHINES: _machines(cluster, cache(conceal), build.ownership.history().facts),
-        Topic.ADDRESSES: {node.name: " ".join(map(str, node.network.addresses)) for node in cluster.nodes},
+        Topic.MACHINES: _machines(cluster, cache(conceal), before),
+        Topic.ADDRESSES: {node.name: _addresses(node) for node in cluster.nodes},
         Topic.ADMINISTRATORS: dict.fromkeys(cluster.admins, ""),
         Topic.USERS: {user.name: conceal(user) for user in cluster.users},
         LOGINS: {
@@ -53,7 +54,7 @@ def declared(build: Build) -> Facts:
             for login_id in login_ids(user.name, user.ssh_authorized_keys, user.password_hash)
         },
         **fingerprints.of(cluster, build.newest_secrets),
-        Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal),
+        Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal, before),
         Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},
         Topic.CHARTS: {
             chart.title: f"{chart.version or ''} {'' if chart.is_awaited else 'wait: false'}".strip()
@@ -134,20 +135,25 @@ def _conceal(build: Build, value: object) -> str:
     return "\t" + inputs.keyed_digest(build, {"value": value})[:16]
 
 
+def _addresses(node: Node) -> str:
+    return " ".join(str(address) for address in (*node.network.addresses, node.ipv6) if address)
+
+
 def _machines(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, str]:
     """Describe each machine. Taints have no topic of their own, because older agents would leave it out of the plan."""
     machines = {}
     for node in cluster.nodes:
         # The machines of a pool differ only in name and addresses, so they share one digest and one line.
         rest = node._replace(name="", network=node.network._replace(addresses=()))
-        digest = conceal(rest)
+        # Topic.ADDRESSES has the IPv6 settings. Even an empty field would change the digests of earlier releases.
+        digest = conceal(tuple(value for name, value in rest._asdict().items() if name != "ipv6"))
         old = before.get(Topic.MACHINES, {}).get(node.name, "")
         new = f"{node.role_and_taints}{DENIED if node.denied else ''}{digest}"
         machines[node.name] = old if old.endswith(digest) else new  # another release's wording is not a change
     return machines
 
 
-def _settings(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
+def _settings(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, str]:
     """Show single values. Lists, mappings and URLs may have secrets, such as flags or a login."""
     settings = {
         f"{name.replace('_', ' ')} settings": conceal(value) for name, value in asdict(cluster.settings).items()
@@ -155,13 +161,15 @@ def _settings(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
     for field in fields(cluster):
         value = getattr(cluster, field.name)
         name = field.name.replace("_", " ")
+        default = field.default if field.default_factory is MISSING else field.default_factory()
+        if Topic.SETTINGS in before and name not in before[Topic.SETTINGS] and value == default:
+            continue  # a newer release's setting is not a change until the site uses it
         if isinstance(value, bool | None):
             settings[name] = str(value).lower()
         elif isinstance(value, str | int | IPv4Address | IPv4Network | Endpoint) and "://" not in str(value):
             settings[name] = str(value)
         elif field.name not in _NOT_SETTINGS and (value or field.name not in _ONLY_IF_SET):
             settings[name] = conceal(value)
-    del settings["max file size"]  # always None here, which a plan would show as a new setting
     return settings
 
 
@@ -181,6 +189,8 @@ def _example_files(build: Build, node: Node) -> object:
     if node.role == "worker":
         address = Address(IPv4Address("192.0.2.1"), IPv4Network("192.0.2.0/24"))  # RFC 5737
         node = Node("example", node.role, node.arch, Network((Link("eth0"),), (address,)), node.media)
+        if cluster.ipv6:
+            node = node._replace(ipv6=NodeIpv6(IPv6Address("2001:db8::1"), IPv6Network("2001:db8::/64")))  # RFC 3849
         secrets = replace(secrets, tokens={node.name: Token("", "")}, later={})
     fetch = distribution.fetch(cluster, node, size=1)
     view = replace(cluster.payload_view, bake_ssh_host_keys=False)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from datetime import date, timedelta
 from functools import cache
 from importlib.metadata import version
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +36,7 @@ def digest(inputs: Mapping[str, object]) -> str:
 
 
 def _as_json(value: object) -> Any:
-    if isinstance(value, Path | IPv4Address | IPv4Network):
+    if isinstance(value, Path | IPv4Address | IPv4Network | IPv6Address | IPv6Network):
         return str(value)
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}

@@ -48,7 +48,7 @@ def digests(build: Build) -> dict[str, str]:
 def _before_catch_up(node: Node) -> Node:
     """Remove what other topics have, and what matters only after the machine has caught up."""
     system = replace(node.system or MachineSettings(), files=(), sysctls=(), units=())
-    node = node._replace(name="", network=node.network._replace(addresses=()), system=system)
+    node = node._replace(name="", network=node.network._replace(addresses=()), ipv6=None, system=system)
     return node._replace(labels=(), taints=(), storage=None, volumes=(), kubelet_config="")
 
 

@@ -40,3 +40,13 @@ def test_the_default_is_chosen_once_and_status_shows_it(tmp_path: Path, monkeypa
     monkeypatch.setattr(interfaces, "scan", Mock(return_value=[WIRED._replace(name="enp0s5")]))
     identity_check.choose_default_interface(system, system)
     assert f"interface auto: {WIRED.name}" in "\n".join(terminal.lines(collect.gather(system), colour=False))
+
+
+def test_a_duplicate_ipv6_address_stops_the_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    system = machine(tmp_path, monkeypatch, "eno1")
+    write_atomic(system.path(paths.NODE_ENV), "NODE_IP6=fd00::5\n")
+    write_atomic(system.path("/proc/net/if_inet6"), f"fd{5:030} 02 40 00 80 eno1\n")
+    identity_check.check(system, system)
+    write_atomic(system.path("/proc/net/if_inet6"), f"fd{5:030} 02 40 00 c8 eno1\n")
+    with pytest.raises(InstallError, match="does not have the address fd00::5"):
+        identity_check.check(system, system)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodebake.agent.host.system import CommandResult
-from nodebake.agent.install import generation_store, network, network_devices
+from nodebake.agent.install import generation_store, ipv6, network, network_devices
 from nodebake.agent.install.artifact import Artifact
 from nodebake.builder.render.network import node_file
 from nodebake.protocol import paths
@@ -79,6 +79,23 @@ def test_a_change_that_cuts_the_machine_off_is_undone(host: Host, machine: Machi
     assert machine.install(host.artifact(**changes)) == ExitCode.NETWORK_CHANGE
     assert host.vlans == {"vlan20"} and machine.state() == before
     assert not machine.path(network.TRIAL).exists()
+
+
+def test_only_a_new_ipv6_problem_undoes_a_change(host: Host, machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ipv6, "problem", lambda system, config: "lost" if "vlan30" in config["vlans"] else None)
+    assert machine.install(host.artifact(30)) == ExitCode.NETWORK_CHANGE
+    monkeypatch.setattr(ipv6, "problem", lambda system, config: "lost")
+    assert machine.install(host.artifact(30)) == 0
+
+
+def test_ipv6_routes_are_restored_last_and_only_with_dual_stack(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(network_devices, "_interfaces", lambda system, config: [("a", "a"), ("b", "b")])
+    monkeypatch.setattr(network_devices, "run", lambda command: CommandResult(f"{command[1]} via {command[-1]}", 0))
+    assert network_devices.foreign_routes(machine.system, {}) == ["-4 via a", "-4 via b"]
+    machine.write(paths.NODE_ENV, "NODE_IP6=fd00::5\n")
+    assert network_devices.foreign_routes(machine.system, {}) == ["-4 via a", "-4 via b", "-6 via a", "-6 via b"]
 
 
 def test_daemons_that_have_lost_their_device_in_a_trial_are_restarted(host: Host, machine: Machine) -> None:

@@ -109,8 +109,8 @@ MISTAKES = {
     "digits as a name": ('name: "12"\n', 1, 7, "mistaken for an address", "letter"),
     "host bits": ("name: a\nnetworking: {podSubnet: 10.1.2.3/16}\n", 2, 25, "CIDR notation", "10.1.0.0/16"),
     "no prefix": ("name: a\nnetworking: {podSubnet: 10.1.0.0}\n", 2, 25, "not an IPv4 network", "10.244.0.0/16"),
-    "IPv6 network": ('name: a\nnetworking: {podSubnet: "fd00::/48"}\n', 2, 25, "not an IPv4", "IPv6 is not supported"),
-    "IPv6 address": ("name: a\nkubernetes: {virtualIP: fe80::1}\n", 2, 25, "not an IPv4", "IPv6 is not supported"),
+    "IPv6 network": ('name: a\nnetworking: {podSubnet: "fd00::/48"}\n', 2, 25, "not an IPv4", "IPv6-only clusters"),
+    "IPv6 address": ("name: a\nkubernetes: {virtualIP: fe80::1}\n", 2, 25, "not an IPv4", "IPv6-only clusters"),
     "IPv6 endpoint": (
         'name: a\nkubernetes: {controlPlaneEndpoint: "[fd00::1]:6443"}\n', 2, 36, "not host:port", "IPv4"
     ),

@@ -130,7 +130,8 @@ def _dns_pods(connection: Connection, own_node: str) -> dict[str, IPv4Address]:
     pods = {}
     for endpoint_slice in _get(connection, _DNS_ENDPOINTS)["items"]:
         for endpoint in endpoint_slice["endpoints"] or ():
-            if endpoint["conditions"].get("ready") and endpoint.get("nodeName", own_node) != own_node:
+            is_ipv4 = ":" not in endpoint["addresses"][0]  # the operator's own DNS Service may be dual-stack
+            if is_ipv4 and endpoint["conditions"].get("ready") and endpoint.get("nodeName", own_node) != own_node:
                 pods[endpoint["nodeName"]] = IPv4Address(endpoint["addresses"][0])
     return pods
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from ipaddress import IPv4Address
 
+from ...host import identity
 from ...host.system import System
 from . import kernel
 from .topology import BRIDGE, TUNNEL, PodNetwork, Topology
@@ -53,6 +54,10 @@ def _sysctl_problems(system: System, topology: Topology) -> Iterator[str]:
     bridge_setting = (system.text(f"/sys/class/net/{BRIDGE}/bridge/nf_call_iptables") or "").strip()
     if _sysctl(system, key) == "0" and bridge_setting != "1":
         yield _explain_sysctl(system, key, "pods get no answers from Services and DNS on the same machine")
+    if "NODE_IP6" in identity.environment(system):
+        for key in ("net/ipv6/conf/all/forwarding", "net/bridge/bridge-nf-call-ip6tables"):
+            if _sysctl(system, key) == "0":
+                yield _explain_sysctl(system, key, "pods cannot reach all IPv6 Services")
 
 
 def _explain_sysctl(system: System, key: str, consequence: str) -> str:

@@ -43,7 +43,7 @@ class Charts(ClusterStep):
         cluster = self.build.cluster
         return {
             "versions": versions_of(cluster),
-            "API server": [cluster.settings.api_server, cluster.settings.pod_security, cluster.service_subnet],
+            "API server": [cluster.settings.api_server, cluster.settings.pod_security, cluster.service_cidrs],
             "overlays": inputs.digest_of_overlays("control-plane"),
             "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
             "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
