@@ -16,15 +16,19 @@ import pytest
 
 from nodebake.agent.content import images as added
 from nodebake.agent.content.client import ContentError
+from nodebake.agent.host.files import write_atomic
 from nodebake.builder.artifacts import sbom
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import Image
+from nodebake.builder.site import facts
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import wheels
 from nodebake.builder.sources.oci.pull import registry_of, resolve_tag
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.generation import Generation, Lineage
 from tests.lab.workload import write_image
 from tests.support import samples, upstream
 from tests.support.build_host import FILE, Host
@@ -136,6 +140,22 @@ def test_nothing_else_becomes_public(publisher: Publisher, plane: Layout, tmp_pa
     update(plane, site(tmp_path, publisher, f"images: [{CHART}:1.0.0]"))
     with pytest.raises(ContentError, match="access denied"):
         anybody.send("GET", f"/v2/{CHART}/manifests/{chart.digest}")
+
+
+@pytest.mark.parametrize("copy", [paths.CLUSTER_GENERATION, paths.HIGHEST_GENERATION])
+def test_a_rollback_publishes_no_private_entry(publisher: Publisher, plane: Layout, tmp_path: Path, copy: str) -> None:
+    """An entry that the update has only removed comes back, because the restored objects may need it."""
+    entries = f"images: [{{image: {CHART}:1.0.0, public: true}}, {{image: {CHART}:1.1.0, public: true}}]"
+    update(plane, site(tmp_path, publisher, entries))
+    withdrawn = site(tmp_path, publisher, f"images: [{CHART}:1.1.0]")
+    [private] = obtain(withdrawn, "amd64")
+    write_atomic(plane.path(copy), Head(Lineage(Generation(7)), facts.built(withdrawn)).to_json())
+    try:
+        assert client(plane, "").call("GET", f"/v2/{CHART}/tags/list")["tags"] == ["1.0.0"]
+        with pytest.raises(ContentError, match="no public entry"):
+            client(plane, "").send("GET", f"/v2/{CHART}/manifests/{private.digest}")
+    finally:
+        plane.path(copy).unlink()
 
 
 def test_anonymous_downloads_are_limited(publisher: Publisher, plane: Layout, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from tests.support.publisher import ENTRIES, SOURCE, Publisher
 CLUSTER = "single"
 PLANE = "only"
 IMAGE = "registry.example/app:1"
+CHART = "registry.example/charts/app"
 
 
 @dataclass(frozen=True)
@@ -64,8 +65,9 @@ def test_a_pod_reads_a_public_chart_across_an_update(bake: Baker, tmp_path: Path
         publisher.sign("app:1", bundle=False)
         publisher.push_chart("1.0.0")
         publisher.sign("charts/app:1.0.0", bundle=True)
+        publisher.push_chart("1.0.1")
         shutil.copy(tmp_path / "cosign.pub", bake.project.clusters)
-        bake.write(CLUSTER, ENTRIES, publisher.downloads)
+        bake.write(CLUSTER, f"{ENTRIES}  - {{image: {CHART}:1.0.1, public: true}}", publisher.downloads)
         bake.run(CLUSTER)
         site = Site(stack.enter_context(switched_on(bake, CLUSTER)), bake, publisher)
         run_steps(site, start_a_pod_by_the_locked_digest, add_the_next_version, roll_back)
@@ -74,19 +76,20 @@ def test_a_pod_reads_a_public_chart_across_an_update(bake: Baker, tmp_path: Path
 def start_a_pod_by_the_locked_digest(site: Site) -> None:
     install(site.lab)
     digest = site.bake.project.lock(CLUSTER).get("tags", IMAGE)
-    assert site.newest_version("installed", f"{IMAGE}@{digest}") == "1.0.0"
+    assert site.newest_version("installed", f"{IMAGE}@{digest}") == "1.0.1"
     wait_healthy(site.lab.machine(PLANE))
 
 
 def add_the_next_version(site: Site) -> None:
     site.publisher.push_chart("1.1.0")
-    entry = "  - {image: registry.example/charts/app:1.1.0, public: true}"
-    site.bake.write(CLUSTER, ENTRIES + entry, site.publisher.downloads)
+    entries = f"{ENTRIES}  - {CHART}:1.0.1\n  - {{image: {CHART}:1.1.0, public: true}}"
+    site.bake.write(CLUSTER, entries, site.publisher.downloads)
     site.bake.run(CLUSTER, "update")
     site.update(carry(site.lab.machine(PLANE), site.lab.build / "update-2.iso"))
     assert site.newest_version("updated", IMAGE) == "1.1.0"
 
 
 def roll_back(site: Site) -> None:
+    """Version 1.0.1 stays private, although the restored generation has published it."""
     site.update("rollback")
     assert site.newest_version("rolled-back", IMAGE) == "1.0.0"

@@ -37,6 +37,7 @@ REVOKED = "revoked"
 FIXED = "fixed settings"  # the topic with key of the cluster file, with dots -> value
 DENIED = ", denied"  # follows the role in a value of MACHINES
 LOGINS = "logins"  # the topic with each of login_ids() -> name of the account
+PRIVATE = "private images"  # the topic with each name of an operator's image without `public` -> ""
 REQUESTED = "requested packages"  # the topic with each Debian package in extraPackages -> ""
 NODEBAKE = "version of Nodebake"  # the topic with "nodebake" -> version. Older releases read it, so never rename it
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator

@@ -1,18 +1,22 @@
 """Let anybody read the entries of `images` that have `public: true`.
 
-Only the running generation counts, so an update that is merely prepared publishes nothing, and a kept generation does
-not undo a withdrawal. This module has no access to the store with the added images.
+Only the running generation publishes, and an entry that the newest generation has made private stays so after a
+rollback. This module has no access to the store with the added images.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Container
 from http import HTTPStatus
+from threading import Lock
 
-from nodebake.protocol import image_names, untrusted
+from nodebake.protocol import descent, facts, image_names, untrusted
 from nodebake.protocol.image_archive import media_type_of
 
+from ..host import generations
 from ..host.connections import ConcurrencyLimit
+from ..host.system import System
 from .baked_images import BakedImages
 from .registry import answer_tags, digest_header
 from .request import AccessLevel, Request, Route
@@ -24,6 +28,7 @@ class PublicImages:
 
     def __init__(self, baked: BakedImages) -> None:
         self._baked = baked
+        self._parsing = Lock()  # anybody can make the service parse megabytes, and its memory is limited
         # The pods of a node share its address, and clients fetch several layers at once.
         self._downloads = ConcurrencyLimit(total=64, per_address=8)
         pattern = r"(?:GET|HEAD) /v2/([\w./-]{1,255})/(manifests|blobs|tags)/([\w.:-]+)"
@@ -41,6 +46,9 @@ class PublicImages:
     def _answer(self, request: Request, repository: str, kind: str, reference: str) -> None:
         catalog = self._baked.current
         names = [name for name in catalog.public if _path_of(name) == repository]
+        if names:
+            private = self._private_names()
+            names = [name for name in names if name not in private]
         if not names:
             raise request.peer.refusal or RequestError(
                 HTTPStatus.FORBIDDEN,
@@ -56,8 +64,14 @@ class PublicImages:
             raise RequestError(HTTPStatus.NOT_FOUND, f"no public entry of {repository} has {reference}")
         media_type = "application/octet-stream"
         if kind == "manifests":
-            media_type = media_type_of(json.loads(self._baked.read(digest, untrusted.LARGEST_DOCUMENT)))
+            with self._parsing:
+                media_type = media_type_of(json.loads(self._baked.read(digest, untrusted.LARGEST_DOCUMENT)))
         self._baked.send(request, digest, {"Content-Type": media_type, **digest_header(digest)})
+
+    def _private_names(self) -> Container[str]:
+        with self._parsing:
+            newest = descent.combine([generations.of_cluster(System()), generations.highest(System())])
+        return newest.facts.get(facts.PRIVATE, {}) if newest else ()
 
 
 def _path_of(name: str) -> str:

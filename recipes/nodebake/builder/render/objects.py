@@ -92,7 +92,7 @@ def public_registry(cluster: Cluster, certificate: bytes) -> list[Object]:
     # The requests of one download must reach the same generation. A longer time would tie a pod to a dead machine.
     affinity = {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 10}}}
     owner = {"kubernetes.io/service-name": REGISTRY_SERVICE, "endpointslice.kubernetes.io/managed-by": "nodebake"}
-    endpoints = [{"addresses": [str(node.address)]} for node in cluster.control_planes]
+    endpoints = [{"addresses": [str(node.address)]} for node in cluster.control_planes if not node.denied]
     return [
         named("v1", "ConfigMap", data={"ca.crt": certificate.decode()}),
         named("v1", "Service", spec={"ports": ports, **affinity}),

@@ -12,6 +12,7 @@ from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload as payload_recipe
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.payload import NOT_BUILT
+from nodebake.builder.checks.named_images import provided_by
 from nodebake.builder.credentials import fingerprints
 from nodebake.builder.credentials.store import Token
 from nodebake.builder.formats import helm
@@ -25,7 +26,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.debian.versions import debian_versions
-from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, REQUESTED, Facts, Topic, login_ids
+from nodebake.protocol.facts import DENIED, LOGINS, NODEBAKE, PRIVATE, REQUESTED, Facts, Topic, login_ids
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 # Topics that are not shown
@@ -33,7 +34,6 @@ SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> 
 BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
 _NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
-_ONLY_IF_SET = ("public_images", "image_keys")  # otherwise the first plan after 0.2 would announce public images
 _COMPONENT_TOPICS = {components.Category.PROGRAM: Topic.PROGRAMS, components.Category.IMAGE: Topic.IMAGES}
 Conceal = Callable[[object], str]
 
@@ -73,6 +73,7 @@ def built(build: Build) -> Facts:
         _SHARED_FILES: _shared_files(build),
         iso_renewal.TOPIC: iso_renewal.digests(build),
         Topic.PACKAGES: debian_versions(build.host.choices),
+        PRIVATE: dict.fromkeys(_private_images(build), ""),
         REQUESTED: dict.fromkeys(build.cluster.extra_packages, ""),
         Topic.PROGRAMS: dict(nodebake),
         NODEBAKE: nodebake,
@@ -101,6 +102,14 @@ def of_machine(node: Node) -> list[tuple[str, str]]:
     """Return (topic, name) of the facts that decide the node files of a worker or a load balancer."""
     by_name = [(topic, node.name) for topic in (Topic.MACHINES, Topic.ADDRESSES, Topic.CREDENTIALS)]
     return [*by_name, (_SHARED_FILES, _kind(node)), (SOFTWARE, f"{node.role}-{node.arch}")]
+
+
+def _private_images(build: Build) -> list[str]:
+    """Return the names that a rollback must not make public."""
+    obtained = [arch for arch in build.cluster.node_architectures if build.paths.record("images", arch).exists()]
+    images = [image for arch in obtained for image in records.read_images(build.record("images", arch))]
+    names = provided_by([image for image in images if image.archive.origin.source == "operator"])
+    return sorted(names - provided_by([image for image in images if image.is_public]))
 
 
 def _holders(build: Build) -> dict[str, str]:
@@ -168,7 +177,7 @@ def _settings(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, st
             settings[name] = str(value).lower()
         elif isinstance(value, str | int | IPv4Address | IPv4Network | Endpoint) and "://" not in str(value):
             settings[name] = str(value)
-        elif field.name not in _NOT_SETTINGS and (value or field.name not in _ONLY_IF_SET):
+        elif field.name not in _NOT_SETTINGS:
             settings[name] = conceal(value)
     return settings
 

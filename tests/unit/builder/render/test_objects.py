@@ -357,3 +357,10 @@ def test_kube_system_allows_privileged_pods() -> None:
     assert "pod-security" not in str(items["Namespace", "default"]), "a label would override podSecurity.defaults"
     for quiet in ("kube-public", "kube-node-lease"):
         assert _labels(items["Namespace", quiet])["pod-security.kubernetes.io/enforce"] == "restricted"
+
+
+def test_pods_read_no_chart_from_a_denied_control_plane() -> None:
+    stolen, *others = samples.ha().control_planes
+    cluster = replace(samples.ha(), nodes=(stolen._replace(denied=True), *others), public_images=("r.example/a:1",))
+    endpoints = objects.public_registry(cluster, b"")[-1]["endpoints"]
+    assert endpoints == [{"addresses": [str(node.address)]} for node in others]
