@@ -39,6 +39,7 @@ from tests.support.images_step import obtain, without_own_images  # noqa: F401 #
 from tests.support.layout import Layout, on_loopback
 from tests.support.plane import begun, eventually, is_ready
 from tests.support.publisher import COPY_CA, ENTRIES, OFFLINE, OTHER_CLIENTS, SOURCE, Publisher
+from tests.support.servers import body, status
 
 pytestmark = pytest.mark.built  # Helm and cosign are not among the requirements of the quicker tests
 CHART = "registry.example/charts/app"
@@ -260,6 +261,29 @@ def test_a_bundle_is_found_through_the_referrers_api(publisher: Publisher, tmp_p
     assert contents(build) == expected
 
 
+def test_a_bundle_is_found_on_a_later_page_of_referrers(publisher: Publisher, tmp_path: Path) -> None:
+    honest = site(tmp_path / "honest", publisher, signed(f"{CHART}:1.0.0"))
+    chart, signature = obtain(honest, "amd64")
+    answers = publisher.company.files.answers
+    for file in mirror_of(honest, CHART, tmp_path).glob("*/*"):
+        answers[f"/v2/charts/app/{file.parent.name}/{file.name}"] = [body(file.read_bytes())]
+    referrers = f"/v2/charts/app/referrers/{chart.digest}"
+    answers[referrers] = [status(200, Link=f'<https://127.0.0.1:1{referrers}?last=a>; rel="next"')]
+    answers[f"{referrers}?last=a"] = answers[f"/v2/charts/app/manifests/{signature.digest}"]
+    file = site(tmp_path, publisher, signed(f"{CHART}@{chart.digest}")).cluster.file
+    file.write_text(file.read_text().replace(publisher.registry, publisher.company.file_host))
+    assert obtain(Host(tmp_path).create_build(file), "amd64")[1].digest == signature.digest
+
+
+def test_an_archive_cannot_replace_a_signed_image(publisher: Publisher, tmp_path: Path) -> None:
+    name = f"registry.example/app@{resolve_tag(APP, site(tmp_path, publisher, '').host)}"
+    write_image(tmp_path / "vendor.tar", name, {})
+    for entry in (name, APP):
+        build = site(tmp_path, publisher, f"images: [{{image: {entry}, signedBy: cosign.pub}}, vendor.tar]")
+        with pytest.raises(BakeError, match=f"ha.yaml:7:10: cannot verify {entry}: an archive"):
+            obtain(build, "amd64")
+
+
 def test_an_export_carries_charts_and_signatures(
     publisher: Publisher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -272,6 +296,14 @@ def test_an_export_carries_charts_and_signatures(
     inside = site(tmp_path / "inside", publisher, ENTRIES)
     assert inside.host.cache.root != outside.host.cache.root
     path = outside.host.build / "ha-export.tar"
+    export.import_export(inside, str(path), hash_file(path))
+    assert contents(inside) == contents(outside)
+
+    entries = f"{ENTRIES}  - {CHART}:1.1.0"
+    outside = site(tmp_path, publisher, entries)
+    export.write_export(outside, base=hash_file(path))
+    [path] = outside.host.build.glob("ha-export-after-*.tar")
+    inside = site(tmp_path / "inside", publisher, entries)
     export.import_export(inside, str(path), hash_file(path))
     assert contents(inside) == contents(outside)
 

@@ -99,14 +99,22 @@ def fetch_unpinned(
     The file is not added to the cache. Headers, limit and exceptions are the same as for fetch().
     Only TLS protects the file, so a server, mirror or redirect with plain HTTP is a BakeError.
     """
+    return fetch_page(url, build_host, title=title, headers=headers, limit=limit)[0]
+
+
+def fetch_page(
+    url: str, build_host: BuildHost, *, title: str, headers: Mapping[str, str] | None, limit: int
+) -> tuple[bytes, str]:
+    """Return the same as fetch_unpinned(), and the link to the next page (RFC 8288) or ""."""
     title = title or PurePosixPath(urlsplit(url).path).name
     location = locate(url, build_host)
     with build_host.cache.temporary() as file:
         if isinstance(location, Path):
             _copy(location, file, "sha256", title, build_host, limit)
-        else:
-            _Download(location, file, "sha256", "", title, headers or {}, build_host, limit).run()
-        return file.read_bytes()
+            return file.read_bytes(), ""
+        download = _Download(location, file, "sha256", "", title, headers or {}, build_host, limit)
+        download.run()
+        return file.read_bytes(), download.next_page
 
 
 def at_mirror_of_host(url: str, build_host: BuildHost) -> str:
@@ -186,6 +194,7 @@ class _Download:
     build_host: BuildHost
     limit: int
     resumed: bool = False  # the partial file contains bytes of an earlier attempt
+    next_page: str = ""  # from the response's Link header
 
     def __post_init__(self) -> None:
         self.validator_file = self.partial.with_suffix(".json")
@@ -241,6 +250,7 @@ class _Download:
             if response.status_code == 416:  # the server's file is shorter than the partial file
                 self._discard()
             http.check(response, 200, 206)
+            self.next_page = response.links.get("next", {}).get("url", "")
             if response.status_code == 206 and range_headers:
                 if not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
                     self._discard()

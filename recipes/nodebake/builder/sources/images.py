@@ -84,6 +84,7 @@ def obtain(
         images += [replace(image, pools=pools, is_public=is_public) for image in listed.values() if image]
         if arch in cluster.architectures_of(pools):
             expected.update(map(containerd_name, listed))
+    _check_signed_names(images, cluster, build_host)
     by_name: dict[str, Image] = {}
     for image in images:
         for name in containerd_names(image.reference):
@@ -240,6 +241,19 @@ def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: 
         where = locations.parse(cluster.file).place("images", cluster.images.index(reference))
         remedy = error.remedy or "correct the image's name, tag or digest"
         raise BakeError(f"{error.problem} ({error.where})", where=where, remedy=remedy) from error
+
+
+def _check_signed_names(images: Sequence[Image], cluster: Cluster, build_host: BuildHost) -> None:
+    """Refuse an archive with the tag or digest of a signed entry. An archive can give any name to any content."""
+    unverified = {name for image in images if not image.digest for name in containerd_names(image.reference)}
+    for reference, _ in cluster.image_keys:
+        signed = parse(reference)._replace(digest=_digest_of(reference, build_host))
+        if names := unverified.intersection(containerd_names(str(signed))):
+            raise BakeError(
+                f"cannot verify {reference}: an archive in images also has the name {min(names)}",
+                where=locations.parse(cluster.file).place("images", cluster.images.index(reference)),
+                remedy="remove that archive from images, or save the archive again without this image",
+            )
 
 
 def _digest_of(reference: str, build_host: BuildHost) -> str:

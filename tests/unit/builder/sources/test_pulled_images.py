@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -92,6 +93,17 @@ def test_an_artifact_is_served_completely_and_never_pinned(tmp_path: Path, has_i
     assert [image.is_pinned for image in obtain(build, "arm64")] == [False]
     assert served(build).public == {name: sorted(path.name[7:] for path in folder.glob("*/*"))}
     assert not build.host.progress.warning_log.entries
+
+
+def test_an_artifact_needs_sha256_digests(tmp_path: Path) -> None:
+    folder = tmp_path / "r.example/v2/data"
+    config = upload(folder / "blobs", b"", "text/plain")
+    digest = f"sha512:{hashlib.sha512().hexdigest()}"
+    (folder / "blobs" / digest).touch()
+    content = json.dumps({"config": config, "layers": [{**config, "digest": digest}]}).encode()
+    build = site(tmp_path, f"images: [r.example/data@{upload(folder / 'manifests', content, '')['digest']}]")
+    with pytest.raises(BakeError, match="is not SHA-256"):
+        obtain(build, "amd64")
 
 
 @pytest.mark.parametrize(

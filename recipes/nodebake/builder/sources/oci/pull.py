@@ -130,6 +130,9 @@ def pull_artifact(reference: str, digest: str, build_host: BuildHost, limit: int
                 raise ValueError(f"it has more than {MAX_MANIFESTS} manifests")
     except MALFORMED as error:
         raise _violation(f"{reference}@{digest}", error) from error
+    if not all(blob.digest.startswith("sha256:") for blob in blobs):  # payloads name their parts by SHA-256
+        problem = "cannot use this OCI artifact: one of its digests is not SHA-256"
+        raise BakeError(problem, where=f"{reference}@{digest}", remedy="push it again with SHA-256 digests")
     return blobs
 
 

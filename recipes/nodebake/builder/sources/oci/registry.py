@@ -6,7 +6,7 @@ No Python library is suitable: neither oras (0.2.43) nor python-dxf (12.1.1) can
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Literal, TypeVar
 from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_unpinned, locate
+from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_page, locate
 from nodebake.builder.sources.http_client import DENIED, HttpClient, NotServed, same_origin
 from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy
 from nodebake.protocol import untrusted
@@ -28,6 +28,7 @@ _TYPES = (
     "application/vnd.docker.distribution.manifest.v2+json",
 )
 _ACCEPT = {"Accept": ", ".join(_TYPES)}
+_MAX_PAGES = 50
 Result = TypeVar("Result")
 
 
@@ -79,18 +80,31 @@ class Registry:
             lambda login: fetch(url, digest, self._build_host, title=title, headers=accept | login, limit=limit)
         )
 
-    def fetch_tag(self, tag: str, kind: Literal["manifests", "referrers"] = "manifests") -> bytes:
-        """Return the manifest or index that a tag names now, or the index of a digest's referrers.
+    def fetch_tag(self, tag: str) -> bytes:
+        """Return the manifest or index that a tag names now.
 
         Raises:
             Unreachable: If the registry does not answer.
             NotServed: If the registry refuses a request.
         """
-        url = f"{self.repository.url}/{kind}/{tag}"
+        return self._fetch_page("manifests", tag)[0]
+
+    def referrers(self, digest: str) -> Iterator[bytes]:
+        """Yield each page of a digest's referrers, which is an index. The errors are those of fetch_tag()."""
+        query = ""
+        for _ in range(_MAX_PAGES):
+            index, link = self._fetch_page("referrers", digest, query)
+            yield index
+            if "?" not in link:
+                return
+            query = link[link.index("?") :]  # the link's host could bypass a mirror, and must not get the login
+
+    def _fetch_page(self, kind: str, tag: str, query: str = "") -> tuple[bytes, str]:
+        url = f"{self.repository.url}/{kind}/{tag}{query}"
         limit = untrusted.LARGEST_DOCUMENT
         title = f"{self.repository.host}/{self.repository.name}:{tag}"
         return self._authorize(
-            lambda login: fetch_unpinned(url, self._build_host, title=title, headers=_ACCEPT | login, limit=limit)
+            lambda login: fetch_page(url, self._build_host, title=title, headers=_ACCEPT | login, limit=limit)
         )
 
     def _authorize(self, send: Callable[[dict[str, str]], Result]) -> Result:

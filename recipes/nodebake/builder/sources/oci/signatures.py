@@ -91,7 +91,7 @@ def _candidates(registry: Registry, digest: str) -> Iterator[str]:
         yield f"sha256:{hashlib.sha256(manifest).hexdigest()}"
     indices = [_find(registry, tag)]
     with suppress(NotServed):  # registries without this API refuse it with various codes
-        indices.append(registry.fetch_tag(digest, "referrers"))
+        indices.extend(registry.referrers(digest))
     for index in indices:
         with suppress(*MALFORMED):
             for entry in untrusted.document(index)["manifests"][:MAX_MANIFESTS]:
