@@ -144,7 +144,7 @@ def disks(tmp_path: Path) -> Iterator[list[str]]:
 def test_a_rehearsal_finds_what_the_build_cannot(site: BuildHost, disks: list[str], tmp_path: Path) -> None:
     edit(site.file, LARGE)
     folder = site.file.parent
-    download = pod("busybox wget -T 3 http://plugins.example.org/all.tgz")
+    download = pod("busybox wget http://plugins.example.org/all.tgz")
     write_chart(folder / "online", job("plugins", download, annotations={"helm.sh/hook": "pre-install"}))
     write(
         folder / "objects/mistakes.yaml",
@@ -164,7 +164,7 @@ def test_a_rehearsal_finds_what_the_build_cannot(site: BuildHost, disks: list[st
         tmp_path / "extra.yaml",
         resource("monitoring.coreos.com/v1", "Alertmanager", "sample", spec={"replicas": 1}),
         vanishing,
-        job("smoke-test", pod("until busybox wget -T 2 -O- http://web.shop; do busybox sleep 1; done")),
+        job("smoke-test", pod("until busybox wget -O- http://web.shop; do busybox sleep 1; done")),
         job("disks", pod(read_disks, securityContext={"privileged": True}), namespace="kube-system"),
     )
     assert not any(ALERTMANAGER in path.read_text() for path in folder.rglob("*.yaml"))

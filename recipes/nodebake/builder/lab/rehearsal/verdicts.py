@@ -18,6 +18,7 @@ from nodebake.builder.lab.rehearsal import placement
 from nodebake.builder.model.cluster import Cluster
 from nodebake.protocol import workloads
 from nodebake.protocol.image_names import containerd_name, is_valid, parse
+from nodebake.protocol.rollout import PROBE
 from nodebake.protocol.types import Json
 from nodebake.protocol.workloads import condition
 
@@ -85,6 +86,7 @@ class Snapshot:
             titles = [_title(hook) for hook in hooks if hook["metadata"]["namespace"] == chart.namespace]
             own_hooks = {title: rows[title] for title in titles}
             rows[f"Helm release {chart.title}"] = _release(outcomes.get(chart.title), own_hooks)
+        rows.pop(f"DaemonSet kube-system/{PROBE}", None)  # it has pods only during an update
         return rows
 
     def injections(self, admit: Callable[[Json], Json]) -> Iterator[tuple[str, Verdict]]:
