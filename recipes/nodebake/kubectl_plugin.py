@@ -201,6 +201,7 @@ def job(name: str, node: Any, image: str) -> dict[str, Any]:
         "name": "nodebake",
         "image": image,
         "command": [*ON_HOST, "/bin/sh", "-c", wait_for_unit],
+        "env": [{"name": "PATH", "value": "/usr/bin"}],  # that of the image does not fit the host
         "securityContext": {"privileged": True, "runAsUser": 0, "runAsGroup": 0},
         "volumeMounts": [{"name": folder, "mountPath": f"/{folder}", "readOnly": True} for folder in mounts],
     }
