@@ -39,9 +39,9 @@ def doit_page() -> str:
         "## Commands",
     ]
     for name, command in COMMANDS.items():
-        paragraphs += [f"### `doit {name}`", f"```text\n{command.usage}\n```", command.parser().description or ""]
-        if options := [option for option in command.options if option not in ARGUMENTS]:
-            paragraphs.append(_table("argument", map(_describe_option, options)))
+        description = command.parser().description or ""
+        options = [_describe_option(option) for option in command.options if option not in ARGUMENTS]
+        paragraphs += _command(f"doit {name}", command.usage, description, options)
     return "\n\n".join(paragraphs) + "\n"
 
 
@@ -72,10 +72,11 @@ def nodebake_page() -> str:
     for name, parser, summary in commands:
         if summary:
             paragraphs += _section(f"nodebake {name}", parser, summary)
-    paragraphs += ["## Internal commands", "[Systemd units](services.md) run these commands. Do not run them by hand."]
-    for name, parser, summary in commands:
-        if not summary:
-            paragraphs += _section(f"nodebake {name}", parser, summary)
+    internal = ", ".join(f"`{name}`" for name, _, summary in commands if not summary)
+    paragraphs += [
+        "## Internal commands",
+        f"[Systemd units](services.md) and other programs run these commands. Do not run them by hand:\n{internal}.",
+    ]
     usage = "\n".join(re.findall(r"^#   (.+)$", FIRST_BOOT.read_text().partition("\n\n")[0], re.MULTILINE))
     paragraphs += [
         "## `first-boot`",
@@ -101,15 +102,24 @@ def _section(command: str, parser: argparse.ArgumentParser, summary: str) -> lis
         for action in parser._actions
         if action.dest not in ("help", "debug") and not isinstance(action, argparse._SubParsersAction)
     ]
-    usage = " ".join([command, *map(_usage, actions)])
+    usage = " ".join([command, *(_usage(action) for action in actions if action.required or not action.option_strings)])
     description = parser.description or f"{summary[0].upper()}{summary[1:]}."
-    paragraphs = [f"### `{command}`", f"```text\n{usage}\n```", _escape(description)]
-    if actions:
-        paragraphs.append(_table("argument", map(_describe, actions)))
+    paragraphs = _command(command, usage, _escape(description), [_describe(action) for action in actions])
     if parser.epilog:
         paragraphs.append(_escape(parser.epilog))
     for name, subparser, subsummary in _subcommands(parser):
         paragraphs += _section(f"{command} {name}", subparser, subsummary)
+    return paragraphs
+
+
+def _command(name: str, usage: str, description: str, arguments: list[tuple[str, str]]) -> list[str]:
+    """Return the paragraphs about one command. The usage is left out if it only repeats the heading."""
+    paragraphs = [f"### `{name}`"]
+    if usage != name:
+        paragraphs.append(f"```text\n{usage}\n```")
+    paragraphs.append(description)
+    if arguments:
+        paragraphs.append("\n".join(f"- `{form}`: {_escape(meaning)}" for form, meaning in arguments))
     return paragraphs
 
 

@@ -627,7 +627,7 @@ def test_the_documentation_shows_every_profile() -> None:
         line = next(line for line in table.splitlines() if line.startswith(f"| {spec.name} |"))
         assert spec.path in line
         assert f"`{spec.common_name}`" in line
-        assert line.count("|") == 10
+        assert line.count("|") == 3
     assert all(f"`{spec.name}-ca`" in table for spec in AUTHORITIES)
 
 
