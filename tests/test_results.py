@@ -58,6 +58,7 @@ def test_no_document_cites_a_test_that_has_never_passed() -> None:
     lab_modules = {test.partition("::")[0] for test in unproven if test.startswith("tests/lab/")}
     names |= {Path(module).name for module in lab_modules - proven_modules}
     documents = [ROOT / "README.md", *ROOT.glob(".github/*.md"), *ROOT.glob("recipes/docs/**/*.md")]
+    documents.append(ROOT / "tests/threat_model.yaml")
     assert [(path.name, name) for path in documents for name in names if name in path.read_text()] == []
 
 

@@ -1,4 +1,4 @@
-"""Each section of the threat model says what remains possible, and names tests that exist."""
+"""Each section of the threat model says what remains possible, and has tests in threat_model.yaml."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import re
 from functools import cache
 from pathlib import Path
 
+import yaml
+
 from tests.support.runbook import DOCS
 
 TESTS = Path(__file__).parent
 MODEL = (DOCS / "explanation" / "threat-model.md").read_text()
-NAMED = re.compile(r"`([\w/.]+\.py)::(\w+)`")
+PROOFS: dict[str, list[str]] = yaml.safe_load((TESTS / "threat_model.yaml").read_text())
 
 
 @cache
@@ -23,32 +25,33 @@ def defined_in(file: Path) -> frozenset[str]:
     )
 
 
-def missing(text: str) -> list[str]:
-    """Return the tests that a text names and that do not exist."""
-    return [
-        f"{file}::{test}"
-        for file, test in NAMED.findall(text)
-        if not (TESTS / file).is_file() or test not in defined_in(TESTS / file)
-    ]
+def exists(test: str) -> bool:
+    file, _, name = test.partition("::")
+    return (TESTS / file).is_file() and name in defined_in(TESTS / file)
+
+
+def sections(marker: str) -> list[tuple[str, str]]:
+    """Return each heading of one level, with the text up to the next heading."""
+    return re.findall(rf"^{marker} (.+)\n((?:(?!#).*\n)*)", MODEL, re.MULTILINE)
 
 
 def test_every_test_that_it_names_exists() -> None:
-    assert missing(MODEL) == []
-    assert missing("`lab/test_stolen.py::test_nothing` `no.py::test_x`") == [
-        "lab/test_stolen.py::test_nothing",
-        "no.py::test_x",
-    ]
+    assert [test for tests in PROOFS.values() for test in tests if not exists(test)] == []
+    assert not exists("lab/test_stolen.py::test_nothing")
+    assert not exists("no.py::test_x")
 
 
-def test_every_attacker_has_a_remaining_risk_and_a_test() -> None:
-    sections = re.findall(r"^### (.+)\n((?:(?!#).*\n)*)", MODEL, re.MULTILINE)
-    assert sections
-    for title, text in sections:
-        for label in ("Goal", "Defence", "What remains possible"):
+def test_every_attacker_has_a_goal() -> None:
+    assert sections("##")
+    assert [title for title, text in sections("##") if "**Goal:** " not in text] == []
+
+
+def test_every_attack_has_a_remaining_risk_and_a_test() -> None:
+    assert [title for title, _ in sections("###")] == list(PROOFS)
+    for title, text in sections("###"):
+        for label in ("Defence", "Risk"):
             assert re.search(rf"^\*\*{label}:\*\* \S", text, re.MULTILINE), f"{title}: {label}"
-        lines = text.partition("**Tests:**")[2].strip().splitlines()
-        assert lines, title
-        assert [line for line in lines if not NAMED.fullmatch(line.removeprefix("- "))] == [], title
+        assert PROOFS[title], title
 
 
 def test_the_readme_links_to_it() -> None:

@@ -6,7 +6,7 @@ from sphinx.application import Sphinx
 
 project = html_title = "Nodebake"
 root_doc = "recipes/docs/README"
-include_patterns = ["README.md", "project/*.md", "recipes/docs/**", "tests/*/*.md"]
+include_patterns = ["README.md", "project/*.md", "recipes/docs/**", "tests/bench/README.md"]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
 highlight_language = "text"
@@ -15,26 +15,56 @@ html_theme = "furo"
 html_copy_source = False
 html_show_copyright = False
 html_use_index = False
+html_static_path = ["tables.css"]
+html_css_files = ["tables.css"]
 
-INDEXES = (root_doc, "recipes/docs/runbook/README")
+RUNBOOK = "recipes/docs/runbook/README"
+LISTED_LINK = re.compile(r"^- \[(.+?)\]\((\S+)\.md\)", re.MULTILINE)
+LAB_LINK = re.compile(r"\[([^]]+)\]\([./]*(tests/lab/\w+\.md)[^)]*\)")
 
 
-def navigation(index: str) -> str:
-    """Return a toctree for each section of an index page that lists links."""
-    trees = []
-    for section in index.split("\n## ")[1:]:
-        links = re.findall(r"^- \[(.+?)\]\((\S+)\.md\)", section.replace("`", ""), re.MULTILINE)
-        entries = "".join(f"{title} <{page}>\n" for title, page in links)
-        if entries:
-            trees.append(f"\n```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n\n{entries}```\n")
-    return "".join(trees)
+def groups(index: str) -> dict[str, list[str]]:
+    """Return the heading and the toctree entries of each section of an index page that lists links."""
+    return {
+        section.splitlines()[0]: [f"{title} <{page}>" for title, page in links]
+        for section in index.replace("`", "").split("\n## ")[1:]
+        if (links := LISTED_LINK.findall(section))
+    }
+
+
+def toctree(entries: list[str], *options: str) -> str:
+    return "\n".join(["", "```{toctree}", *options, "", *entries, "```", ""])
+
+
+def group_page(heading: str) -> str:
+    return re.sub(r"\W+", "-", f"group {heading.lower()}")
+
+
+def write_group_pages(app: Sphinx) -> None:
+    """Add a page for each runbook group to the copy that .ci/docs builds, because the sidebar nests only pages."""
+    index = app.srcdir / f"{RUNBOOK}.md"
+    for heading, entries in groups(index.read_text()).items():
+        text = f"---\nnosearch: true\n---\n# {heading}\n{toctree(entries, ':maxdepth: 1')}"
+        index.with_stem(group_page(heading)).write_text(text)
+
+
+def name_lab_file(link: re.Match[str]) -> str:
+    """Replace a link to the lab's records, which are not on the site, with their path."""
+    text, path = link.groups()
+    return f"`{path}`" if text == path else f"{text} in the repository's `{path}`"
 
 
 def prepare_page(app: Sphinx, name: str, source: list[str]) -> None:
-    source[0] = source[0].replace("```mermaid", "```text")  # drawing the diagram would load a script from another host
-    if name in INDEXES:
-        source[0] += navigation(source[0])
+    text = source[0].replace("```mermaid", "```text")  # drawing the diagram would load a script from another host
+    text = LAB_LINK.sub(name_lab_file, text)
+    if name == root_doc:
+        for heading, entries in groups(text).items():
+            text += toctree(entries, ":hidden:", f":caption: {heading}")
+    elif name == RUNBOOK:
+        text += toctree([group_page(heading) for heading in groups(text)], ":hidden:")
+    source[0] = text
 
 
 def setup(app: Sphinx) -> None:
+    app.connect("builder-inited", write_group_pages)
     app.connect("source-read", prepare_page)

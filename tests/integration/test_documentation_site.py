@@ -21,6 +21,10 @@ from tests.support.needs import unavailable
 pytestmark = [pytest.mark.built, pytest.mark.needs("chromium")]
 
 ROOT = Path(__file__).parents[2]
+MEASURE = """<script>
+onload = () => document.body.dataset.cutOff = [...document.querySelectorAll(".table-wrapper")]
+  .filter(table => table.scrollWidth > table.clientWidth).map(table => `${table.title} ${table.scrollWidth}px`);
+</script>"""
 
 
 class SameOriginHandler(SimpleHTTPRequestHandler):
@@ -47,14 +51,41 @@ def site(module_path: Path) -> Iterator[str]:
 
 def visit(url: str) -> str:
     """Return a page after its scripts have run. Assert that the console is empty."""
-    page = browser.load(url, "--virtual-time-budget=20000")
+    page = browser.load(url, "--virtual-time-budget=20000", "--window-size=1280,900")
     messages = [line for line in page.stderr.splitlines() if ":CONSOLE" in line]
     assert not messages, "\n".join(messages)
     return page.stdout
 
 
-def test_the_start_page_has_the_runbook_in_its_navigation(site: str) -> None:
-    assert re.search(r'toctree-l2"><a [^>]*href="runbook/recover-etcd.html"', visit(site))
+def test_the_start_page_has_the_runbook_in_groups_in_its_navigation(site: str) -> None:
+    group = visit(site).partition(">The API is down or data is lost</a>")[2].partition("</ul>")[0]
+    assert re.search(r'toctree-l3"><a [^>]*href="runbook/recover-etcd.html"', group)
+    assert "add-a-worker" not in group
+
+
+@pytest.mark.usefixtures("site")
+def test_the_site_has_no_test_records(module_path: Path) -> None:
+    assert not (module_path / "tests/lab").exists()
+    assert [page.name for page in module_path.rglob("*.html") if "::test_" in page.read_text()] == []
+
+
+def test_no_table_is_cut_off(site: str, module_path: Path) -> None:
+    """Measure the tables of all pages inside one page, because loading each page would take minutes."""
+    wrapper = re.compile(r'<div (class="table-wrapper.*?</table>\s*</div>)', re.DOTALL)
+    tables = [
+        f'<div title="{page.name}" {table}'
+        for page in module_path.rglob("*.html")
+        for table in wrapper.findall(page.read_text())
+    ]
+    assert tables
+    template = (module_path / "README.html").read_text()
+    (module_path / "tables.htm").write_text(template.replace("</article>", f"{''.join(tables)}{MEASURE}</article>"))
+    assert re.findall(r'data-cut-off="(.*?)"', visit(f"{site}/tables.htm")) == [""]
+
+
+def test_search_puts_the_upgrade_guide_first(site: str) -> None:
+    results = visit(f"{site}/search.html?q=upgrade+kubernetes").partition('id="search-results"')[2]
+    assert "how-to/upgrade-kubernetes.html" in re.findall(r'href="(.*?)"', results)[0]
 
 
 def test_search_finds_the_page_for_a_symptom(site: str) -> None:
