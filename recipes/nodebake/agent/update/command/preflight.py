@@ -114,7 +114,7 @@ def outage_warnings(
     elif offline:
         yield f"going on without {abbreviate(offline)}; the Kubernetes API stays available"
     if own_name in rebooting:
-        yield f"this command exits when {own_name} restarts, and the rollout continues. To follow it: nodebake update"
+        yield f"logins on {own_name} end when it restarts, and the rollout continues. To follow it: nodebake update"
 
 
 def removed_apis(metrics: str, version: str) -> list[str]:
