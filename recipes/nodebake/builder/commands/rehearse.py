@@ -91,8 +91,9 @@ def _run_tasks(build: Build) -> None:
     """Build the machines. The warnings are about the small cluster, so they stay unprinted."""
     build.host.progress.warning_log.is_deferred = True
     command_line.build = build
+    command_line.tasks = ["node", "admin"]
     tasks = runner.create_tasks(graph.load(PROJECT / "dodo.py"))
-    outcome = runner.run(tasks, ["node", "admin"], build.paths.folder, always=False, keep_going=False)
+    outcome = runner.run(tasks, command_line.tasks, build.paths.folder, always=False, keep_going=False)
     if outcome.exit_code:
         raise BakeErrors([BakeError(message) for message in outcome.errors])
 
