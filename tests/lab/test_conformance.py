@@ -90,6 +90,7 @@ class Suite:
             "-v",
         ]
         cluster = ["--provider=skeleton", f"--kubeconfig={lab.admin_conf}", f"--kubectl-path={lab.folder}/kubectl"]
+        cluster.append(f"--num-nodes={len(lab.cluster.workers)}")  # only the first process counts them itself
         print(f"Ginkgo writes to {self.log}")
         with self.log.open("wb") as log:
             lab.namespaces.start([*self._env, self._ginkgo, *options, self._binary, "--", *cluster], log).wait()
