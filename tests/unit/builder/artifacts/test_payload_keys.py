@@ -146,6 +146,13 @@ def keys(section: dict[str, Any], definitions: dict[str, Any]) -> Iterator[str]:
 
 def with_other_value(key: str) -> dict[str, Any]:
     document = copy.deepcopy(BASE)
+    if "6" in key:  # the IPv6 keys are valid only together
+        document["networking"] = {"ipv6": {"podSubnet": "fd00:244::/56", "serviceSubnet": "fd00:96::/112"}}
+        document["machineNetwork"]["ipv6"] = {"subnet": "fd00:10::/64", "gateway": "fd00:10::1"}
+        document["nodes"][0]["address6"] = "fd00:10::11"
+        document["nodes"][1]["address6"] = "fd00:10::20"
+        document["pools"][0]["firstAddress6"] = "fd00:10::30"
+        return document
     *parents, name = key.split(".")
     target: Any = document
     for parent in parents:
