@@ -33,6 +33,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
         yield machine
 
 
+@pytest.mark.slow
 def test_the_archive_has_each_machine_or_a_reason(
     plane: Layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_the_candidates_follow_the_command_and_the_cluster_file(site: Path) -> None:
     assert json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM, *CANDIDATES])) == CANDIDATES
     assert not list(site.glob("*.secrets"))

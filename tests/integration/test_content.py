@@ -171,6 +171,7 @@ def test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_po
     assert "lack images/common." in warning and warning.endswith("doit update include=all")
 
 
+@pytest.mark.slow
 @pytest.mark.needs("skopeo")
 def test_a_real_client_pushes_and_pulls(planes: list[Layout], archive: Path, tmp_path: Path) -> None:
     first, second, _ = planes

@@ -197,6 +197,7 @@ def test_a_full_server_accepts_only_its_own_machine(start: Start) -> None:
     eventually(clients.is_served, "a closed connection no longer counts")
 
 
+@pytest.mark.slow
 def test_the_server_holds_more_connections_than_select_can(start: Start) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 4096), limits[1]))

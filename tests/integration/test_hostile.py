@@ -204,6 +204,7 @@ def test_any_image_archive_is_accepted_or_rejected(data: bytes, work_dir: Path) 
     accepts(lambda: images._operators_archive(path, "amd64", samples.ha(), new_build_host(work_dir)))
 
 
+@pytest.mark.slow
 @few
 @given(data=tarballs(), key=st.sampled_from([KEY, b"AAAA", b"A", b"=", b"\n"]), signature=st.binary(max_size=80))
 def test_a_foreign_tarball_is_rejected(data: bytes, key: bytes, signature: bytes, work_dir: Path) -> None:
@@ -277,6 +278,7 @@ def test_any_documents_in_an_image_archive(document: Any, other: Any, work_dir: 
     accepts(lambda: images._operators_archive(path, "amd64", samples.ha(), new_build_host(work_dir)))
 
 
+@pytest.mark.slow
 @few
 @given(document=DOCUMENTS, config=DOCUMENTS)
 def test_any_documents_from_a_registry(document: Any, config: Any, work_dir: Path) -> None:
@@ -399,6 +401,7 @@ def test_invalid_redirects_are_errors(server: Server, tmp_path: Path, headers: d
     assert not accepts(lambda: fetch(f"{server.url}/x", ZEROS, new_build_host(tmp_path)))
 
 
+@pytest.mark.slow
 @few
 @given(head=st.binary(max_size=200), code=st.sampled_from(["200", "206", "302", "401", "416", "503", "x"]))
 def test_any_http_response(head: bytes, code: str, work_dir: Path) -> None:
@@ -549,6 +552,7 @@ def test_a_package_cannot_write_outside_its_directory(work_dir: Path) -> None:
         assert not list(work_dir.parent.glob("escaped")) and not list(work_dir.glob("**/../escaped"))
 
 
+@pytest.mark.slow
 @few
 @given(data=st.one_of(st.binary(max_size=300), st.binary(max_size=200).map(lambda data: deb(gzip.compress(data)))))
 def test_any_bytes_as_a_package(data: bytes, work_dir: Path) -> None:

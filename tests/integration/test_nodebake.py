@@ -345,6 +345,7 @@ STARTING = {"ActiveState": "activating", "SubState": "start", "Type": "notify"}
 AGAIN = {"ActiveState": "activating", "SubState": "auto-restart", "Result": "exit-code", "NRestarts": "7"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "state", "problem"),
     [
@@ -883,6 +884,7 @@ def terminal(*words: object, **environment: str) -> str:
     return said.decode()
 
 
+@pytest.mark.slow
 def test_colours_are_only_used_on_terminals() -> None:
     assert "\x1b[31mnot healthy\x1b[0m" in terminal("status")
     assert "\x1b" not in terminal("status", NO_COLOR="1")

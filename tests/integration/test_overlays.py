@@ -419,6 +419,7 @@ def _systemd_root(root: Path, cluster: Cluster, node: Node) -> list[str]:
     return sorted(units(cluster, node))
 
 
+@pytest.mark.slow
 @pytest.mark.needs("systemd-analyze")
 @every_machine
 def test_systemd_finds_nothing(cluster: Cluster, node: Node, tmp_path: Path) -> None:
@@ -430,6 +431,7 @@ def test_systemd_finds_nothing(cluster: Cluster, node: Node, tmp_path: Path) -> 
     assert (result.returncode, ours) == (0, [])
 
 
+@pytest.mark.slow
 @pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize(
     ("cluster", "role", "name", "most"),
@@ -833,6 +835,7 @@ def test_haproxy_finds_the_live_api_server(machine: Layout, api_server: Running,
         process.wait()
 
 
+@pytest.mark.slow
 @needs_haproxy
 @pytest.mark.parametrize(("cluster", "node"), having("/etc/nodebake/haproxy.cfg"))
 def test_haproxy_takes_its_configuration(cluster: Cluster, node: Node, tmp_path: Path) -> None:

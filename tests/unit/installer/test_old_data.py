@@ -58,6 +58,7 @@ def has_secret(disk: Disk) -> bool:
     return SECRET in Path(disk.path).read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("summary", "owner", "recipient", "remains"),
     [
@@ -77,6 +78,7 @@ def test_only_plain_data_is_overwritten_and_only_for_encryption(
     assert has_secret(used[0]) == remains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interrupted", range(3))
 def test_overwriting_is_repeated_after_a_power_cut(
     used: list[Disk], monkeypatch: pytest.MonkeyPatch, interrupted: int

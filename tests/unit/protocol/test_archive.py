@@ -42,6 +42,7 @@ def test_only_a_node_tarball_may_be_thin(tmp_path: Path) -> None:
         check(tmp_path, tarball([FILES], ManifestKind.VOLUME), ManifestKind.VOLUME)
 
 
+@pytest.mark.slow
 def test_every_changed_or_added_byte_is_refused(tmp_path: Path) -> None:
     content = archive_of(signed(ManifestKind.MACHINE, [FILES], signer()), [FILES])
     assert check(tmp_path, content)

@@ -200,6 +200,7 @@ def kubelet_requires_the_disk(machine: Machine) -> bool:
     return f"Requires: {UNIT}" in dump and f"After: {UNIT}" in dump
 
 
+@pytest.mark.slow
 @pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize("reason", [Reason.UPDATE, Reason.REVERT, Reason.ROLLBACK])
 def test_a_mounted_disk_outlasts_its_entry(machine: Machine, label_link: Path, reason: Reason) -> None:

@@ -135,6 +135,7 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], object]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", DAMAGES)
 def test_the_installed_artifact_repairs_what_was_changed(
     machine: Machine, what: str, services: Mock, capsys: pytest.CaptureFixture[str]
@@ -151,6 +152,7 @@ def test_the_installed_artifact_repairs_what_was_changed(
     assert restarted(services) == (["kubelet.service"] if what in ("content", "mode", "missing file") else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "is_restarted"),
     [("new key", False), ("new payload", True), ("repaired unit", True), ("interrupted", True), ("rejected", True)],

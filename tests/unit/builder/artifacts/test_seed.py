@@ -285,6 +285,7 @@ def test_user_data_contains_no_secret(tmp_path: Path) -> None:
         assert token.secret.encode() not in text
 
 
+@pytest.mark.slow
 def test_user_data_satisfies_cloud_init_s_schema(tmp_path: Path) -> None:
     require("cloud-init")
     version = subprocess.run(["cloud-init", "--version"], capture_output=True, text=True)

@@ -80,6 +80,7 @@ def refused(host: Host, text: str = CLUSTER, manifest: str = MANIFEST) -> list[t
     return errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "place", "message"),
     [
@@ -138,6 +139,7 @@ def test_roles_and_all_etcd_members_cannot_change(host: Host) -> None:
     assert "Changing a running cluster" in remedy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "place", "message"),
     [
@@ -200,6 +202,7 @@ def test_a_failed_build_fixes_no_settings(host: Host) -> None:
     bake(host, CLUSTER.replace("cluster.local", "other.local"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "last", "accepted"),
     [

@@ -41,6 +41,7 @@ def changed_machines(host: Host, text: str) -> list[str]:
     return [line for line in plan if line.startswith("changed machines")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "choice", "expected"),
     [

@@ -955,6 +955,7 @@ def test_any_bytes_are_a_cluster_or_a_bake_error(data: bytes, tmp_path: Path) ->
     check_load(tmp_path / "c.yaml", data)
 
 
+@pytest.mark.slow
 @settings(max_examples=250)
 @given(at=st.integers(0, len(VALID)), cut=st.integers(0, 12), piece=PIECES)
 def test_a_damaged_cluster_file_is_a_cluster_or_a_bake_error(at: int, cut: int, piece: str, tmp_path: Path) -> None:

@@ -38,6 +38,7 @@ def compare(folder: Path, *changes: str, debian: str | None = "locked") -> Resul
         return diff.describe(replace(new, debian=debian), old.cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "debian", "part"),
     [
@@ -69,6 +70,7 @@ def test_a_clone_without_the_kernel_knows_the_left_out_modules(tmp_path: Path, m
     assert "+ operating system: module i915" in text and "reboot: yes" in text and "module nbd" not in text
 
 
+@pytest.mark.slow
 def test_the_folder_of_a_deb_file_changes_no_outline(tmp_path: Path) -> None:
     host = Host(tmp_path)
     (tmp_path / "clone").symlink_to(".")
@@ -93,6 +95,7 @@ def test_an_outline_changes_with_each_archive_and_with_the_packing_tools(tmp_pat
     assert changed == {"image archive app.tar", "? Debian's packages"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("images", "is_new"), [("[]", False), ("[arm.tar]", None), ("[team/arm:1]", None)])
 def test_another_architecture_changes_only_control_planes_for_sure(
     tmp_path: Path, images: str, is_new: bool | None

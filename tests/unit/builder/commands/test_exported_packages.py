@@ -58,6 +58,7 @@ def test_the_placeholder_of_an_architecture_outlasts_builds_without_it(tmp_path:
     assert "arm64/age" in shipped(site(tmp_path, FILE + ARM_WORKER))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exported", [{}, TARGET | COLLECTOR])
 def test_backup_target_and_syslog_need_no_new_export(tmp_path: Path, exported: dict[str, Any]) -> None:
     export_and_import(site(tmp_path, **exported))

@@ -229,7 +229,10 @@ def test_subjects_issuers_and_alternative_names(secrets: Secrets, tmp_path: Path
     assert alternatives("etcd-client") == set()
 
 
-@pytest.mark.parametrize(("key_type", "enciphers"), [("ecdsa-p256", False), ("ecdsa-p384", False), ("rsa-2048", True)])
+@pytest.mark.parametrize(
+    ("key_type", "enciphers"),
+    [("ecdsa-p256", False), ("ecdsa-p384", False), pytest.param("rsa-2048", True, marks=pytest.mark.slow)],
+)
 def test_extensions(key_type: KeyType, enciphers: bool, tmp_path: Path) -> None:
     cluster = replace(samples.single(), key_type=key_type)
     secrets = store.open(tmp_path / "s", cluster, now=NOW)
@@ -453,7 +456,7 @@ def test_clusters_with_the_same_name_do_not_trust_each_other(
 # --- reproducible certificates
 
 
-@pytest.mark.parametrize("key_type", ["ecdsa-p256", "ecdsa-p384", "rsa-2048"])
+@pytest.mark.parametrize("key_type", ["ecdsa-p256", "ecdsa-p384", pytest.param("rsa-2048", marks=pytest.mark.slow)])
 def test_certificates_are_reproducible(key_type: KeyType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = replace(samples.single(), key_type=key_type)
     node = cluster.nodes[0]

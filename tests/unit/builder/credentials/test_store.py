@@ -451,6 +451,7 @@ def test_rekey_needs_an_existing_store(directory: Path) -> None:
         store.rekey(directory, samples.ha(), ["worker-1"], now=NOW)
 
 
+@pytest.mark.slow
 def test_a_killed_rekey_is_complete_or_did_not_happen(directory: Path, no_sync: None) -> None:
     cluster = samples.single()
     outcomes = set()

@@ -48,6 +48,7 @@ def test_the_readme_shows_the_top_of_a_real_report(tmp_path: Path, request: pyte
     assert path.read_text() == picture, "to write the picture again: pytest --update-golden tests/unit/builder/report"
 
 
+@pytest.mark.slow
 def test_a_zone_with_the_majority_must_not_fail(tmp_path: Path) -> None:
     report = write(tmp_path, ZONES.replace("zone: west", "zone: north")).paths.report
     assert texts(report, "machines")[1:4] == [
@@ -116,6 +117,7 @@ def test_a_role_is_named_as_holder_if_its_files_have_the_secret(tmp_path: Path) 
     assert "bootstrap token all its own" in texts(build.paths.report, "secrets")
 
 
+@pytest.mark.slow
 def test_changes_are_listed_and_survive_the_build_folder(tmp_path: Path) -> None:
     report = write(tmp_path, ZONES).paths.report
     assert texts(report, "changes") == []
@@ -142,6 +144,7 @@ def test_changes_are_listed_and_survive_the_build_folder(tmp_path: Path) -> None
     assert write(clone, edited, openssl="3.5.2").paths.report.read_text() == html
 
 
+@pytest.mark.slow
 def test_overridden_checks_and_a_second_parent_are_shown(tmp_path: Path) -> None:
     build = write(tmp_path, ZONES)
     host = replace(build.host, accepted=frozenset(["openssl"]))
@@ -150,6 +153,7 @@ def test_overridden_checks_and_a_second_parent_are_shown(tmp_path: Path) -> None
     assert accepted.endswith("accept=openssl") and "replaces generation 7 (0a1b2c3d4e5f)" in replaced
 
 
+@pytest.mark.slow
 def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> None:
     (tmp_path / "web.yaml").write_text(
         "{apiVersion: v1, kind: Service, metadata: {name: web, namespace: default},"

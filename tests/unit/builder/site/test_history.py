@@ -47,6 +47,7 @@ def test_a_build_without_a_change_writes_nothing(host: Host) -> None:
     assert (host.root / "ha.history").stat().st_ino == written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["11, serial: S1}", '11, mac: "52:54:00:00:10:0b"}'])
 def test_a_change_of_one_machine_and_its_revert_are_new_generations(host: Host, change: str) -> None:
     builds = [host.record(host.file("ha.yaml", text)) for text in (FILE, FILE.replace("11}", change), FILE)]
@@ -64,6 +65,7 @@ def test_a_new_operating_system_is_a_new_generation(host: Host) -> None:
         assert host.build(file) == number
 
 
+@pytest.mark.slow
 def test_the_rounds_of_two_states_share_no_number(host: Host) -> None:
     file = host.file("ha.yaml")
     numbers = [host.build(file)]
@@ -94,6 +96,7 @@ def test_a_bundle_leaves_out_only_what_every_generation_since_the_base_has(host:
         host.build(file, since=9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "omitted"),
     [

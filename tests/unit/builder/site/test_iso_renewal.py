@@ -30,6 +30,7 @@ def host(tmp_path: Path) -> Host:
     return host
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -45,6 +46,7 @@ def test_only_settings_that_precede_the_catch_up_count(host: Host, change: str, 
     assert renewed(host, merged(SITE, change)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owners", "kinds", "expected"),
     [

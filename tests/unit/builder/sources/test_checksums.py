@@ -50,6 +50,7 @@ def test_the_pinned_version_keeps_its_digests() -> None:
     assert components_of(replace(samples.single(), kubernetes_version=pinned["kubernetes"].version)) == pinned
 
 
+@pytest.mark.slow
 def test_upstreams_checksums_are_locked(build_host: BuildHost) -> None:
     assert binaries.cached_programs([KUBERNETES], ["kubelet"], "amd64", build_host) == {}
     files = binaries.obtain(KUBERNETES, "amd64", build_host)
@@ -60,6 +61,7 @@ def test_upstreams_checksums_are_locked(build_host: BuildHost) -> None:
     assert binaries.cached_programs([KUBERNETES], ["kubelet"], "amd64", build_host)["kubelet"].read_text() == "kubelet"
 
 
+@pytest.mark.slow
 def test_a_file_that_differs_from_upstreams_checksum_is_refused(server: Server, build_host: BuildHost) -> None:
     server.answers[f"{FOLDER}/kubelet"] = [body(b"forged")]
     with pytest.raises(WrongBytes, match=r"kubelet v1\.36\.8 amd64: wrong digest"):
@@ -68,6 +70,7 @@ def test_a_file_that_differs_from_upstreams_checksum_is_refused(server: Server, 
     assert not build_host.choices.section("components")
 
 
+@pytest.mark.slow
 def test_a_page_without_a_checksum_is_refused(server: Server, build_host: BuildHost) -> None:
     server.answers[f"{FOLDER}/kubelet.sha256"] = [body(b"<html>Please log in</html>")]
     with pytest.raises(BakeError, match=r"cannot find the SHA-256 of .*/kubelet"):

@@ -133,6 +133,7 @@ def test_the_remedy_shows_the_form_of_a_proxys_login(build_host: BuildHost, othe
         fetch(f"{other.url}/file", DIGEST, build_host)
 
 
+@pytest.mark.slow
 def test_a_redirect_to_another_host_sends_no_password(build_host: BuildHost, registry: Server, other: Server) -> None:
     registry.answers[PATH] = [protected(status(307, Location=f"{other.url}/blob"), 'Basic realm="x"', BASIC)]
     other.answers["/blob"] = [body(INDEX)]
@@ -150,6 +151,7 @@ def test_another_host_cannot_request_the_password_after_a_redirect(
     assert registry.paths() == [PATH]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["{other}/file", "{other}\\@{first}/file"])
 def test_a_login_does_not_follow_a_redirect(
     build_host: BuildHost, registry: Server, tmp_path: Path, target: str

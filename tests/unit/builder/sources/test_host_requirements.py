@@ -40,6 +40,7 @@ def test_all_that_is_missing_is_one_error(source: str, tmp_path: Path, monkeypat
         assert (compiler in error.value.problem) == (source == "modules")
 
 
+@pytest.mark.slow
 def test_another_system_is_sent_to_the_container_before_any_key_exists(tmp_path: Path) -> None:
     host = Host(tmp_path)
     host.file("dodo.py", (ROOT / "dodo.py").read_text())

@@ -14,6 +14,7 @@ from nodebake.builder.tasks.steps.step import Step
 from tests.support import reports
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [OperatingSystems, Payloads])
 def test_a_bill_of_materials_from_another_build_is_outdated(
     kind: type[Step[Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -22,6 +22,7 @@ LINES = st.lists(LINE.filter(str.strip), min_size=1).map(lambda lines: "\n".join
 PLAIN = LINE | LINES | st.booleans() | st.integers()
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["a", "b"]), st.lists(PLAIN) | PLAIN))
 def test_the_bytes_do_not_depend_on_libyaml(data: Any) -> None:
     """PyYAML has two emitters, and a build host may lack the faster one."""
