@@ -17,7 +17,7 @@ _WRITER = Path(__file__).with_name("writer.py")
 _TIMEOUT_S = 120
 
 
-def writer_command(cluster: Cluster, admin_conf: Path, folder: Path) -> list[str]:
+def _writer_command(cluster: Cluster, admin_conf: Path, folder: Path) -> list[str]:
     """Return the command that writes to all API servers. Its credentials are put into the folder."""
     urls = ",".join(f"https://{node.address}:6443" for node in cluster.control_planes)
     return [sys.executable, str(_WRITER), urls, *map(str, _write_credentials(admin_conf, folder))]
@@ -47,7 +47,7 @@ class Ledger:
         self._log = lab.folder / "writes.log"
         self._rewound = (math.inf, math.inf)
         with self._log.open("wb") as log:
-            lab.namespaces.start(writer_command(lab.cluster, lab.admin_conf, lab.folder), stdout=log)
+            lab.namespaces.start(_writer_command(lab.cluster, lab.admin_conf, lab.folder), stdout=log)
 
     def acknowledged(self) -> dict[int, float]:
         """Return the number of each acknowledged write, and its time in seconds since 1970."""

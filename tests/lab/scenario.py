@@ -212,7 +212,7 @@ def status(machine: Machine) -> dict[str, Any]:
 def cut_power_at(machine: Machine, text: str) -> None:
     """Switch a machine on, and cut its power when its console shows a text, or when first boot is further."""
     before = len(machine.console)
-    texts = [f"first-boot: {message}" for message in MESSAGES[MESSAGES.index(text) :]] if text in MESSAGES else [text]
+    texts = [f"first-boot: {message}" for message in MESSAGES[MESSAGES.index(text) :]]
     machine.power_on()
     machine.wait(lambda: any(shown in machine.console[before:] for shown in texts), BOOT, f"the console shows: {text}")
     machine.crash()

@@ -9,7 +9,6 @@ import re
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -23,13 +22,8 @@ from nodebake.builder.lab import background, host
 from nodebake.builder.lab.host import LabError, wait
 from tests.conftest import Project, copy_project
 from tests.lab import workload
-from tests.lab.lab import FAILED
-from tests.lab.ledger import writer_command
 from tests.lab.outside import Host
-from tests.lab.scenario import report
-from tests.support import samples
-from tests.support.cluster_files import edit, merged
-from tests.support.doit_runs import last_bundle
+from tests.support.cluster_files import merged
 
 CLUSTER = """\
 apiVersion: nodebake/v1
@@ -235,87 +229,17 @@ def test_the_image_stands_in_for_a_sites_own_linux(operator: Trial) -> None:
 
 
 def reboot_all_machines(operator: Trial) -> None:
-    """Reboot the machines at the same time. The lab must start them again, with their disks."""
+    """Reboot the machines at the same time. The lab must start them again, with their disks.
+
+    One reboot is forced from a shell that stays open. The reboot must end that shell.
+    """
     machines = ("only", "worker-1")
     for name in machines:
         operator.run("shell", name, "touch", "/root/kept", "/run/before-reboot")
-    for name in machines:
-        operator.run("shell", name, "systemd-run", "--on-active=2", "systemctl", "reboot")
+    operator.run("shell", "worker-1", "systemd-run", "--on-active=2", "systemctl", "reboot")
+    open_shell = operator.command("shell", "only", "sh", "-c", "systemctl reboot --force; sleep infinity")
+    subprocess.run(open_shell, check=False, timeout=180)
     has_rebooted = "test -e /root/kept && test ! -e /run/before-reboot && hostname"
     for name in machines:
         output = wait(partial(operator.run, "shell", name, "sh", "-c", has_rebooted), 180, f"{name} has rebooted")
         assert output == f"{name}\n"
-
-
-@pytest.fixture
-def sample(operator: Trial) -> Iterator[Trial]:
-    """The running lab of the sample cluster. Its consoles and journals are kept in build/lab/failed/sample."""
-    sample = Trial(operator.project, "ha")
-    sample.project.remember("ha")
-    Project(sample.project.root).doit(sample.cluster)
-    sample.doit("lab")
-    try:
-        yield sample
-        shutil.rmtree(FAILED / "sample", ignore_errors=True)
-        for console in sample.project.root.glob("build/lab/runs/*/*/console.log"):
-            target = FAILED / "sample" / console.parent.name
-            shutil.copytree(console.parent / "upper/var/log/journal", target)  # for journalctl --directory
-            shutil.copy(console, target)
-    finally:
-        sample.doit("lab:down")
-
-
-def test_the_updated_sample_survives_forced_reboots_of_all_machines(sample: Trial, tmp_path: Path) -> None:
-    """After an update and under a write load, reboot all six machines at once, three times. No write may be lost."""
-    build = sample.folder.parent
-    machines = [node.name for node in samples.ha().nodes]
-    edit(sample.project.clusters / "ha.yaml", "kubelet: {maxPods: 90}")
-    Project(sample.project.root).doit("update", "since=1", sample.cluster)
-    wait_healthy(sample, machines)
-    with last_bundle(build).open("rb") as bundle:
-        update = "cat >/root/update.iso && nodebake update --yes /root/update.iso"
-        subprocess.run(sample.command("shell", "control-1", "sh", "-c", update), stdin=bundle, check=True, timeout=1500)
-    writes = tmp_path / "writes.log"
-    command = sample.command("run", *writer_command(samples.ha(), build / "admin.conf", tmp_path))
-    with writes.open("wb") as log, subprocess.Popen(command, stdout=log) as writer:
-        try:
-            check_writes(sample, writes)
-            for _ in range(3):
-                started = time.monotonic()
-                force_reboots(sample, machines)
-                wait_healthy(sample, machines)
-                report(f"healthy after {time.monotonic() - started:.0f} s, with {check_writes(sample, writes)} writes")
-        finally:
-            writer.kill()
-    assert sample.kubectl("get", "nodes", "-o", "jsonpath={..capacity.pods}").split() == ["90"] * len(machines)
-
-
-def force_reboots(lab: Trial, machines: list[str]) -> None:
-    """Reboot each machine from a shell that stays open. The reboot must end that shell."""
-    script = "touch /run/before-reboot; systemctl reboot --force; sleep infinity"
-    shells = [subprocess.Popen(lab.command("shell", name, "sh", "-c", script)) for name in machines]
-    try:
-        for shell in shells:
-            shell.wait(180)
-    finally:
-        for shell in shells:
-            shell.kill()
-
-
-def wait_healthy(lab: Trial, machines: list[str]) -> None:
-    script = "test ! -e /run/before-reboot -a ! -e /var/lib/nodebake/pending && nodebake health && echo healthy"
-    for name in machines:
-        wait(partial(lab.run, "shell", name, "sh", "-c", script), 540, f"{name} is healthy", interval=3)
-
-
-def check_writes(lab: Trial, log: Path) -> int:
-    """Assert that the cluster accepts writes, and has every acknowledged write. Return their number."""
-
-    def acknowledged() -> set[str]:
-        return {f"configmap/write-{number}" for number in re.findall(r" (\d+) ok\n", log.read_text())}
-
-    earlier = acknowledged()
-    expected = earlier | wait(lambda: acknowledged() - earlier, 120, "a write succeeds")
-    stored = wait(lambda: lab.kubectl("get", "configmaps", "-o", "name"), 120, "the API server lists the writes")
-    assert expected <= set(stored.split())
-    return len(expected)

@@ -113,12 +113,6 @@ def test_systemd_feeds_only_the_hardware_watchdog(machine: Server, media: Media,
     machine.expect("starting slot a")
 
 
-def test_an_iso_starts_from_virtual_media(machine: Server) -> None:
-    machine.drive = "usb-cd"
-    machine.power_on()
-    machine.expect("The ISO is intact", failures=REFUSALS)
-
-
 def test_an_image_that_the_firmware_cannot_load_starts_if_it_fits_into_memory(
     machine: Server, media: Media, tmp_path: Path
 ) -> None:

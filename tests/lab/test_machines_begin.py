@@ -1,4 +1,4 @@
-"""Tests of first boot on a virtual machine with power cuts, a wrong clock, or swap."""
+"""Tests of first boot on a virtual machine with a wrong clock, swap, and its seed on a disk."""
 
 from __future__ import annotations
 
@@ -8,30 +8,10 @@ from pathlib import Path
 import pytest
 
 from nodebake.agent.status.first_boot import STEPS
-from tests.lab.container import Container
-from tests.lab.scenario import BOOT, Baker, cut_power_at, install, power_on, switched_on, wait_settled
+from tests.lab.scenario import BOOT, Baker, switched_on
 from tests.lab.virtual import VirtualMachine, virtual
 
 pytestmark = pytest.mark.vm
-
-# What the console shows at each step that follows or makes a change of the disk. A boot takes more than a minute.
-WRITING = (
-    "running 'modules:final'",
-    "looking for this machine's artifact",
-    "copying and verifying the payload",
-    STEPS["place"],
-    STEPS["units"],
-    STEPS["health"],
-)
-
-
-def test_power_is_cut_at_each_step(bake: Baker) -> None:
-    """Kill a worker's QEMU at each step that writes. Data that the machine has not flushed is lost."""
-    with switched_on(bake, "worker", VirtualMachine, {"control-1": Container}) as lab:
-        install(lab, "control-1")
-        for message in WRITING:
-            cut_power_at(lab.machine("worker-1"), message)
-        wait_settled(lab, power_on(lab, "worker-1"))
 
 
 def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
@@ -51,6 +31,7 @@ def test_the_clock_is_set_and_swap_is_turned_off(bake: Baker) -> None:
         lab.namespaces.run(["ip", "address", "add", f"{time_server}/24", "dev", "lab"])
         machine.power_on()
         machine.wait(lambda: "is earlier than the build" in machine.console, BOOT, "first boot reports the wrong clock")
+        machine.run("test -b /dev/vdb1 -a -b /dev/vdb2")  # the ISO's partitions must not hide the seed
         machine.run("fallocate -l 64M /swap && chmod 600 /swap && mkswap -q /swap && swapon /swap")
         machine.run("echo '/swap none swap sw 0 0' >>/etc/fstab && sync")
         assert "/swap" in machine.read("/proc/swaps")

@@ -154,7 +154,7 @@ def test_an_installation_ends_healthy_after_power_cuts(empty_site: Site) -> None
     wait(lambda: disk.last_write() > installed, SECONDS, "the first start writes to the disk", 0.1)
     time.sleep(8)  # ext4 commits its journal after 5 s, and the contents of new files only after 30 s
     site.cut_power()
-    for text in ("login: ", "copying and verifying the payload", STEPS["units"]):
+    for text in ("login: ", "copying and verifying the payload", STEPS["place"], STEPS["units"], STEPS["health"]):
         site.expect(text)
         site.cut_power()
     site.wait_until_installed()
