@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.lab import applications, benchmark, openscap, rootfs
-from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
+from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
 from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
 from tests.support import upstream
 
@@ -33,9 +33,9 @@ def _helm(folder: Path) -> None:
     baker.run("single", "binaries")
 
 
-def _older_kubernetes(folder: Path) -> None:
+def _kubernetes_versions(folder: Path) -> None:
     baker = Baker(folder)
-    for version in (OLDEST, OLD):
+    for version in (OLDEST, OLD, CURRENT, NEWEST):
         bake_at(baker, version)
 
 
@@ -51,7 +51,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "kube-router": applications.kube_router,
     "addons": lambda folder: Baker(folder)("addons"),
     "helm": _helm,
-    "older-kubernetes": _older_kubernetes,
+    "kubernetes-versions": _kubernetes_versions,
 }
 
 

@@ -15,8 +15,8 @@ from nodebake.builder.lab.host import wait
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
 from tests.lab import checks, updates, workload
+from tests.lab.kubernetes_versions import CURRENT, imitate_previous_patch
 from tests.lab.lab import Lab
-from tests.lab.older_kubernetes import CURRENT, imitate_previous_patch
 from tests.lab.scenario import BOOT, Baker, run_steps, switched_on, wait_healthy
 from tests.lab.server import FAILURES, START, Server, server
 from tests.lab.server_steps import CLUSTER, CONTROL_PLANE, WORKER

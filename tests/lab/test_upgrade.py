@@ -1,20 +1,17 @@
-"""Boot the older minor versions of Kubernetes, and update a cluster to the next minor version."""
+"""Boot the supported minor versions of Kubernetes, and update a cluster to the next minor version."""
 
 from __future__ import annotations
 
 import json
 
 from nodebake.builder.model.resources import resource
-from nodebake.builder.sources.components import load_components
 from tests.lab import checks, updates, workload
 from tests.lab.checks import items
+from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
 from tests.lab.lab import Lab
-from tests.lab.older_kubernetes import OLD, OLDEST, bake_at
 from tests.lab.scenario import BOOT, Baker, install, switched_on
 
-KUBERNETES = load_components()["kubernetes"]
 OLD_MINOR = OLD.split(".")[1]
-NEW_MINOR = KUBERNETES.version.split(".")[1]
 
 
 def test_the_oldest_minor_version_runs_and_is_updated_without_emulation(bake: Baker) -> None:
@@ -35,34 +32,44 @@ def test_the_oldest_minor_version_runs_and_is_updated_without_emulation(bake: Ba
 
 
 def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake: Baker) -> None:
-    bake_at(bake, OLD)
+    check_emulated_update(bake, CURRENT, NEWEST)
+
+
+def test_the_update_to_the_default_version_also_upgrades_etcd(bake: Baker) -> None:
+    check_emulated_update(bake, OLD, CURRENT)
+
+
+def check_emulated_update(bake: Baker, old: str, new: str) -> None:
+    old_minor = old.split(".")[1]
+    new_minor = new.split(".")[1]
+    bake_at(bake, old)
     with switched_on(bake, "worker") as lab:
         install(lab)
-        assert kubelet_versions(lab) == {OLD}
+        assert kubelet_versions(lab) == {old}
         plane = lab.machine("control-1")
         spec = workload.pod("exec busybox sleep 9999")
         checks.apply(lab, resource("v1", "Pod", "kept", labels={"app": "kept"}, spec=spec))
         lab.kubectl("create", "pdb", "kept", "--selector=app=kept", "--min-available=1")
         checks.wait_pods(lab, "app=kept", 1)
         lab.kubectl("cordon", "control-1")
-        bake.write("worker")  # without kubernetes.version
+        bake.write("worker", f"kubernetes: {{version: {new}}}")
         differences = bake.project.doit("diff", f"cluster={lab.cluster.file}").stdout
-        assert f"kubernetes: {OLD} -> {KUBERNETES.version}" in differences and "drain: yes" in differences
+        assert f"kubernetes: {old} -> {new}" in differences and "drain: yes" in differences
 
         plane.start(
             "nodebake", "update", updates.carry(plane, updates.build(lab, bake.project)), "--yes", "--canary=10"
         )
 
-        lab.wait(lambda: api_versions(lab) == (NEW_MINOR, OLD_MINOR), BOOT, "the API server emulates the old version")
+        lab.wait(lambda: api_versions(lab) == (new_minor, old_minor), BOOT, "the API server emulates the old version")
         # The worker has the last replica of CoreDNS, which must not block the drain.
         updates.wait_message(plane, "draining worker-1: cannot evict the pod default/kept")
-        assert api_versions(lab) == (NEW_MINOR, OLD_MINOR), "the emulation must end after the last worker"
+        assert api_versions(lab) == (new_minor, old_minor), "the emulation must end after the last worker"
         assert cordoned_nodes(lab) == {"control-1", "worker-1"}
         lab.kubectl("delete", "pdb/kept")
         updates.wait_message(plane, "finished")
         assert not items(lab, "pods")
-        lab.wait(lambda: kubelet_versions(lab) == {KUBERNETES.version}, 60, "all kubelets report the new version")
-        assert api_versions(lab) == (NEW_MINOR, NEW_MINOR)
+        lab.wait(lambda: kubelet_versions(lab) == {new}, 60, "all kubelets report the new version")
+        assert api_versions(lab) == (new_minor, new_minor)
         assert cordoned_nodes(lab) == {"control-1"}, "the update must remove only its own cordon"
         lab.kubectl("uncordon", "control-1")
         updates.assert_refused(plane, "rollback --yes", "has already stored data")

@@ -35,7 +35,13 @@ def test_rules(role: str, change: dict[str, str], refusal: str, drains: bool) ->
 
 @pytest.mark.parametrize(
     ("old", "new", "emulated"),
-    [("v1.36.8", "v1.37.1", "1.36"), ("v1.35.12", "v1.36.8", ""), ("v1.37.1", "v1.36.8", "")],
+    [
+        ("v1.36.8", "v1.37.1", "1.36"),
+        ("v1.35.12", "v1.36.8", ""),
+        ("v1.37.1", "v1.36.8", ""),
+        ("v1.37.3", "v1.38.0-rc.0", "1.37"),
+        ("v1.38.0-rc.0", "v1.38.0", ""),
+    ],
 )
 def test_only_versions_with_policy_files_are_emulated(old: str, new: str, emulated: str) -> None:
     assert versions.version_to_emulate(old, new) == emulated

@@ -208,10 +208,10 @@ def flag_value(value: object) -> str:
 
 
 def kubernetes_version(text: str) -> str:
-    """Parse a release of a supported minor version, such as v1.36.8."""
-    match = re.fullmatch(r"v([0-9]+\.[0-9]+)\.(0|[1-9][0-9]{0,3})", text)
+    """Parse a release or a release candidate of a supported minor version, such as v1.36.8 or v1.38.0-rc.0."""
+    match = re.fullmatch(r"v([0-9]+\.[0-9]+)\.(0-rc\.)?(0|[1-9][0-9]{0,3})", text)
     if match is None:
-        remedy = "Write v and three numbers, like v1.36.8."
+        remedy = "Write v and three numbers, like v1.36.8, or a release candidate, like v1.38.0-rc.0."
         raise Malformed(f"{_quote(text)} is not a Kubernetes release", remedy)
     supported = [minor.name for minor in kubernetes.SUPPORTED]
     if match[1] not in supported:

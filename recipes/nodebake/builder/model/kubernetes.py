@@ -25,11 +25,12 @@ class MinorVersion(NamedTuple):
 
 
 _ETCD_3_6: Final = "v3.6.18"
-# The last entry is the minor version in components.yaml.
+_DEFAULT: Final = MinorVersion("1.37")  # the minor version in components.yaml
 SUPPORTED: Final = (
     MinorVersion("1.35", _ETCD_3_6, reads_policy_files=False, mutating_policies="v1beta1"),
     MinorVersion("1.36", _ETCD_3_6),
-    MinorVersion("1.37"),
+    _DEFAULT,
+    MinorVersion("1.38"),
 )
 
 
@@ -40,5 +41,5 @@ def minor_version(version: str | None) -> MinorVersion:
         KeyError: The minor version is not supported.
     """
     if version is None:
-        return SUPPORTED[-1]
+        return _DEFAULT
     return {minor.name: minor for minor in SUPPORTED}[versions.minor(version)]

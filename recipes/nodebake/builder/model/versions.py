@@ -25,7 +25,13 @@ SERIES: Final = {
 
 
 def numbers(version: str) -> tuple[int, ...]:
-    """Return (1, 5, 2) for "v1.5.2". The results have the order of the releases."""
+    """Return (1, 5, 2) for "v1.5.2". The results have the order of the releases.
+
+    A release candidate precedes the patch release 0, so "v1.38.0-rc.2" gives (1, 38, -1, 2).
+    """
+    series, is_candidate, candidate = version.partition(".0-rc.")
+    if is_candidate:
+        return (*numbers(series), -1, *numbers(candidate))
     return tuple(map(int, re.findall("[0-9]+", version)))
 
 

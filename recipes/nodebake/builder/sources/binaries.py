@@ -19,12 +19,14 @@ import yaml
 
 from nodebake.builder.model.cluster import Arch, Cluster, Source
 from nodebake.builder.model.files import Fetched, Origin
+from nodebake.builder.model.versions import numbers
 from nodebake.builder.sources import releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, load_components, used_components
 from nodebake.builder.sources.golang import (
     COMPILER_FLAGS,
     Build,
+    Go,
     Toolchain,
     find_c_compiler,
     find_go,
@@ -183,14 +185,14 @@ def _build_all(builds: Sequence[_ModuleBuild], build_host: BuildHost) -> Iterato
             advance(len(compiled))
 
 
-def check_toolchain(components: Iterable[Component], *arches: Arch) -> None:
+def check_toolchain(components: Collection[Component], *arches: Arch) -> None:
     """Check that the build host can build these components. This takes less than a second.
 
     Raises:
         BakeError: Go or required C compilers are missing. The one error names all of them.
     """
     recipes = [component.modules for component in components if component.modules is not None]
-    finders: list[Callable[[], object]] = [find_go] if recipes else []
+    finders: list[Callable[[], object]] = [partial(_go_for, *components)] if recipes else []
     arches_with_c = {arch for recipe in recipes for arch in recipe.cgo if arch in arches}
     finders += [partial(find_c_compiler, arch) for arch in sorted(arches_with_c)]
     errors = []
@@ -201,6 +203,17 @@ def check_toolchain(components: Iterable[Component], *arches: Arch) -> None:
             errors.append(error)
     if errors:
         raise combined(errors)
+
+
+def _go_for(*components: Component) -> Go:
+    """Return the first Go that can build all these components. Raises BakeError if the build host has none."""
+    requirements = [
+        (numbers(go), f"{component.name} {component.version}")
+        for component in components
+        for first, go in component.newer_go.items()
+        if numbers(first) <= numbers(component.version)
+    ]
+    return find_go(*max(requirements)) if requirements else find_go()
 
 
 class _Target:
@@ -349,7 +362,7 @@ class _ModuleBuild:
         self._target = target
         self._build_host = target.build_host
         self.component = target.component
-        go = find_go()
+        go = _go_for(target.component)
         compiler = find_c_compiler(target.arch) if target.arch in recipe.cgo else None
         identity = [go.version]
         directory = None
@@ -466,6 +479,7 @@ def _inputs(component: Component, arch: Arch) -> str:
     del definition["is_pinned"]  # the version shows it
     del definition["released"]  # another version
     del definition["cluster_file"]  # only for messages
+    del definition["newer_go"]  # it only selects the toolchain
     del definition["definitions"]  # not part of any program
     digest = hashlib.sha256(json.dumps([definition, arch, COMPILER_FLAGS], sort_keys=True).encode())
     if component.is_pinned:  # other versions generate their go.mod and go.sum
@@ -508,10 +522,10 @@ def generate_module(component: Component, build_host: BuildHost, downloaded: Cal
     current = (MODULES / component.name / "go.mod").read_text(encoding="utf-8")
     packages = sorted(component.modules.packages.values() if component.modules else ())
     title = f"{component.name} {component.version}"
-    find_go()  # if Go is missing, raise that error here, outside of the try block
+    go = _go_for(component)  # if Go is missing, raise that error here, outside of the try block
     try:
         with build_host.cache.temporary_folder() as scratch:
-            return module_at(current, component.version, packages, scratch, downloaded, title=title)
+            return module_at(current, component.version, packages, scratch, downloaded, go=go, title=title)
     except BakeError as error:  # drop its `where`, a temporary folder that no longer exists
         raise BakeError(
             f"cannot find the Go modules of {title}: {error.problem}",

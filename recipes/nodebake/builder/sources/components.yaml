@@ -2,6 +2,7 @@
 #
 # version    upstream's version
 # released   a later patch release, which replaces version for downloads. The digests in release are then for this one.
+# newer_go   the version of Go that compiling needs from each later minor version on
 # install    bin or cni: directories below /opt/nodebake/current. image: each file becomes a container image.
 # release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules.
 #   url        the file itself, or an archive if there is a member
@@ -31,6 +32,7 @@
 
 kubernetes:
   version: v1.37.3
+  newer_go: {v1.38: "1.27"}
   install: bin
   release:
     url: https://dl.k8s.io/release/{version}/bin/linux/{arch}/{file}
@@ -234,7 +236,8 @@ kube-network-policies:
       netpol: []
 
 metrics-server:
-  version: v0.8.1  # v0.9 needs Go 1.27
+  version: v0.8.1
+  newer_go: {v0.9: "1.27"}
   install: image
   release:
     image: registry.k8s.io/metrics-server/metrics-server:{version}

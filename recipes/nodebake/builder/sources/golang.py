@@ -96,8 +96,12 @@ def native_arch() -> Arch | None:
 
 
 @cache
-def find_go() -> Go:
+def find_go(oldest: tuple[int, ...] = OLDEST_GO, title: str = "") -> Go:
     """Return the first Go that is new enough: on PATH, or in the directory of the running Python.
+
+    Args:
+        oldest: The oldest suitable version, such as (1, 27).
+        title: The component that needs this version, for the error.
 
     Raises:
         BakeError: The build host has no such Go.
@@ -107,11 +111,12 @@ def find_go() -> Go:
     for program in filter(None, candidates):
         version = _output([program, "env", "GOVERSION"], {**os.environ, "GOTOOLCHAIN": "local"}).split(" ")[0]
         numbers = re.fullmatch(r"go(\d+)\.(\d+)(?:\.(\d+))?", version)
-        if numbers and tuple(int(number or 0) for number in numbers.groups()) >= OLDEST_GO:
+        if numbers and tuple(int(number or 0) for number in numbers.groups()) >= oldest:
             return Go(Path(program), version)
         unsuitable.append(f"{program} is {version or 'broken'}")
+    owner = f" of {title}" if title else ""
     raise BakeError(
-        f"cannot build Go modules: Go {'.'.join(map(str, OLDEST_GO))} or newer is required, but "
+        f"cannot build Go modules{owner}: Go {'.'.join(map(str, oldest))} or newer is required, but "
         f"{', '.join(unsuitable) or 'this build host has no Go'}",
         remedy=f"{sys.executable} -m pip install 'nodebake[go]', or install Go from go.dev",
     )
@@ -264,6 +269,7 @@ def module_at(
     scratch: Path,
     downloaded: Callable[[], None],
     *,
+    go: Go,
     title: str,
 ) -> dict[str, str]:
     """Generate the go.mod and go.sum that build main packages of one upstream project at a given version.
@@ -274,14 +280,15 @@ def module_at(
         packages: Import paths of the main packages.
         scratch: An empty directory.
         downloaded: Called for each module that go downloads.
+        go: A Go that is new enough for this version.
         title: Name of the component in messages.
 
     Returns:
         File name -> content.
     """
-    go = find_go()
     folder = scratch / "module"
     environment = _environment(Toolchain(go, "amd64"), scratch)
+    environment["GOMAXPROCS"] = str(_PARALLEL_DOWNLOADS)
     folder.mkdir()
     modules = {module_of(package, current) for package in packages}
     upstream = [f"{module}@{version}" for module in sorted(modules)]

@@ -8,7 +8,7 @@ from pathlib import Path
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources import binaries, releases
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.components import components_of
+from nodebake.builder.sources.components import used_components
 from nodebake.builder.sources.debian import mirrors
 from nodebake.builder.util.errors import BakeError, combined
 
@@ -35,7 +35,7 @@ def check(cluster: Cluster, build_host: BuildHost) -> None:
     remedy = f"apt install {' '.join(missing.values())}"
     errors = [BakeError(f"cannot build on this host: it lacks {', '.join(missing)}", remedy=remedy)]
     try:
-        binaries.check_toolchain(components_of(cluster).values(), *{arch for _, arch in cluster.payloads})
+        binaries.check_toolchain(used_components(cluster).values(), *{arch for _, arch in cluster.payloads})
     except BakeError as error:
         if build_host.source == "modules":
             errors.append(error)

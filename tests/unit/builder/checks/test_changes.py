@@ -242,6 +242,16 @@ def test_kubernetes_version_advances_by_one_minor_version(host: Host) -> None:
     assert place == "c.yaml:1:23" and message.endswith("from v1.37.3 to v1.36.8: that is a downgrade")
 
 
+@pytest.mark.slow
+def test_release_candidates_precede_their_release(host: Host) -> None:
+    bake(host)
+    for version in ("v1.38.0-rc.0", "v1.38.0-rc.1", "v1.38.0"):
+        bake(host, f"kubernetes: {{version: {version}}}\n{CLUSTER}")
+    [(_, message, _)] = refused(host, f"kubernetes: {{version: v1.38.0-rc.1}}\n{CLUSTER}")
+    assert message.startswith("cannot downgrade kubernetes from v1.38.0 to v1.38.0-rc.1")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "line"),
     [

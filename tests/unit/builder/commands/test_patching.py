@@ -105,6 +105,16 @@ def test_outdated_lists_the_newest_patch_releases(hosts: ReleaseHosts, tmp_path:
     assert not build.host.choices.path.exists() and not build.store_dir.exists()
 
 
+@pytest.mark.slow
+def test_a_release_candidate_is_downloaded_and_its_release_is_newer(hosts: ReleaseHosts, tmp_path: Path) -> None:
+    candidate = PINNED["kubernetes"].at("v1.38.0-rc.1")
+    for version in (candidate.version, "v1.38.0"):
+        publish(hosts, "kubernetes", version)
+        files = binaries.obtain(candidate.at(version), "amd64", new_run(tmp_path))
+        assert {(file.origin.version, file.origin.source) for file in files} == {(version, "release")}
+        assert patch_releases.newest(candidate, "amd64", new_run(tmp_path)) == version
+
+
 @pytest.mark.parametrize("name", ["runc", "flannel"])
 def test_a_broken_source_is_not_up_to_date(hosts: ReleaseHosts, tmp_path: Path, name: str) -> None:
     for answer in (status(404), status(403), body(b"<html>Please log in</html>")):

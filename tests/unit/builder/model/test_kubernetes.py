@@ -22,11 +22,12 @@ def test_the_default_is_the_pinned_minor_version() -> None:
 @pytest.mark.parametrize(
     ("text", "problem", "remedy"),
     [
-        ("v1.34.3", "does not support Kubernetes 1.34", "1.35, 1.36 or 1.37"),
-        ("v1.38.0", "does not support Kubernetes 1.38", "1.35, 1.36 or 1.37"),
+        ("v1.34.3", "does not support Kubernetes 1.34", "1.35, 1.36, 1.37 or 1.38"),
+        ("v1.39.0-rc.0", "does not support Kubernetes 1.39", "1.35, 1.36, 1.37 or 1.38"),
         ("1.36", '"1.36" is not a Kubernetes release', "like v1.36.8"),
         ("v1.36.08", "is not a Kubernetes release", "like v1.36.8"),
-        ("v1.37.0-rc.1", "is not a Kubernetes release", "like v1.36.8"),
+        ("v1.38.0-beta.0", "is not a Kubernetes release", "like v1.38.0-rc.0"),
+        ("v1.38.1-rc.0", "is not a Kubernetes release", "like v1.38.0-rc.0"),
     ],
 )
 def test_other_versions_are_refused(tmp_path: Path, text: str, problem: str, remedy: str) -> None:

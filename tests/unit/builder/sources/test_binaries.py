@@ -300,6 +300,18 @@ def test_an_old_go_on_path_is_skipped(tmp_path: Path, monkeypatch: pytest.Monkey
         find_go()
 
 
+def test_only_versions_that_need_a_newer_go_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program(tmp_path / "old", "go", "echo go1.26.8")
+    monkeypatch.setenv("PATH", str(tmp_path / "old"))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "venv/python"))
+    default = load_components()["kubernetes"]
+    later = default.at("v1.38.0-rc.0")
+    with pytest.raises(BakeError, match=r"kubernetes v1\.38\.0-rc\.0: Go 1\.27 or newer is required, but .*go1\.26\.8"):
+        check_toolchain([default, later], "amd64")
+    program(tmp_path / "venv", "go", "echo go1.27.3")
+    assert [binaries._go_for(component).version for component in (default, later)] == ["go1.26.8", "go1.27.3"]
+
+
 def test_only_components_with_c_code_need_a_c_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program(tmp_path / "bin", "go", "echo go1.26.8")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:/nonexistent")

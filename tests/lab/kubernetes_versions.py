@@ -1,4 +1,4 @@
-"""Bake a cluster with an older version of Kubernetes."""
+"""Bake a cluster with another version of Kubernetes."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tests.support.cache import DOWNLOADS
 CURRENT = load_components()["kubernetes"].version
 OLDEST = "v1.35.12"
 OLD = "v1.36.8"
+NEWEST = "v1.38.0-rc.0"  # compiling it needs a newer Go: pip install -e '.[go]'
 
 
 def bake_at(bake: Baker, version: str) -> None:
