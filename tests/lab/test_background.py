@@ -114,7 +114,6 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Trial]:
     project = copy_project(tmp_path_factory.mktemp("trial"))
     (project.clusters / "trial.yaml").write_text(CLUSTER)
     project.remember("trial")
-    (project.root / "build" / "lab").mkdir()
     outside = Host()
     operator = Trial(Outside(project.root, outside))
     yield operator
@@ -139,7 +138,6 @@ def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
     root = operator.project.root
     store = operator.project.clusters / "trial.yaml.secrets"
     lock = operator.project.lock("trial").path
-    lab = root / "build" / "lab"
     under_sudo = partial(operator.doit, "admin", SUDO_UID="4711", SUDO_GID="4712")
     under_sudo()
     assert (store / "cluster.json").stat().st_uid == 0, "the project does not belong to the user yet"
@@ -149,7 +147,6 @@ def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
         under_sudo()
         for path in (operator.folder.parent / ".state.db", root / "build", lock, store, *store.iterdir()):
             assert (path.stat().st_uid, path.stat().st_gid) == (4711, 4712), path
-    assert lab.stat().st_uid == 0, "the machines' disks must belong to root"
     assert "belongs to user 4711" in operator.doit("admin", fails=True)
     for path in (root, operator.project.clusters, root / "build", lock, store, *store.rglob("*")):
         os.chown(path, 0, 0)

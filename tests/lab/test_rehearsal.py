@@ -174,7 +174,7 @@ def test_a_rehearsal_finds_what_the_build_cannot(site: BuildHost, disks: list[st
     print(done.stdout)
     result = json.loads(done.stdout)
     assert (done.returncode, result["errors"]) == (1, [])
-    assert not site.store.exists() and not site.build.exists() and not site.build.with_name("lab").exists()
+    assert not site.store.exists() and not site.build.exists()
     assert result["machines"] == ["control-1", "worker-1"]
     assert result["missing_images"] == [SIDECAR, RELOADER, ALERTMANAGER]
     rows = {row["name"]: row for row in result["workloads"]}

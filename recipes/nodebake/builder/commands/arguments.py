@@ -133,7 +133,7 @@ def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = (
 def _return_to_user(store_dir: Path, cluster_file: Path) -> None:
     """Under sudo, give the files that root created in the user's folders to the user.
 
-    build/lab stays as it is: it holds machines' disks.
+    The folders in build/lab/runs stay as they are: they hold machines' disks.
     """
     user, group = (int(os.environ.get(name, "0")) for name in ("SUDO_UID", "SUDO_GID"))
     if os.geteuid() != 0 or user == 0:
@@ -143,8 +143,8 @@ def _return_to_user(store_dir: Path, cluster_file: Path) -> None:
         if top.absolute().parent.stat().st_uid != user:
             continue
         for folder, folders, files in os.walk(top):
-            if Path(folder) == BUILD and "lab" in folders:
-                folders.remove("lab")
+            if Path(folder).is_relative_to(BUILD / "lab"):
+                folders[:] = {"runs"}.intersection(folders)
             for path in (Path(folder), *(Path(folder, file) for file in files)):
                 if path.lstat().st_uid == 0:
                     os.chown(path, user, group, follow_symlinks=False)

@@ -86,7 +86,8 @@ class Parser(ArgumentParser):
         for option in options:
             flags = (*option.aliases, f"--{option.name}")
             if option.value:
-                self.add_argument(*flags, metavar=option.value, type=option.check, help=option.help)
+                action = "append" if option.name == "accept" else "store"  # each error says to add its own accept=
+                self.add_argument(*flags, action=action, metavar=option.value, type=option.check, help=option.help)
                 self._names.append(f"{option.name}=")
                 self.epilog = "You can also write --NAME VALUE as NAME=VALUE."
             else:
@@ -106,7 +107,10 @@ class Parser(ArgumentParser):
             BakeError(f"unknown argument {name}", remedy=suggest(name, self._names) + known) for name in unknown
         ]:
             raise BakeErrors(errors)
-        return vars(self.parse_intermixed_args([f"--{word}" if assigned_name(word) else word for word in words]))
+        values = vars(self.parse_intermixed_args([f"--{word}" if assigned_name(word) else word for word in words]))
+        if "accept" in values:
+            values["accept"] = ",".join(values["accept"])
+        return values
 
 
 def assigned_name(word: str) -> str:

@@ -7,7 +7,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 
@@ -60,17 +60,12 @@ def _temporary_lab(folder: Path) -> Iterator[tuple[Path, Namespaces]]:
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
-    try:
-        with safe_interrupts(), runs.isolated(folder) as lab:
-            try:
-                yield lab
-            finally:
-                signal.signal(signal.SIGINT, signal.SIG_IGN)
-                signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    finally:
-        with suppress(OSError):  # another lab is running
-            folder.rmdir()  # it belongs to root, so the user could not delete build/
-            folder.parent.rmdir()
+    with safe_interrupts(), runs.isolated(folder) as lab:
+        try:
+            yield lab
+        finally:
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
 def _with_additions(cluster: Cluster, manifests: Sequence[str], images: str | None) -> Cluster:

@@ -33,8 +33,6 @@ from nodebake.builder.model.files import File, Origin
 from nodebake.protocol import paths
 from nodebake.protocol.rotation import SERVICE_ACCOUNT
 
-__all__ = ["PROFILES", "admin_conf", "for_node", "kubeconfig"]
-
 _OWN_API_SERVER = "https://127.0.0.1:6443"
 _ADMIN = next(spec for spec in PROFILES if spec.holder == "build-host")
 

@@ -160,11 +160,13 @@ def _show_log(folder: Path, process: subprocess.Popen[bytes], machines: Sequence
 
 
 def down(build: Path) -> None:
-    """Stop the lab, if it is running."""
+    """Stop the lab, or remove what a killed lab has left."""
     folder = build / "lab"
     pid = _pid_of_lab(folder)
     if pid is None:
         _remove_state_files(folder)  # of a lab that was killed
+        if os.geteuid() == 0 and (disks := build.parent / "lab/runs").is_dir():
+            runs.remove_killed(disks)
         print("This cluster has no running lab.")
         return
     try:

@@ -30,8 +30,8 @@ def isolated(runs: Path = RUNS) -> Iterator[tuple[Path, Namespaces]]:
     """
     host.prepare()
     runs.mkdir(parents=True, exist_ok=True)
+    remove_killed(runs)
     with locked(runs):
-        _remove_killed_runs(runs)
         folder = runs / secrets.token_hex(4)
         folder.mkdir(mode=0o700)
         lock = _lock(folder)
@@ -47,11 +47,13 @@ def isolated(runs: Path = RUNS) -> Iterator[tuple[Path, Namespaces]]:
         os.close(lock)
 
 
-def _remove_killed_runs(runs: Path) -> None:
-    for folder in runs.iterdir():
-        if folder.is_dir() and (lock := _lock(folder)) is not None:
-            _remove(folder)
-            os.close(lock)
+def remove_killed(runs: Path) -> None:
+    """Remove the disks and control groups of the labs that were killed, for example by a power failure."""
+    with locked(runs):
+        for folder in runs.iterdir():
+            if folder.is_dir() and (lock := _lock(folder)) is not None:
+                _remove(folder)
+                os.close(lock)
 
 
 def _lock(folder: Path) -> int | None:

@@ -33,7 +33,7 @@ def link_shared_cache() -> None:
         raise BakeError(
             "cannot create the download cache under sudo: it would belong to root",
             where=DOWNLOADS,
-            remedy="run doit once without sudo",
+            remedy="run doit validate once without sudo",
         )
     try:
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may hold images from private registries

@@ -91,15 +91,13 @@ def fetch(
         return cache.add(partial, sha256)
 
 
-def fetch_unpinned(
-    url: str, build_host: BuildHost, *, title: str = "", headers: Mapping[str, str] | None = None, limit: int
-) -> bytes:
+def fetch_unpinned(url: str, build_host: BuildHost, *, title: str = "", limit: int) -> bytes:
     """Return the content of a small file whose digest is not known yet, such as a list of digests.
 
-    The file is not added to the cache. Headers, limit and exceptions are the same as for fetch().
+    The file is not added to the cache. The limit and the exceptions are the same as for fetch().
     Only TLS protects the file, so a server, mirror or redirect with plain HTTP is a BakeError.
     """
-    return fetch_page(url, build_host, title=title, headers=headers, limit=limit)[0]
+    return fetch_page(url, build_host, title=title, headers=None, limit=limit)[0]
 
 
 def fetch_page(

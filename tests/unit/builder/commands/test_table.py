@@ -53,6 +53,10 @@ def test_a_mistake_is_named(line: str, message: str) -> None:
         read(line)
 
 
+def test_a_second_accept_keeps_the_first() -> None:
+    assert read("accept=history validate --accept a,b") == ("validate", {"accept": "history,a,b"})
+
+
 def test_each_command_and_task_has_a_help(capsys: pytest.CaptureFixture[str]) -> None:
     for name in (*table.COMMANDS, *table.tasks(), "node:worker-1"):
         table.COMMANDS["help"].run(name)

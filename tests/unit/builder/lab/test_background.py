@@ -21,6 +21,7 @@ import yaml
 from nodebake.builder.lab import background, progress, relay
 from nodebake.builder.lab.container import Container
 from nodebake.builder.lab.host import LabError
+from nodebake.builder.util.locks import locked
 from tests.conftest import ROOT
 
 ADMIN = {
@@ -44,6 +45,16 @@ def test_the_kubeconfig_points_to_the_loopback_address(tmp_path: Path) -> None:
     ]
     assert [context["name"] for context in config["contexts"]] == [config["current-context"]] == ["one"]
     assert config["users"] == ADMIN["users"]
+
+
+def test_down_removes_the_disks_of_killed_labs_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    background.down(tmp_path / "ha")
+    runs = tmp_path / "lab/runs"
+    (runs / "killed/control-1").mkdir(parents=True)
+    with locked(runs / "running/lock"):
+        background.down(tmp_path / "ha")
+    assert list(runs.iterdir()) == [runs / "running"]
 
 
 def test_image_archives_are_found_by_their_suffix(tmp_path: Path) -> None:

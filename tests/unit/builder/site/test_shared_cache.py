@@ -70,6 +70,6 @@ def test_sudo_uses_the_existing_cache_of_its_caller(home: Path, sudo: None) -> N
 
 
 def test_sudo_does_not_tie_a_users_site_to_roots_cache(sudo: None) -> None:
-    with pytest.raises(BakeError, match="once without sudo"):
+    with pytest.raises(BakeError, match="doit validate once without sudo"):  # a build would create keys
         link_shared_cache()
     assert not DOWNLOADS.parent.exists()
