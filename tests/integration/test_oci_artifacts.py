@@ -18,8 +18,10 @@ from nodebake.agent.content import images as added
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host.files import write_atomic
 from nodebake.builder.artifacts import sbom
+from nodebake.builder.checks import named_images
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import Image
+from nodebake.builder.report import components
 from nodebake.builder.site import facts
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import wheels
@@ -108,7 +110,10 @@ def test_helm_and_cosign_follow_the_how_to(publisher: Publisher, plane: Layout, 
         publisher.run(OTHER_CLIENTS.replace("ADDRESS", str(plane.node.address)))
         publisher.run(f"cmp app-{version}.tgz {version}.tgz")
     assert [image.reference for image in images if image.is_pinned] == [APP]
-    assert CHART.encode() in sbom.payload("amd64", [], {}, images, []).as_json("control-plane")
+    document = json.loads(sbom.payload("amd64", [], {}, images, []).as_json("control-plane"))
+    categories = {f"{item.name}:{item.version}": item.category for item in components.collect([document], ())}
+    assert categories.pop(APP) == components.Category.IMAGE
+    assert f"{CHART}:1.0.0" in categories and set(categories.values()) == {components.Category.ARTIFACT}
     context = ssl.create_default_context(cafile=publisher.folder / "ca.crt")
     context.wrap_socket(socket.create_connection((str(plane.node.address), 6444)), server_hostname=SERVICE).close()
 
@@ -245,6 +250,24 @@ def test_the_signature_of_another_digest_is_refused(publisher: Publisher, tmp_pa
         obtain(build, "amd64")
 
 
+@pytest.mark.parametrize("field", ["layers", "manifests"])
+def test_a_signature_cannot_carry_an_image(publisher: Publisher, tmp_path: Path, field: str) -> None:
+    honest = site(tmp_path / "honest", publisher, signed(APP))
+    image, signature = obtain(honest, "amd64")
+    manifests = mirror_of(honest, APP, tmp_path) / "manifests"
+    entry = json.loads((manifests / image.digest).read_text())["manifests"][-1]
+    additions = {"manifests": [entry], "layers": json.loads((manifests / entry["digest"]).read_text())["layers"]}
+    document = json.loads((manifests / signature.digest).read_text())
+    document[field] = document.get(field, []) + additions[field]
+    tagged = manifests / signature.reference.partition(":")[2]
+    tagged.write_text(json.dumps(document))
+    shutil.copy(tagged, manifests / f"sha256:{hash_file(tagged)}")
+    build = site(tmp_path, publisher, signed(f"{APP}@{image.digest}"))
+    build.host.mirror = str(tmp_path)
+    with pytest.raises(BakeError, match="no signature matches"):
+        obtain(build, "amd64")
+
+
 def test_a_bundle_is_found_through_the_referrers_api(publisher: Publisher, tmp_path: Path) -> None:
     """docker-registry lacks that API, so a directory answers with cosign's index, and with a deleted referrer."""
     honest = site(tmp_path / "honest", publisher, "")
@@ -284,6 +307,20 @@ def test_an_archive_cannot_replace_a_signed_image(publisher: Publisher, tmp_path
             obtain(build, "amd64")
 
 
+def test_a_container_cannot_run_a_chart(publisher: Publisher, tmp_path: Path) -> None:
+    spec = {"containers": [{"name": "app", "image": f"{CHART}:1.0.0"}]}
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app", "namespace": "default"}, "spec": spec}
+    (tmp_path / "pod.yaml").write_text(json.dumps(pod))
+    build = site(tmp_path, publisher, f"{ENTRIES}extraObjects: [pod.yaml]")
+    with pytest.raises(BakeError, match=r"pod\.yaml:1.*it is an OCI artifact"):
+        named_images.check(build.cluster, obtain(build, "amd64"))
+
+
+def test_the_remedy_for_a_mirror_mentions_the_tag(publisher: Publisher, tmp_path: Path) -> None:
+    with pytest.raises(BakeError, match="has app with this tag"):
+        contents(site(tmp_path, publisher, signed(f"{APP}x")))
+
+
 def test_an_export_carries_charts_and_signatures(
     publisher: Publisher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -298,6 +335,8 @@ def test_an_export_carries_charts_and_signatures(
     path = outside.host.build / "ha-export.tar"
     export.import_export(inside, str(path), hash_file(path))
     assert contents(inside) == contents(outside)
+    with pytest.raises(BakeError, match="signedBy keys match the connected host's"):
+        contents(site(tmp_path / "inside", publisher, signed(APP, "rsa")))
 
     entries = f"{ENTRIES}  - {CHART}:1.1.0"
     outside = site(tmp_path, publisher, entries)

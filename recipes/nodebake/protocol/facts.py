@@ -27,6 +27,7 @@ class Topic(StrEnum):
     CONTENTS = "contents"
     PROGRAMS = "programs"
     IMAGES = "container images"
+    ARTIFACTS = "OCI artifacts"
     CHARTS = "Helm charts"
     EXTRA_PACKAGES = "extra packages"  # only in changes: those of PACKAGES that are REQUESTED
     PACKAGES = "Debian packages"
@@ -42,7 +43,8 @@ REQUESTED = "requested packages"  # the topic with each Debian package in extraP
 NODEBAKE = "version of Nodebake"  # the topic with "nodebake" -> version. Older releases read it, so never rename it
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator
 _SECRETS = (Topic.CREDENTIALS, Topic.KEYS)
-_SOFTWARE = (Topic.PROGRAMS, Topic.IMAGES, Topic.PACKAGES)
+_SOFTWARE = (Topic.PROGRAMS, Topic.IMAGES, Topic.ARTIFACTS, Topic.PACKAGES)
+_HIDDEN = {"has helm"}  # not a key of the cluster file; PROGRAMS shows that Helm comes or goes
 
 
 class Verb(StrEnum):
@@ -76,7 +78,7 @@ def between(before: Facts, after: Facts) -> list[Change]:
         old = before.get(topic, {})
         new = after.get(topic, {})
         compared = old.keys() & new.keys() if topic in _ATTRIBUTES else old.keys() | new.keys()
-        for name in sorted(compared, key=natural_order):
+        for name in sorted(compared - _HIDDEN, key=natural_order):
             if old.get(name) != new.get(name):
                 names.setdefault((topic, *_difference(topic, old.get(name), new.get(name))), []).append(name)
     return [Change(*difference, changed) for difference, changed in names.items()]

@@ -1,4 +1,4 @@
-"""The description of changed packages."""
+"""The description of changed packages and settings."""
 
 from __future__ import annotations
 
@@ -22,3 +22,7 @@ def test_dependencies_do_not_hide_the_requested_packages() -> None:
 def test_the_build_says_which_packages_come_and_go() -> None:
     lines = versions._differences({"a": "1", "b": "1", "c": "1"}, {"b": "1", "c": "2", "d": "5.9"})
     assert list(lines) == ["a 1 (removed)", "c 1 -> 2", "d 5.9 (added)"]
+
+
+def test_the_first_chart_changes_no_setting() -> None:
+    assert not between({Topic.SETTINGS: {"has helm": "false"}}, {Topic.SETTINGS: {"has helm": "true"}})

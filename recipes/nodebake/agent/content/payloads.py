@@ -1,6 +1,6 @@
 """Serve the blobs of payloads.iso and of update bundles to machines.
 
-Anybody who knows a digest may download the blob. It has no readable secret, and machines verify what they receive.
+Anybody who knows a digest may download the blob, even of a private image: machines from thin media have no certificate.
 """
 
 from __future__ import annotations

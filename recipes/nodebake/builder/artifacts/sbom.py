@@ -204,7 +204,8 @@ class Document:
             },
         )
         image_origin = replace(origin, version=reference.tag or reference.digest)
-        ref = self._add("container", image_origin, url, image.archive.sha256, "", name=image.reference)
+        kind = "data" if image.is_artifact else "container"
+        ref = self._add(kind, image_origin, url, image.archive.sha256, "", name=image.reference)
         if origin in self._packages:
             self._needs[ref] = {self._packages[origin]}
         elif programs:

@@ -33,12 +33,16 @@ _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = ()) -> list[BakeWarning]:
     """Return a warning for each guess in extraObjects that the images lack. Raise BakeErrors for required images."""
     provided = provided_by(images)
+    artifacts = provided_by([image for image in images if image.is_artifact])
     remedy = "Add it to images, or to ignoreImages of this entry of extraObjects"
     errors: dict[str, BakeError] = {}
     warnings: dict[str, BakeWarning] = {}
     for file in cluster.extra_objects:
         for manifest in operator_objects.read([file])[0]:
             for name, place, is_guess, exemption in find([manifest.content], cluster, file.ignored_images + ignored):
+                if name in artifacts and not is_guess and not place.endswith("volumes.image"):
+                    problem = f"cannot run {name}: it is an OCI artifact, such as a chart ({place})"
+                    errors.setdefault(name, BakeError(problem, where=manifest.where, remedy="Use a container image"))
                 if exemption or name in provided:
                     continue
                 if is_guess:

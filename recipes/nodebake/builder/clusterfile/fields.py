@@ -506,6 +506,13 @@ def url(text: str) -> str:
     return text
 
 
+def chart_repository(text: str) -> str:
+    """Parse the URL of a chart repository. Chart.yaml and Flux also call an OCI registry a repository."""
+    if text.startswith("oci://"):
+        raise Malformed("an OCI registry has no chart index", "Remove repo, and write chart: oci://REGISTRY/PATH/NAME.")
+    return url(text)
+
+
 def host_of_url(text: str) -> str:
     """Return the host of an http(s) URL. Credentials are refused, because they would end up in logs and manifests."""
     remedy = "Use a value like https://mirror.example.internal/path."

@@ -105,6 +105,7 @@ Addresses = Annotated[AddressRange, *_text(fields.address_range, examples=["192.
 UserName = Annotated[str, *_text(fields.user_name, maxLength=32)]
 SshKey = Annotated[str, *_text(fields.ssh_key)]
 Url = Annotated[str, *_text(fields.url, format="uri")]
+ChartRepository = Annotated[str, *_text(fields.chart_repository, format="uri")]
 PayloadServer = Annotated[str, *_text(fields.url, examples=["http://192.168.10.2:8080"])]
 RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.example.internal:5000"])]
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
@@ -422,7 +423,7 @@ class ChartEntry(Section):
     name: Name = Field(description="Name of the Helm release")
     namespace: Name = Field("default", description="Namespace of the release. Helm creates it if necessary")
     chart: Text = Field(description="A .tgz file, a directory, a chart in repo, or oci://REGISTRY/PATH/NAME")
-    repo: Url | None = Field(None, description="URL of a chart repository")
+    repo: ChartRepository | None = Field(None, description="URL of a chart repository")
     version: Annotated[Text, _AS_WRITTEN] | None = Field(
         None, description="Exact version of a chart that is downloaded"
     )

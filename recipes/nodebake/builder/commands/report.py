@@ -383,8 +383,9 @@ def _programs(build: Build) -> list[tuple[str, str, str]]:
         files = [file for file in read_fetched(record) if not file.name.endswith(".json")]  # only programs
         components |= {(file.origin.component, file.origin.version, file.origin.source) for file in files}
     for record in sorted((build.paths.folder / "images").glob("*.json")):
-        images = read_images(record)
-        components |= {(f"image {image.reference}", "", image.archive.origin.source) for image in images}
+        for image in read_images(record):
+            kind = "OCI artifact" if image.is_artifact else "image"
+            components.add((f"{kind} {image.reference}", "", image.archive.origin.source))
     for arch in {node.arch for node in build.cluster.nodes}:
         record = build.paths.record("os", arch)
         if build.cluster.has_os_image and record.exists():

@@ -14,6 +14,7 @@ from nodebake.builder.report.machines import grouped
 class Category(StrEnum):
     PROGRAM = "Programs"
     IMAGE = "Container images"
+    ARTIFACT = "OCI artifacts"
     CHART = "Helm charts"
     PACKAGE = "Debian packages"
     MODULE = "Go modules"
@@ -55,7 +56,8 @@ def _row_key(component: Component) -> Component:
 
 def _component(entry: Mapping[str, Any]) -> Component:
     library = Category.PACKAGE if entry["purl"].startswith("pkg:deb/") else Category.MODULE
-    category = {"application": Category.PROGRAM, "container": Category.IMAGE}.get(entry["type"], library)
+    by_type = {"application": Category.PROGRAM, "container": Category.IMAGE, "data": Category.ARTIFACT}
+    category = by_type.get(entry["type"], library)
     version = entry.get("version", "")
     properties = {item["name"]: item["value"] for item in entry.get("properties", ())}
     source = properties.get("nodebake:source", "linked into programs")

@@ -34,7 +34,11 @@ SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> 
 BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
 _NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
-_COMPONENT_TOPICS = {components.Category.PROGRAM: Topic.PROGRAMS, components.Category.IMAGE: Topic.IMAGES}
+_COMPONENT_TOPICS = {
+    components.Category.PROGRAM: Topic.PROGRAMS,
+    components.Category.IMAGE: Topic.IMAGES,
+    components.Category.ARTIFACT: Topic.ARTIFACTS,
+}
 Conceal = Callable[[object], str]
 
 

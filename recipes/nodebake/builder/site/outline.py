@@ -148,7 +148,7 @@ def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
         if role == "control-plane" and image in build.cluster.public_images:
             pools += " for anybody"
         if role == "control-plane" and (key := dict(build.cluster.image_keys).get(image)):
-            yield f"{IMAGE}signature of {parse(image)}", f"by {key_id(key)}"
+            yield f"signature of {parse(image)}", f"by {key_id(key)}"
         if image.startswith("/"):  # an archive
             yield f"{IMAGE}archive {Path(image).name}{pools}", sha256_of(Path(image))[:12]
         elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):

@@ -49,8 +49,9 @@ class BuildHost:
             raise BakeError(
                 f"cannot get {wanted}: this site downloads nothing, and has only the export of {self.imported}",
                 where=self.choices.path,
-                remedy="on the connected host, make the same change in the cluster file and run doit export. Then run "
-                "doit import here. If only the download cache is new, import the last export again",
+                remedy="check that names, versions and signedBy keys match the connected host's. For new software, "
+                "make the same change there and run doit export. Then run doit import here. If only the download "
+                "cache is new or damaged, import the last export again",
             )
 
     def settings_for(self, url: str) -> DownloadHost | None:

@@ -25,6 +25,7 @@ MISTAKES = {
     f"{{name: a, chart: a, {REPO}, version: ^1.0.0}}": "needs one exact version",
     f"{{name: a, chart: a, {REPO}, version: 1.10}}": "needs one exact version",
     f"{{name: a, chart: stable/a, {REPO}, version: 1.0.0}}": "must be the name of a chart",
+    "{name: a, chart: a, repo: 'oci://r.example', version: 1.0.0}": "an OCI registry has no chart index",
     "{name: a, chart: 'oci://r.example/a:1.0.0', version: 1.0.0}": "cannot get a chart from",
     "{name: a, chart: 'https://r.example/a.tgz', version: 1.0.0}": "cannot get a chart from",
 }

@@ -20,6 +20,7 @@ _REVERSIBLE = (
     Topic.CONTENTS,
     Topic.PROGRAMS,
     Topic.IMAGES,
+    Topic.ARTIFACTS,
     Topic.CHARTS,
     Topic.EXTRA_PACKAGES,
     Topic.PACKAGES,

@@ -134,7 +134,7 @@ class Registry:
                 refusal.remedy = login_remedy(server, self._login)
             elif refusal.status == 404 and not server.startswith(self.repository.url):
                 refusal.remedy = (
-                    f"check that the mirror has {self.repository.name}. If the mirror is a registry, set "
+                    f"check that the mirror has {self.repository.name} with this tag. If it is a registry, set "
                     f"`mirror: https://REGISTRY/PREFIX` for {self.repository.host} in downloads.hosts, not mirror="
                 )
             raise

@@ -114,8 +114,11 @@ def _valid_formats(registry: Registry, manifest: str, digest: str, key: bytes) -
     """Yield the media type of each layer in which the key signs the digest. Other signers' layers may be malformed."""
     limit = untrusted.LARGEST_DOCUMENT
     with suppress(*MALFORMED):
-        for layer in untrusted.document(registry.fetch("manifests", manifest, limit).read_bytes())["layers"]:
-            if layer["mediaType"] in (_SIMPLE, _BUNDLE) and layer["size"] <= limit:
+        document = untrusted.document(registry.fetch("manifests", manifest, limit).read_bytes())
+        if "manifests" in document or any(layer["mediaType"] not in (_SIMPLE, _BUNDLE) for layer in document["layers"]):
+            return  # nobody signs this manifest, so a registry could make it carry an image or a chart
+        for layer in document["layers"]:
+            if layer["size"] <= limit:
                 content = registry.fetch("blobs", layer["digest"], limit).read_bytes()
                 with suppress(InvalidSignature, *MALFORMED):
                     if digest in _signed_digests(layer, content, key):
