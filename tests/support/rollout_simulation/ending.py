@@ -63,6 +63,10 @@ def _check_late_machines(cluster: Cluster) -> None:
 
 
 def _return_to_service(cluster: Cluster) -> None:
+    for server in _broken_servers(cluster):
+        if "nodebake apply" in follower.status(cluster, server).reason:
+            commands.apply(cluster, server, server.disk.highest)
+            settle(cluster)
     for plane in cluster.planes:
         if plane.problem:
             cluster.note("out of service", plane.problem)

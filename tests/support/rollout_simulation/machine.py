@@ -127,12 +127,11 @@ class Machine:
         disk = self.disk
         assert credentials.number >= disk.credentials.number, f"credentials go back on {self.name}"
         assert credentials.manifest.keys.number >= disk.credentials.manifest.keys.number, f"keys go back on {self.name}"
-        if not disk.is_new:
-            if software.settings != disk.software.settings:
-                disk = replace(disk, previous=disk.software)
-            builds = (disk.target.build, disk.target.previous) if disk.target and not goes_back else ()
-            if any(build and disk.software.number <= build.number < software.number for build in builds):
-                disk = replace(disk, way_back=disk.software)
+        if not disk.is_new and software.settings != disk.software.settings:
+            disk = replace(disk, previous=disk.software)
+        builds = (disk.target.build, disk.target.previous) if disk.target else (disk.software.as_build,)
+        if not goes_back and any(build and disk.software.number <= build.number < software.number for build in builds):
+            disk = replace(disk, way_back=disk.software)
         if credentials.number > disk.highest.number:
             disk = replace(disk, highest=credentials)
         is_emulating = disk.is_emulating and software.kubernetes == disk.software.kubernetes

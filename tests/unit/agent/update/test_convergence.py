@@ -107,3 +107,10 @@ def test_a_machine_whose_first_slot_is_overwritten_stays_ahead() -> None:
 def test_a_new_machine_takes_only_the_credentials_of_a_withdrawn_bundle(plans: str, number: int) -> None:
     target = without_a_turn(target_after(plans), bundle(3))
     assert (target.build.number, target.confirmed.number) == (number, 3)
+
+
+@pytest.mark.parametrize(("plans", "remedy"), [("2 3 2", "Run `sudo nodebake update BUNDLE`"), ("3 1", "Reinstall")])
+def test_a_lost_bundle_is_asked_for_before_a_reinstallation(plans: str, remedy: str) -> None:
+    target = target_after(plans)
+    target = replace(target, build=target.build._replace(bundle=""))
+    assert f"generation {target.build.number}. {remedy}" in decide(machine(3), target, Bundles()).reason

@@ -189,5 +189,5 @@ def test_pause_and_resume(cluster: Cluster) -> None:
         control.resume(cluster.system, force=True)
     control.resume(cluster.system, force=False)
     assert cluster.rollout.is_running and cluster.rollout.attempt == 1
-    with pytest.raises(UpdateError, match=r'in the state "updating".*update pause\|abort'):
+    with pytest.raises(UpdateError, match=r'in the state "updating".*pause` or `sudo nodebake update abort'):
         control.resume(cluster.system, force=False)

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content import index
+from nodebake.agent.host import generations
 from nodebake.agent.update import progress
 from nodebake.agent.update.command import control, plan
 from nodebake.agent.update.command import main as command
@@ -317,6 +318,35 @@ def test_a_restored_site_keeps_the_withdrawn_bundle_for_its_credentials(site: Si
     site.entries = {index.OFFERED: withdrawn}  # as after a total loss and `nodebake apply`
     site.finish(REKEYED)
     assert site.target.confirmed.bundle == withdrawn.top
+
+
+@pytest.mark.parametrize("event", ["recover", "abort"])
+def test_a_rollout_that_cannot_be_resumed_names_the_command_that_continues_it(
+    site: Site, cluster: Cluster, event: str
+) -> None:
+    site.update(REKEYED)
+    control.pause(cluster.system)
+    if event == "recover":
+        generations.remember_target(cluster.system, site.target.found_in("another etcd cluster"))
+    else:
+        control.abort(cluster.system)
+    with pytest.raises(UpdateError, match="sudo nodebake update reapply"):
+        control.resume(cluster.system, force=False)
+    site.run(command.reapply)
+    control.pause(cluster.system)
+    control.resume(cluster.system, force=False)
+    assert cluster.rollout.deploys(site.target)
+
+
+def test_the_remedies_lead_past_a_machine_that_hangs_in_its_turn(site: Site, cluster: Cluster) -> None:
+    cluster.reports["worker-1"] = MachineReport(phase=Phase.READY)
+    site.update(REKEYED)
+    reconcile(cluster, 2)
+    for remedy in (control.pause, control.abort):
+        with pytest.raises(UpdateError, match=f"sudo nodebake update {remedy.__name__}"):
+            site.update(NEWEST)
+        remedy(cluster.system)
+    site.update(NEWEST)
 
 
 def test_reapply_ignores_a_declined_generation_that_was_rolled_back_by_hand(site: Site) -> None:

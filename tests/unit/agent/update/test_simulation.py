@@ -62,6 +62,8 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(732743501700, id="a target without a bundle follows a withdrawn update"),
         pytest.param(534240161192, id="a broken network by hand needs the next bundle"),
         pytest.param(19128562795, id="a revocation fails, and its bundle is lost"),
+        pytest.param(589683498889, id="a new control plane returns to the files of its ISO"),
+        pytest.param(867473497292, id="a control plane is ahead of all plans, but runs broken software"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:

@@ -8,12 +8,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import Assignment, Rollout, RolloutState
+from nodebake.protocol.target import latest
 
+from ...host import generations
 from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.client import ApiError
@@ -46,7 +47,17 @@ def halt(system: System, config_map: RolloutConfigMap) -> None:
 
 def resume(system: System, *, force: bool) -> None:
     """Continue a paused rollout. Machines that failed try again. `force` overrides what has blocked it."""
-    _change_rollout(system, partial(transitions.resume, force=force))
+
+    def change(rollout: Rollout) -> Rollout:
+        target = latest([generations.target(system), rollout.target])
+        if rollout.provisional_generation and target and target.is_restored:  # it would wait for its objects for ever
+            raise UpdateError(
+                f"cannot resume the {rollout.title}: etcd was recovered after its plan was confirmed",
+                transitions.START_AGAIN,
+            )
+        return transitions.resume(rollout, force=force)
+
+    _change_rollout(system, change)
 
 
 def abort(system: System) -> None:

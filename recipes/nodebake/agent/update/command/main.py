@@ -88,7 +88,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
         if node not in manifest.machines:
             raise UpdateError(
                 f"cannot start the update on {node}: the update bundle does not list this machine",
-                "Run this command on a control plane that stays in the cluster",
+                "Run this command on a control plane that stays in the cluster. With kubectl, add: --node NAME",
             )
         build = Build(manifest.generation, bundle.digest, manifest.versions["kubernetes"])
         target = current.moved_to(build, time.time())
@@ -117,8 +117,9 @@ def roll_back(system: System, content: Client, options: Options) -> bool:
         current = _current_target(system, config_map)
         if current.way_back is None:
             raise UpdateError(
-                f"cannot roll back: the cluster has had no other target than generation {current.build.number}",
-                "To undo `nodebake apply` on a machine, run there: sudo nodebake rollback",
+                f"cannot roll back: the cluster knows no other target than generation {current.build.number}",
+                "To undo `nodebake apply` on a machine, run there: sudo nodebake rollback."
+                " To undo any other change, revert it in the cluster file, and update the cluster",
             )
         if not options.dry_run:
             control.halt(system, config_map)

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from nodebake.protocol import paths, rotation
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
+from nodebake.protocol.rollout import WORKING_STATES, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import RotationStep
 from nodebake.protocol.update_round import UpdateRound
 
@@ -33,6 +33,11 @@ def check_may_replace(previous: Rollout | None, *, is_reboot: bool = False) -> N
         raise UpdateError(
             f"cannot restart the machines: the {previous.title} has not finished",
             "Let that rollout finish, or abort it first: sudo nodebake update abort",
+        )
+    if previous and previous.is_running and previous.state not in WORKING_STATES:
+        raise UpdateError(
+            f"cannot start another update: the {previous.title} is running on {abbreviate(previous.assignments)}",
+            "Wait for these machines. If one hangs, or if etcd was restored, run first: sudo nodebake update abort",
         )
     if previous and previous.is_running:
         raise UpdateError(

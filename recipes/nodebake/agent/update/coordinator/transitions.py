@@ -16,7 +16,7 @@ from nodebake.protocol.rollout import (
 )
 from nodebake.protocol.target import ClusterTarget
 
-_START_AGAIN = "On a control plane, continue with `sudo nodebake update reapply`, or undo it with `update rollback`"
+START_AGAIN = "On a control plane, continue with `sudo nodebake update reapply`, or undo it with `update rollback`"
 
 
 def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
@@ -27,10 +27,12 @@ def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
     """
     if (rollout.state, trigger) not in TRANSITIONS:
         commands = (Trigger.PAUSE, Trigger.RESUME, Trigger.ABORT)
-        possible = [command for command in commands if (rollout.state, command) in TRANSITIONS]
+        possible = [f"`sudo nodebake update {name}`" for name in commands if (rollout.state, name) in TRANSITIONS]
+        remedy = f"In this state, you can run {' or '.join(possible)}"
+        if rollout.state == RolloutState.ABORTED:
+            remedy = START_AGAIN if rollout.target or rollout.is_outdated else "Repeat the command that started it"
         raise UpdateError(
-            f'cannot run `nodebake update {trigger}`: the rollout is in the state "{rollout.state_name}"',
-            f"Commands available in this state: sudo nodebake update {'|'.join(possible)}",
+            f'cannot run `nodebake update {trigger}`: the rollout is in the state "{rollout.state_name}"', remedy
         )
     state = TRANSITIONS[rollout.state, trigger]
     if state in (RolloutState.FINISHED, RolloutState.ABORTED):
@@ -85,7 +87,7 @@ def resume(rollout: Rollout, *, force: bool = False) -> Rollout:
 
 def abort(rollout: Rollout, reason: str = "an administrator aborted the rollout") -> Rollout:
     """End a rollout for good. Each machine keeps what it runs, and completes an activation that it has begun."""
-    remedy = "" if rollout.is_reboot or rollout.state == RolloutState.OFFERED else f". {_START_AGAIN}"
+    remedy = "" if rollout.is_reboot or rollout.state == RolloutState.OFFERED else f". {START_AGAIN}"
     aborted = move(rollout, Trigger.ABORT, f"aborted: {reason}{remedy}")
     assignments = dict.fromkeys(rollout.assignments, Assignment.RELEASE)
     return replace(aborted, assignments=assignments, workloads={}, pause_reason="", counts={})

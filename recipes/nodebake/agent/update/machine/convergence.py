@@ -131,6 +131,8 @@ def decide(local: LocalState, target: ClusterTarget, bundles: Bundles, *, may_go
     """Return the machine's position and its next step. A machine that acts without a turn may not go back."""
     if local.highest_generation > target.confirmed.number and not _has_files(local, bundles):
         reason = f"it has generation {local.highest_generation}, which no plan has confirmed"
+        if local.software.number < local.highest_generation:  # no rollback of the cluster repairs this machine
+            reason += ", but runs older software. If that fails, install that generation with `sudo nodebake apply`"
         return Decision(Verdict.RUN, Position.AHEAD, reason)
     credentials = bundles.credentials.machines[local.name].node_files if bundles.credentials else local.credentials
     with_software = credentials
@@ -173,8 +175,10 @@ def _compare_software(local: LocalState, target: ClusterTarget, bundles: Bundles
     position = Position.AHEAD if is_ahead else Position.BEHIND
     if step is None or bundles.missing:
         lacking = bundles.missing or "its files"
-        reason = f"the cluster lacks {lacking} of generation {number}. Reinstall it from its ISO of that generation"
-        return Decision(Verdict.RUN, position, reason)
+        remedy = "Reinstall it from its ISO of that generation"
+        if number > 1 and target.build.generation.digest and not target.build.bundle:
+            remedy = f"Run `sudo nodebake update BUNDLE` with that generation's bundle. {remedy} only if there is none"
+        return Decision(Verdict.RUN, position, f"the cluster lacks {lacking} of generation {number}. {remedy}")
     if target.is_rollback and step.os_version == local.last.previous_os_version:
         step = step._replace(new_os=None)
     if not is_ahead:
