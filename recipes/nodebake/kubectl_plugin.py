@@ -36,10 +36,12 @@ PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.13"
 ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
+NO_ACCESS = re.compile("x509|Forbidden|logged in")
 USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
 START_S = 120  # for the pod to start, and again for the plug-in to connect
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
 OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
+REFUSALS = 5  # in a row mean a replaced kubeconfig. A starting API server refuses everybody until it has read the roles
 RESERVED_BYTES = 1 << 30  # uploads may share their disk with etcd
 CHUNK_BYTES = 1 << 20
 HEADER = struct.Struct("!BI")  # a frame's kind and length
@@ -169,7 +171,9 @@ class Kubectl:
         result = subprocess.run(command, input=stdin, capture_output=True, text=True)
         if result.returncode:
             reason = result.stderr.strip().rpartition("\n")[2]
-            remedy = f"check your kubeconfig, or try another --context. If no API server works, {USE_A_LOGIN}"
+            remedy = f"check your kubeconfig, or try another --context. If that does not help, {USE_A_LOGIN}"
+            if NO_ACCESS.search(reason):
+                remedy += ".\n     After doit rekey, start the update with the old kubeconfig: see build/*/replaced"
             raise PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
         return result.stdout
 
@@ -353,12 +357,14 @@ def send_answers(channel: Channel) -> None:
 def receive_result(channel: Channel, download: Path | None) -> int | None:
     """Print the command's output, and save its file. Return its exit code, or None once it has started a rollout."""
     output = b""
+    suggests_sudo = False
     with TemporaryDirectory(prefix=".nodebake-", dir=download.parent) if download else nullcontext("") as folder:
         partial = Path(folder, "download")
         while not ROLLOUT_STARTED.search(output):
             kind, data = channel.receive()
             if kind == Frame.TEXT:
                 output = output.rpartition(b"\n")[2] + data
+                suggests_sudo |= b"sudo nodebake" in output
                 sys.stdout.buffer.write(data)
                 sys.stdout.flush()
             elif kind == Frame.FILE and download:
@@ -369,6 +375,8 @@ def receive_result(channel: Channel, download: Path | None) -> int | None:
                     partial.chmod(0o600)
                     partial.replace(download)
                     log(f"saved {download} on this computer")
+                if suggests_sudo or data[0]:  # errors do not pass through the channel
+                    log("instead of `sudo nodebake` on a machine, try `kubectl nodebake` here, with --node NAME")
                 return data[0]
     return None
 
@@ -376,23 +384,26 @@ def receive_result(channel: Channel, download: Path | None) -> int | None:
 def rollout_states(kubectl: Kubectl) -> Iterator[tuple[Any, str]]:
     """Yield the last confirmed rollout and its message again and again. Wait while the API server is unavailable."""
     last_answer = time.monotonic()
-    last_problem = ""
+    is_waiting = False
+    refusals = 0
     while time.monotonic() - last_answer < OUTAGE_S:
         try:
             data = kubectl.get("configmap/nodebake-update")["data"]
         except PluginError as error:
-            problem = "waiting for the API server. To ask another one: kubectl nodebake update --context NAME"
-            if re.search("x509|Forbidden|logged in", str(error)):
-                problem = "waiting for access. If this update replaces your kubeconfig, overwrite it with the new file"
-            if problem != last_problem:
-                log(problem)
-            last_problem = problem
+            refusals = refusals + 1 if NO_ACCESS.search(str(error)) else 0
+            if refusals == REFUSALS:
+                log("waiting for access. If this update replaces your kubeconfig, overwrite it with the new file")
+            elif not is_waiting:
+                log("waiting for the API server. To ask another one: kubectl nodebake update --context NAME")
+            is_waiting = True
         else:
             last_answer = time.monotonic()
-            last_problem = ""
+            is_waiting = False
+            refusals = 0
             rollout = json.loads(data.get("covered", data["rollout"]))
             if rollout["state"] != "offered":
-                yield rollout, rollout["message"] if "covered" in data else data["message"]
+                message = rollout["message"] if "covered" in data else data["message"]
+                yield rollout, message.replace("sudo nodebake update", "kubectl nodebake update")
         time.sleep(2)
     raise PluginError(f"cannot follow the rollout, which may continue: the API is unavailable\n  -> {USE_A_LOGIN}")
 
@@ -438,7 +449,7 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("kubectl nodebake", description=description, add_help=False, allow_abbrev=False)
     parser.set_defaults(options=[], kubectl=[])
     add = parser.add_argument
-    add("command", choices=COMMANDS)
+    add("command", choices=COMMANDS, help="other commands need a login")
     add("operands", nargs="*", default=[], metavar="ARGUMENT")
     add("--node", metavar="NAME", help="the machine (default: a control plane)")
     add("--output", metavar="FILE", type=Path, help="with diagnose or backup: the file to write on this computer")

@@ -147,6 +147,7 @@ def test_a_rollout_is_followed_through_an_outage_and_a_new_kubeconfig(workstatio
         workstation.log_in("alice", server="https://127.0.0.1:1")
         read_until(process, "waiting for the API server")
         workstation.log_in("revoked")
+        assert "old kubeconfig" in workstation.run("kubectl nodebake status", exit_code=1)
         read_until(process, "waiting for access")
         api.call("PATCH", f"{CONFIG_MAPS}/{CONFIG_MAP}", {"data": data(RolloutState.FINISHED)}, kind=MERGE)
         workstation.log_in("alice", "system:masters")

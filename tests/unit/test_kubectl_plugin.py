@@ -54,6 +54,28 @@ def test_the_success_of_another_rollout_does_not_count() -> None:
             follow(RUNNING, replace(other, state=RolloutState.FINISHED))
 
 
+@pytest.mark.parametrize("refusals", [plugin.REFUSALS - 1, 3 * plugin.REFUSALS])
+def test_only_lasting_refusals_ask_for_the_new_kubeconfig(
+    refusals: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("time.sleep", Mock())
+    data = {"rollout": json.dumps(RUNNING.document()), "message": "sudo nodebake update resume"}
+    answers = [*[plugin.PluginError("Forbidden")] * refusals, {"data": data}]
+    states = plugin.rollout_states(Mock(get=Mock(side_effect=answers * 2)))
+    for _ in range(2):
+        assert next(states)[1] == "kubectl nodebake update resume"
+        assert capsys.readouterr().err.count("waiting for access") == (refusals >= plugin.REFUSALS)
+
+
+@pytest.mark.parametrize(("end", "code", "has_hint"), [(b"nodebake", 0, True), (b"rm", 0, False), (b"", 1, True)])
+def test_a_remedy_with_sudo_gets_a_hint(
+    end: bytes, code: int, has_hint: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    frames = [(plugin.Frame.TEXT, text) for text in (b"sudo ", end, b"\n", b"more")]
+    plugin.receive_result(Mock(receive=Mock(side_effect=[*frames, (plugin.Frame.EXIT, bytes([code]))])), None)
+    assert ("--node NAME" in capsys.readouterr().err) == has_hint
+
+
 def test_uploads_and_rollouts_show_the_time_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -206,10 +206,10 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         "Run kubectl nodebake update BUNDLE",
     ]
     if CA in kinds or len(machines) < len(owners):
-        steps[0] += ". First copy your kubeconfig: the build overwrites it, and step 2 needs the old one"
+        steps[1] += f" with your old kubeconfig, which step 1 keeps in {_short(build.paths.replaced)}"
     if changes:
         changes.append("ConfigMap nodebake-inventory: gets the next generation")
-        steps[-1] += ". It changes these objects:" + "".join(f"\n       {change}" for change in changes)
+        steps[-1] += ". The update changes these objects:" + "".join(f"\n       {change}" for change in changes)
     if kinds:
         steps.append(
             "Only after the update has finished: use the new ISOs, and replace the administrators' kubeconfigs"
@@ -434,7 +434,7 @@ def _next_steps(build: Build) -> list[str]:
         *build.paths.update(number, is_complete=False), *build.paths.update(number, is_complete=True)
     )
     bundle = next((path for path in bundles if path in handover.current_files(build)), None)
-    step = f"carry {_short(bundle)} there, and run sudo nodebake update BUNDLE" if bundle else "doit update"
+    step = f"carry {_short(bundle)} there, and run kubectl nodebake update BUNDLE" if bundle else "doit update"
     return [f"Next, for a running cluster: {step}", f"For an installation, {install}"]
 
 

@@ -91,6 +91,11 @@ class Paths:
         return sorted(path for end in ("iso", "tar", f"tar{ANY_SUFFIX}") for path in self.folder.glob(f"update*.{end}"))
 
     @property
+    def replaced(self) -> Path:
+        """A folder with the bundles and kubeconfigs that a build would have overwritten."""
+        return self.folder / "replaced"
+
+    @property
     def kubectl_plugin(self) -> Path:
         return self.folder / "kubectl-nodebake"
 

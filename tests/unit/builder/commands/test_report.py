@@ -83,10 +83,10 @@ def test_the_next_step_fits_the_generation(tmp_path: Path) -> None:
     assert "update-2.iso there" in report.up_to_date(second)
 
 
-def test_rekey_says_to_keep_the_kubeconfig_that_starts_the_update(tmp_path: Path) -> None:
+def test_rekey_names_the_kubeconfig_that_starts_the_update(tmp_path: Path) -> None:
     build_host = BuildHost(build=tmp_path / "build", progress=Lines(), choices=StateFile(tmp_path / "choices.json"))
     cluster = replace(samples.single(), file=tmp_path / "site.yaml")
     build = Build(cluster, build_host, tmp_path / "secrets", artifacts.NOW)
-    assert "copy your kubeconfig" in report.rekeyed(build, [admin_owner("admin")], build.secrets)
+    assert "with your old kubeconfig" in report.rekeyed(build, [admin_owner("admin")], build.secrets)
     output = report.rekeyed(build, [cluster.nodes[0].name], build.secrets)
     assert "not installed yet\n  2. Run kubectl nodebake update BUNDLE" in output

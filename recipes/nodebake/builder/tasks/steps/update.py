@@ -96,7 +96,7 @@ def keeping_other_bundles(build: Build, files: Sequence[Path], base: int) -> Ite
     if any(build.record_digests.get("bundles", file.name) != identity(file) for file in earlier):
         tag = sha256_of(earlier[0])[:12]  # the same for all pieces, which are found by their common name
         for file in earlier:
-            kept = build.paths.folder / "replaced" / file.name.replace(".", f"-{tag}.", 1)
+            kept = build.paths.replaced / file.name.replace(".", f"-{tag}.", 1)
             kept.parent.mkdir(mode=0o700, exist_ok=True)
             file.rename(kept)
             build.host.progress.note(f"Moved the existing {file.name} to {kept}: it may be a different bundle.")
