@@ -7,7 +7,7 @@ import platform
 import subprocess
 
 from nodebake.builder.util.workers import CORES
-from tests.bench import boot, build, bundles, first_build, flood, rollout, scale, updates
+from tests.bench import boot, build, bundles, compare_scale, first_build, flood, rollout, scale, updates
 from tests.conftest import ROOT
 
 # Name -> the module, and the optional number that its main() takes
@@ -16,8 +16,9 @@ BENCHMARKS = {
     "build": (build, "rounds"),
     "scale": (scale, None),
     "boot": (boot, "rounds"),
+    "compare-scale": (compare_scale, "rounds"),
     "bundles": (bundles, None),
-    "updates": (updates, None),
+    "updates": (updates, "rounds"),
     "rollout": (rollout, "machines"),
     "flood": (flood, None),
 }

@@ -22,6 +22,7 @@ from tests.support.cluster_files import edit
 SIZES = (50, 500, 5_000)  # workers
 LARGEST = SIZES[-1]
 FULL = 50  # workers with full media: 20 GB
+PREPARED = ("binaries", "packages", "images", "os")  # tasks that run before the clock starts
 ROUNDS = 5
 SMALL = 3  # builds of each smaller size in a round, because the cost of one machine is a small difference there
 
@@ -64,13 +65,13 @@ def cluster_file(project: Project, workers: int, *, late: int = 0) -> Path:
 
 
 def whole(project: Project, workers: int) -> Run:
-    """Measure a full build of a new cluster, including its keys. Only the download cache exists before."""
+    """Measure the build of a new cluster, without the creation of its secret store and the tasks in PREPARED."""
     file = cluster_file(project, workers)
     for before in (project.root / "build" / file.stem, file.with_name(f"{file.name}.secrets")):
         shutil.rmtree(before, ignore_errors=True)
     project.forget(file.stem)
     project.remember(file.stem)
-    project.doit(f"cluster={file}", "binaries", "packages", "images", "os")  # fills the cache
+    project.doit(f"cluster={file}", *PREPARED)
     measure.sync_pending()
     tell(f"{workers} workers")
     return measure.run(project.command(f"cluster={file}"), project.root)

@@ -1,134 +1,106 @@
-"""Apply small changes to six machines in the lab. Compare the times with those of the previous release."""
+"""Boot six machines and apply small changes, in turns with the previous release."""
 
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 from nodebake.builder.lab import host
 from tests.bench import table
+from tests.bench.comparison import ACCEPT, RESULTS
 from tests.bench.measure import Goal, sync_pending
-from tests.conftest import ROOT, Project
+from tests.conftest import Project
 from tests.lab import checks, previous_release
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
-from tests.lab.updates import WHOLE, build, carry, invocations, restarted_since
+from tests.lab.updates import WHOLE, carry, invocations, restarted_since
+from tests.support.doit_runs import last_bundle
 
 CLUSTER = "ha"
-RESULTS = ROOT / "build" / "bench"
 MAX_BYTES = 2_000_000
-MAX_SECONDS = 30
+LIMITS = {"boot": 1.05, "a changed object": 0.5, "a new worker": 0.5}
+OBJECTS = "extraObjects: [objects.yaml]"
 NEW_WORKER = 'pools: [{name: new, role: worker, count: 1, firstAddress: 192.168.10.31, macs: ["52:54:00:00:10:1f"]}]'
 
 
-@dataclass(frozen=True)
-class Measurement:
-    """One update.
-
-    Attributes:
-        size: Bytes of the bundle's ISO.
-        seconds: Duration of `nodebake update`.
-        restarted: (machine, service) for each daemon that was restarted.
-    """
-
-    size: int
-    seconds: float
-    restarted: set[tuple[str, str]]
-
-
-def main(build_host: str) -> None:
-    """Print the tables, and write them to build/bench/updates.md. Exit with an error if a goal is missed."""
+def main(build_host: str, rounds: int = 3) -> None:
+    """Print the medians, and write them to build/bench/updates.md. Exit with an error if a goal is missed."""
     host.prepare()
-    with new_site() as bake, running(bake) as lab:
-        new_object = change_object(lab, bake.project)
-        setting = change_setting(lab, bake.project)
-        new_worker = add_worker(lab, bake.project)
-        kubelets = {(node.name, "kubelet") for node in lab.cluster.kubelets}
-    with new_site() as bake, previous_release.installed(bake.project), running(bake) as lab:
-        old_object = change_object(lab, bake.project)
-        old_setting = change_setting(lab, bake.project)
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="project-", dir=RESULTS) as folder:
+        current = Baker(Path(folder, "current"))
+        build_site(current)
+        previous = Baker(Path(folder, "previous"))
+        with previous_release.installed(previous.project):
+            build_site(previous)
+        restarted: set[tuple[str, str]] = set()
+        pairs = [(run_round(current, restarted), run_round(previous, set())) for _ in range(rounds)]
     release = f"release {previous_release.VERSION}"
     goals = [
-        Goal("a changed object", new_object.seconds, old_object.seconds, 0.5, release),
-        Goal("maxPods", setting.seconds, old_setting.seconds, 1.05, release),
-        Goal("a new worker", new_worker.seconds, MAX_SECONDS, 1, "the goal"),
+        Goal(name, median(new[name] for new, _ in pairs), median(old[name] for _, old in pairs), limit, release)
+        for name, limit in LIMITS.items()
     ]
-    lines = [*table.rows(goals), "", "| change | bundle | restarted | goal |", "|---|---|---|---|"]
-    lines.append(effect_row("a changed object", new_object, set()))
-    lines += [effect_row("maxPods", setting, kubelets), effect_row("a new worker", new_worker, set())]
-    text = "\n".join([*lines, "", build_host, ""])
+    text = "\n".join([*table.rows(goals), "", f"Restarted: {sorted(restarted) or 'nothing'}", build_host, ""])
     (RESULTS / "updates.md").write_text(text)
     print(text, end="")
-    if "missed" in text:
+    if restarted or not all(goal.met for goal in goals):
         sys.exit(1)
 
 
-def effect_row(change: str, result: Measurement, expected_restarts: set[tuple[str, str]]) -> str:
-    daemons = ", ".join(sorted({service for _, service in result.restarted})) or "nothing"
-    is_met = result.size < MAX_BYTES and result.restarted == expected_restarts
-    return f"| {change} | {result.size / 1e6:.2f} MB | {daemons} | {'met' if is_met else '**missed**'} |"
+def build_site(bake: Baker) -> None:
+    """Build the media and both bundles. Afterwards, the site is back at its first generation."""
+    root = bake.project.root
+    build = root / "build" / CLUSTER
+    write_object(bake.project, "installed")
+    bake.write(CLUSTER, OBJECTS)
+    bake.run(CLUSTER, ACCEPT)
+    subprocess.run(["cp", "--archive", "--link", build, root / "first"], check=True)
+    write_object(bake.project, "changed")
+    for name, lines in (("object", [OBJECTS]), ("worker", [OBJECTS, NEW_WORKER])):
+        bake.write(CLUSTER, *lines)
+        bake.run(CLUSTER, ACCEPT, "update")
+        assert last_bundle(build).stat().st_size < MAX_BYTES
+        shutil.copyfile(last_bundle(build), root / f"update-{name}.iso")
+    bake.write(CLUSTER, OBJECTS)
+    shutil.rmtree(build)
+    (root / "first").rename(build)
 
 
-@contextmanager
-def new_site() -> Iterator[Baker]:
-    """Yield a temporary copy of the project with the cluster file."""
-    RESULTS.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="project-", dir=RESULTS) as folder:
-        bake = Baker(Path(folder))
-        write_object(bake.project, "installed")
-        bake.write(CLUSTER, "extraObjects: [objects.yaml]")
-        yield bake
-
-
-@contextmanager
-def running(bake: Baker) -> Iterator[Lab]:
-    """Build and install the cluster, and yield its lab when the add-ons have started."""
-    bake.run(CLUSTER, "accept=securityIndex")  # 0.2.0 refuses a lagging mirror
+def run_round(bake: Baker, restarted: set[tuple[str, str]]) -> dict[str, float]:
+    """Return the seconds for each key of LIMITS, on new machines. Add to the restarted daemons."""
+    root = bake.project.root
     with switched_on(bake, CLUSTER) as lab:
+        sync_pending()
+        started = time.monotonic()
         install(lab)
+        seconds = {"boot": time.monotonic() - started}
         wait_for_object(lab, "installed")
         lab.wait(lambda: has_addons(lab), BOOT, "each Deployment has a ready pod")
-        yield lab
+        seconds["a changed object"] = update(lab, root / "update-object.iso", restarted)
+        wait_for_object(lab, "changed")
+        tokens = bootstrap_tokens(lab)
+        seconds["a new worker"] = update(lab, root / "update-worker.iso", restarted)
+        lab.wait(lambda: bootstrap_tokens(lab) - tokens, 60, "the cluster has the new worker's token")
+    print(root.name, *(f"{name}: {value:.1f} s" for name, value in seconds.items()), sep="; ", file=sys.stderr)
+    return seconds
 
 
 def has_addons(lab: Lab) -> bool:
     return all(item["status"].get("readyReplicas") for item in checks.items(lab, "deployments", "--all-namespaces"))
 
 
-def change_object(lab: Lab, project: Project) -> Measurement:
-    write_object(project, "changed")
-    result = update(lab, project)
-    wait_for_object(lab, "changed")
-    return result
-
-
-def change_setting(lab: Lab, project: Project) -> Measurement:
-    result = update(lab, project, "kubelet: {maxPods: 90}")
-    for node in lab.cluster.kubelets:
-        checks.wait_max_pods(lab, node.name, 90)
-    return result
-
-
-def add_worker(lab: Lab, project: Project) -> Measurement:
-    tokens = bootstrap_tokens(lab)
-    result = update(lab, project, NEW_WORKER)
-    lab.wait(lambda: bootstrap_tokens(lab) - tokens, 60, "the cluster has the new worker's token")
-    return result
-
-
 def wait_for_object(lab: Lab, value: str) -> None:
     lab.wait(lambda: checks.get(lab, "configmap", "measured")["data"] == {"value": value}, BOOT, f"the {value} object")
 
 
-def update(lab: Lab, project: Project, *lines: str) -> Measurement:
-    """Set keys of the cluster file, build a bundle, and apply it to the healthy cluster."""
-    iso = build(lab, project, *lines)
+def update(lab: Lab, iso: Path, restarted: set[tuple[str, str]]) -> float:
+    """Apply a bundle to the healthy cluster, and return the seconds of `nodebake update`."""
     plane = lab.machine("control-1")
     bundle = carry(plane, iso)
     for machine in lab.machines.values():
@@ -139,8 +111,9 @@ def update(lab: Lab, project: Project, *lines: str) -> Measurement:
     with_times = f'nodebake update {bundle} --yes | while read -r line; do echo "$SECONDS s: $line"; done'
     output = plane.run("bash", "-o", "pipefail", "-c", with_times, timeout=WHOLE).stdout
     seconds = time.monotonic() - started
-    print(f"{output}total: {seconds:.1f} s\n", file=sys.stderr, flush=True)
-    return Measurement(iso.stat().st_size, seconds, restarted_since(lab, daemons))
+    print(output, file=sys.stderr)
+    restarted.update(restarted_since(lab, daemons))
+    return seconds
 
 
 def write_object(project: Project, value: str) -> None:

@@ -257,8 +257,15 @@ def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
             "OVERWRITES an edit of ConfigMap kube-system/coredns: .data.Corefile",
             "created, because it is missing: Deployment.apps kube-system/coredns",
         ]
+        roles = "/apis/rbac.authorization.k8s.io/v1/clusterroles"
+        intact = plane.admin.call("GET", roles)["items"]
+        service = "/api/v1/namespaces/kube-system/services/kube-dns"
+        labels = plane.admin.call("GET", service)["metadata"]["labels"]
+        plane.admin.call("PATCH", service, {"metadata": {"labels": None}}, kind=MERGE)  # leaves no field manager
         rollout = confirm_target(plane, folder, again)
         wait_for_objects(plane, rollout, "Secret later/late")
+        assert plane.admin.call("GET", service)["metadata"]["labels"] == labels
+        assert plane.admin.call("GET", roles)["items"] == intact, "intact objects must not be written"
         assert not deleted_objects.warnings(System()) and "edited" not in str(plane.found(f"{CONFIG_MAPS}/coredns"))
 
         paused = store(plane, rollout, Trigger.PAUSE)

@@ -84,7 +84,7 @@ class Site:
             for pod in self.stand.admin.items("/api/v1/pods"):
                 with suppress(ApiError):  # a controller has deleted the pod
                     self._run_pod(pod)
-            Coordinator(self.system, "control-1", Mock(call=Mock(return_value={}))).reconcile()
+            Coordinator(self.system, "control-1", Mock(poll=Mock(return_value={}))).reconcile()
             rollout = self.rollout
             self.target = rollout.target or self.target
             print(rollout.message)

@@ -74,7 +74,7 @@ class Cluster:
         self.reports = dict.fromkeys(WORKERS, MachineReport(phase=Phase.READY, needs_drain=True))
         self.config_map = RolloutConfigMap(System(), folder)
         self.store(STARTED)
-        self._content = Mock(call=lambda *_: {name: asdict(report) for name, report in self.reports.items()})
+        self._content = Mock(poll=lambda *_, **__: {name: asdict(report) for name, report in self.reports.items()})
         self.replace_leader()
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock, Mock
@@ -51,7 +51,7 @@ class Site:
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}
         cluster.config_map = {}
-        cluster.content = Mock(call=self._call, send=self._send, stored_blobs=lambda: set(self._blobs))
+        cluster.content.configure_mock(call=self._call, send=self._send, stored_blobs=lambda: set(self._blobs))
         cluster.content.waiting_for.return_value = cluster.content
         self._replace_services()
         self.write(paths.NODE_JSON, json.dumps({"node": "control-1", "role": "control-plane"}))
@@ -123,10 +123,9 @@ class Site:
         self._etcd[put["key"]] = put["value"]
         return {"succeeded": True}
 
-    def _call(self, method: str, path: str, body: Any = None) -> object:
+    def _call(self, method: str, path: str, body: Any = None) -> None:
         if path.startswith("/entries/"):
             self.entries[path.removeprefix("/entries/")] = Entry(0, body[0], dict.fromkeys(body, 1))
-        return {name: asdict(report) for name, report in self.cluster.reports.items()}
 
     def _send(self, method: str, path: str, body: bytes = b"") -> bytes:
         if method == "PUT":

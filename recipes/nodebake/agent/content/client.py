@@ -97,15 +97,15 @@ class Client:
         """Send JSON, and return the answer's JSON."""
         return json.loads(self.send(method, path, json.dumps(body).encode()) or "null")
 
-    def poll(self, path: str, body: object) -> Any:
-        """POST like call(), but keep the connection if the service allows that. The request may arrive twice."""
+    def poll(self, path: str, body: object = None, method: str = "POST") -> Any:
+        """Like call(), but keep the connection if the service allows that. The request may arrive twice."""
         try:
-            with self._reporting_errors(), self._post_on_kept(path, json.dumps(body).encode()) as response:
+            with self._reporting_errors(), self._send_on_kept(method, path, json.dumps(body).encode()) as response:
                 answer = self._join(self._parts(response))
         except ContentError:
             self.close()  # otherwise the next request could get a late answer to this request
             raise
-        return json.loads(answer)
+        return json.loads(answer or "null")
 
     def close(self) -> None:
         """Close the connection that poll() has kept."""
@@ -122,17 +122,17 @@ class Client:
     def _lost_blobs(self) -> set[str]:
         return set(self.call("GET", "/usage")["lost_blobs"])
 
-    def _post_on_kept(self, path: str, body: bytes) -> http.client.HTTPResponse:
+    def _send_on_kept(self, method: str, path: str, body: bytes) -> http.client.HTTPResponse:
         try:
             if self._kept and isinstance(self._kept.sock, ssl.SSLSocket) and not has_expired(self._kept.sock):
-                return self._request(self._kept, "POST", path, body)
+                return self._request(self._kept, method, path, body)
         except OSError as error:
             if isinstance(error, TimeoutError) and not error.errno:  # with an errno, TCP's keepalive gave up earlier
                 raise
             log.debug("the kept connection to %s has ended: %s", self.address, error)
         self.close()
         self._kept = self._connect()
-        return self._request(self._kept, "POST", path, body)
+        return self._request(self._kept, method, path, body)
 
     def _connect(self) -> Connection:
         connection = Connection(self._url, self._context, _CONNECT_TIMEOUT_S)

@@ -122,12 +122,12 @@ class DesiredState:
         """Return a text that changes when the object with this title has to be applied again.
 
         An operator's object changes with its content. Nodebake's own objects also change with each plan, which
-        therefore repairs them.
+        therefore repairs them. Their revision ends with "." and a digest of their content.
         """
         if name in self.digests:
             return self.digests[name]
-        digest = hashlib.sha256(json.dumps([self.sequence, self.objects[name]]).encode()).hexdigest()
-        return f"{self.inventory.generation}-{digest[:12]}"
+        digest = hashlib.sha256(json.dumps(self.objects[name]).encode()).hexdigest()
+        return f"{self.inventory.generation}-{self.sequence}.{digest[:12]}"
 
 
 def parse(document: bytes) -> Inventory:

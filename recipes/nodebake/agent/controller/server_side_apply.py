@@ -26,6 +26,27 @@ def revision_of(metadata: Json) -> str:
     return str(metadata.get("annotations", {}).get(_REVISION, ""))
 
 
+def has_other_managers(metadata: Json) -> bool:
+    """Return whether somebody else has set fields of a stored object, apart from its status."""
+    entries = metadata.get("managedFields", ())
+    return any(entry.get("manager") != "nodebake" and entry.get("subresource") != "status" for entry in entries)
+
+
+def _is_intact(stored: Json, item: Json, revision: str) -> bool:
+    """Return whether an earlier plan has applied the same content, and nobody has added, changed or removed a field."""
+    metadata = stored.get("metadata", {})
+    has_same_content = revision_of(metadata).rpartition(".")[2] == revision.rpartition(".")[2]
+    return has_same_content and not has_other_managers(metadata) and _includes(stored, item)
+
+
+def _includes(stored: object, wanted: object) -> bool:
+    if isinstance(stored, dict) and isinstance(wanted, dict):
+        return all(_includes(stored.get(key), value) for key, value in wanted.items())
+    if isinstance(stored, list) and isinstance(wanted, list):
+        return len(stored) == len(wanted) and all(map(_includes, stored, wanted))
+    return stored == wanted
+
+
 class ServerSideApply:
     """A client for one round of writes. It caches API discovery, so it does not notice kinds that appear later.
 
@@ -49,17 +70,18 @@ class ServerSideApply:
         self._api.call("PATCH", self.path(item), item, query=options, kind=APPLY)
 
     def apply_once(self, item: Json, revision: str, *, must_stay: bool = False) -> Json:
-        """Apply an object, unless its annotation has this revision already. Return the stored object's metadata.
+        """Apply an object, unless it has this revision or needs no repair. Return the stored object's metadata.
 
         Args:
             item: The object.
             revision: From DesiredState.revision().
             must_stay: Raise AgentError while an earlier object with this name is being deleted.
         """
-        metadata = self.find(item)
+        stored = get_object(self._api, self.path(item))
+        metadata: Json = stored.get("metadata", {})
         if must_stay and "deletionTimestamp" in metadata:  # once it counts as applied, nothing would create it again
             raise AgentError("an earlier object with this name is still being deleted")
-        if revision_of(metadata) == revision:
+        if revision_of(metadata) == revision or _is_intact(stored, item, revision):
             return metadata
         return self.apply(item, revision)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass
 from enum import StrEnum
@@ -106,5 +107,11 @@ def installed_files(system: System) -> list[str]:
 
 def files_below(folder: Path) -> dict[str, Path]:
     """Return all files and links in a folder: absolute path as if the folder were / -> source."""
-    sources = [path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()]
-    return {f"/{source.relative_to(folder)}": source for source in sorted(sources)}
+    sources: dict[str, Path] = {}
+    # An activation lists its files dozens of times, and Path.rglob() is several times slower.
+    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name) if folder.is_dir() else ():
+        if entry.is_dir(follow_symlinks=False):
+            sources |= {f"/{entry.name}{path}": source for path, source in files_below(Path(entry)).items()}
+        else:
+            sources[f"/{entry.name}"] = Path(entry)
+    return sources

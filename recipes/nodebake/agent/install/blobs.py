@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -31,7 +32,11 @@ def path(system: System, part: Part, store: str = paths.BLOBS) -> Path:
 
 def missing(system: System, parts: Iterable[Part]) -> list[Part]:
     """Return the parts of which the disk has no intact copy."""
-    return [part for part in parts if _digest(path(system, part)) != part.digest]
+    damaged = [part for part in parts if _digest(path(system, part)) != part.digest]
+    for part in damaged:
+        with suppress(OSError):
+            os.utime(path(system, part))  # otherwise the next small update would trust this copy because of its age
+    return damaged
 
 
 def check_space(system: System, parts: Sequence[Part], store: str = paths.BLOBS) -> None:

@@ -8,11 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from nodebake.protocol import paths, restarts
+from nodebake.protocol.manifest import Part
 from nodebake.protocol.restarts import Content, Impact
 
 from ..host import files
 from ..host.system import System
-from . import operator_units
+from . import blobs, generation_store, operator_units, write_files
 from .artifact import Artifact, installed_files
 
 
@@ -24,6 +25,23 @@ def impact_of(system: System, artifact: Artifact) -> Impact:
     sources = artifact.files()
     installed = {path: system.path(path) for path in (*installed_files(system), *sources)}
     return restarts.impact(_read(installed), _read(sources)).including(_pending(system, artifact))
+
+
+def keeps_software(system: System, artifact: Artifact) -> bool:
+    """Return whether the machine is fully installed, and already has an artifact's payload and systemd files."""
+    healthy = generation_store.linked(system, paths.HEALTHY_ARTIFACT)
+    if healthy is None or healthy.payload != artifact.payload or not system.exists(paths.INSTALLED):
+        return False
+    return not any(path.startswith("/etc/systemd/") for path in write_files.find_differences(system, artifact))
+
+
+def parts_to_verify(system: System, update: Artifact) -> list[Part]:
+    """Return all parts of an update. If it restarts nothing, return only those written since the last activation."""
+    with suppress(OSError):
+        if keeps_software(system, update) and impact_of(system, update).is_empty:
+            installed_at = system.path(paths.INSTALLED).stat().st_mtime
+            return [part for part in update.payload.parts if blobs.path(system, part).stat().st_ctime >= installed_at]
+    return list(update.payload.parts)
 
 
 def remember(system: System, impact: Impact) -> None:

@@ -50,7 +50,8 @@ def activate(system: System, reason: Reason, title: str, *, seconds: int) -> Non
 
 
 def _command(system: System, agent: Artifact, artifact: Artifact, reason: Reason) -> list[str]:
-    if reason == Reason.UPDATE and (damaged := blobs.missing(system, artifact.payload.layers[:2])):
+    unverified = generation_store.unverified_layers(artifact) if reason == Reason.UPDATE else []
+    if damaged := blobs.missing(system, [layer for layer in artifact.payload.layers[:2] if layer in unverified]):
         remedy = "Download it again: sudo nodebake update resume"
         raise BadPartError(damaged[0].name, "its copy on the machine is missing or damaged", remedy)
     layers.mount(system, agent.payload.layers[:2])

@@ -219,13 +219,14 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     units = artifact.units()
     progress.begin("place")
     impact = _plan_restarts(system, artifact)
+    changes_only_data = reason == Reason.UPDATE and impact.is_empty and changes.keeps_software(system, artifact)
     _write_files(system, artifact, impact)
     if not reason.goes_back:
         generations.remember_highest(system)
     progress.begin("system")
-    _prepare_system(system, units, impact)
+    _prepare_system(system, units, impact, not changes_only_data)
     progress.begin("units")
-    _start_units(system, units, impact)
+    _start_units(system, services.without_import(units) if changes_only_data else units, impact)
     if CONTENT in units and reason == Reason.INSTALL:  # an installed machine ignores installation media
         share_payloads.upload_from_iso(system)
     progress.begin("health")
@@ -296,11 +297,11 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     machine_settings.restore_originals(system)
 
 
-def _prepare_system(system: System, units: list[str], impact: Impact) -> None:
+def _prepare_system(system: System, units: list[str], impact: Impact, reload_units: bool) -> None:
     accounts.apply(system)
     services.mount(disks.prune_mount_units(system))  # before systemd-tmpfiles creates the folders of volumes
     machine_settings.update_trusted_cas(system)
-    services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off")
+    services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off", reload_units=reload_units)
     machine_settings.warn_about_unknown_sysctls(system)
     handled_elsewhere = {*units, *HOST_UNITS, *operator_units.listed(system)}
     services.restart_if_running([unit for unit in impact.restarted if unit not in handled_elsewhere])

@@ -52,13 +52,14 @@ def create_folders() -> None:
     run(["systemd-tmpfiles", "--create"], seconds=120)  # unchecked, because it also fails for files of other packages
 
 
-def prepare_system(impact: Impact, *, turn_swap_off: bool) -> None:
+def prepare_system(impact: Impact, *, turn_swap_off: bool, reload_units: bool = True) -> None:
     """Create folders, and restart the operating system's units that the impact names, or raise InstallError."""
     run(["systemd-sysusers"])  # for the accounts in operatingSystem.files, which folders and units may need
     create_folders()
     if turn_swap_off:
         _disable_swap()
-    _systemctl("daemon-reload")
+    if reload_units:
+        _systemctl("daemon-reload")
     kernel_units = [unit for unit in _KERNEL_UNITS if unit in impact.restarted]
     if kernel_units and run(["systemctl", "restart", *kernel_units], seconds=120).code != 0:
         raise InstallError(
@@ -97,6 +98,11 @@ def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
             _systemctl("--no-block", "start", unit)
     if to_start:
         _systemctl("--no-block", "start", *to_start)
+
+
+def without_import(units: Sequence[str]) -> list[str]:
+    """Leave out the import of images, which start() would run again. Its timer runs it every minute."""
+    return [unit for unit in units if unit != _IMAGES]
 
 
 def import_images(units: Collection[str]) -> None:
@@ -184,7 +190,7 @@ def _disable_swap() -> None:
             "cannot turn off swap: swapoff -a failed",
             "check on this machine that the swapped data fits into memory: swapon --show; free -m",
         )
-    run(["systemctl", "--quiet", "mask", "swap.target"])
+    run(["systemctl", "--quiet", "--no-reload", "mask", "swap.target"])
 
 
 def _systemctl(*arguments: str, seconds: float = 120) -> None:

@@ -200,6 +200,38 @@ def test_a_check_names_the_units_that_the_installation_restarts(machine: Machine
     assert services.prepare_system.call_args.args[0].restarted == (PROXY,)
 
 
+@pytest.mark.parametrize(
+    ("release", "changed", "is_data"),
+    [
+        ("a", "/etc/nodebake/objects/10-cluster.yaml", True),
+        ("b", "/etc/nodebake/objects/10-cluster.yaml", False),
+        ("a", "/etc/kubernetes/pki/node.key", False),
+        ("a", "/etc/systemd/system/of-a-timer.service", False),
+    ],
+)
+def test_only_an_update_of_data_spares_the_payload_and_systemd(
+    machine: Machine, services: Mock, release: str, changed: str, is_data: bool
+) -> None:
+    machine.install(machine.artifact("a", {changed: "old"}))
+    update = machine.artifact(release, {changed: "new"})
+    parts = list(update.payload.parts)
+    os.utime(machine.path(paths.INSTALLED), (0, 0))
+    assert changes.parts_to_verify(machine.system, update) == parts, "all were written since the installation"
+    os.utime(machine.path(paths.INSTALLED), (0, 2**32))
+    assert changes.parts_to_verify(machine.system, update) == ([] if is_data else parts)
+    assert machine.install(update, Reason.UPDATE) == 0
+    assert services.prepare_system.call_args.kwargs["reload_units"] != is_data
+    assert services.wait_until_healthy.call_count == 2
+
+
+def test_an_update_of_data_reloads_a_unit_that_it_repairs(machine: Machine, services: Mock) -> None:
+    machine.install(machine.artifact("a"))
+    machine.write(f"{UNITS}/only-a.service", "edited")
+    assert machine.install(machine.artifact("a", {"/etc/nodebake/objects/a.yaml": ""}), Reason.UPDATE) == 0
+    assert services.prepare_system.call_args.args[0].is_empty
+    assert services.prepare_system.call_args.kwargs["reload_units"]
+
+
 @pytest.mark.parametrize(("runc", "needs_drain"), [("v1.5.1", False), ("v1.5.2", True)])
 def test_a_new_runc_needs_a_drain(machine: Machine, runc: str, needs_drain: bool) -> None:
     versions = {"kubernetes": "v1.37.1", "runc": "v1.5.1"}

@@ -43,5 +43,5 @@ def test_reports_about_an_earlier_offer_do_not_end_the_preparation(monkeypatch: 
     refused = MachineReport(OFFER.attempt_id, Phase.REFUSED)
     offline = MachineReport(phase=Phase.OFFLINE)
     answers = [{"worker-1": asdict(report), "worker-2": asdict(offline)} for report in (outdated, refused)]
-    reports = offer.wait_until_prepared(Mock(read=lambda: OFFER), Mock(call=Mock(side_effect=answers)), OFFER)
+    reports = offer.wait_until_prepared(Mock(read=lambda: OFFER), Mock(poll=Mock(side_effect=answers)), OFFER)
     assert reports == {"worker-1": refused, "worker-2": offline}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from nodebake.agent.content.client import ContentError, NotFoundError
 from nodebake.agent.host import files
 from nodebake.agent.host.system import System
-from nodebake.agent.install import blobs
+from nodebake.agent.install import blobs, changes
 from nodebake.agent.update.machine import prepare
 from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import Bundles, LocalState, Software, Step
@@ -38,7 +39,7 @@ def download(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return replacement
 
 
-def stage(root: Path, parts: Sequence[Part], *control_planes: Mock) -> None:
+def stage(root: Path, parts: Sequence[Part], *control_planes: Mock, os_version: str = "") -> None:
     """Stage an update whose bundle carries only NEW."""
     system = System(root)
     for part in (INTACT, DAMAGED):
@@ -47,13 +48,29 @@ def stage(root: Path, parts: Sequence[Part], *control_planes: Mock) -> None:
     machines = {"worker-1": TARGET._replace(node_files=packed.sha256, packed=len(packed.data))}
     update = replace(MANIFEST, machines=machines, payloads={TARGET.payload: Payload(parts, "")}, included=[NEW], base=5)
     local = LocalState("worker-1", "worker", Software("old", 6, {}), "old", Activation())
-    step = Step(Software(packed.sha256, 7, {}), packed.sha256)
+    step = Step(Software(packed.sha256, 7, {}), packed.sha256, os_version)
     prepare.stage(system, local, step, Bundles(update, update), lambda _: packed.data, control_planes)
 
 
 def test_a_machine_downloads_only_missing_and_damaged_blobs(tmp_path: Path, download: Mock) -> None:
     stage(tmp_path, [NEW, INTACT, DAMAGED], EMPTY_CONTROL_PLANE, Mock())
     assert download.call_args.args[1] == [NEW, DAMAGED]
+
+
+def test_all_blobs_are_verified_before_a_reboot(
+    tmp_path: Path, download: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "parts_to_verify", Mock(return_value=[]))
+    stage(tmp_path, [INTACT, DAMAGED], Mock(), os_version="new")
+    assert download.call_args.args[1] == [DAMAGED]
+
+
+def test_a_blob_counts_as_written_once_its_damage_is_found(tmp_path: Path) -> None:
+    blob = blobs.path(System(tmp_path), DAMAGED)
+    files.write_atomic(blob, "decayed")
+    os.utime(blob, (0, 0))
+    assert blobs.missing(System(tmp_path), [NEW, DAMAGED]) == [NEW, DAMAGED]
+    assert blob.stat().st_mtime > 0
 
 
 def test_a_machine_refuses_an_update_with_a_blob_that_nobody_has(tmp_path: Path, download: Mock) -> None:

@@ -14,7 +14,7 @@ from ...controller import access_objects, credential_objects, data_objects
 from ...controller.deployment import Plan
 from ...controller.inventory import DesiredState
 from ...controller.recorded_apply import RecordedApply
-from ...controller.server_side_apply import ServerSideApply, revision_of
+from ...controller.server_side_apply import ServerSideApply, has_other_managers, revision_of
 from ...kube.client import Api, ApiError, get_object
 
 _TIMED_OUT = re.compile("Timeout|i/o timeout|deadline exceeded")
@@ -64,10 +64,7 @@ class ObjectChanges:
                 self.immutable[name] = metadata
         if name.startswith("Job.batch ") and (not metadata or name in self.immutable):
             self.lines.append(f"runs: {name}")
-        editors = {
-            item.get("manager") for item in metadata.get("managedFields", ()) if item.get("subresource") != "status"
-        }
-        if editors - {"nodebake"} and (conflicts := self._refusal(name, HTTPStatus.CONFLICT, force=False)):
+        if has_other_managers(metadata) and (conflicts := self._refusal(name, HTTPStatus.CONFLICT, force=False)):
             fields = re.findall(r"(?:: |- )(\.\S+)", conflicts)
             self.lines.append(f"OVERWRITES an edit of {name}: {', '.join(fields)}")
 

@@ -125,7 +125,7 @@ def wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Ro
         if line != last_line:
             print(line)
             last_line = line
-        time.sleep(max(0.5, len(reports) / 1000))
+        time.sleep(max(0.25, len(reports) / 1000))
 
 
 def _fetch_reports(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:

@@ -46,7 +46,7 @@ def publish(content: Client, rollout: Rollout) -> None:
     Raises:
         OSError: The content service does not answer, or lacks the update bundle.
     """
-    content.call("PUT", "/update/rollout", replace(rollout, consent={}).document())  # only control planes need consent
+    content.poll("/update/rollout", replace(rollout, consent={}).document(), "PUT")  # only control planes need consent
 
 
 def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]:
@@ -56,7 +56,8 @@ def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]
         OSError: The content service does not answer, or lacks the update bundle.
     """
     publish(content, rollout)
-    reports = {name: MachineReport.parse(fields) for name, fields in content.call("GET", "/update/reports").items()}
+    answer = content.poll("/update/reports", method="GET")
+    reports = {name: MachineReport.parse(fields) for name, fields in answer.items()}
     # Another process may have published an older rollout between the two requests. Offline machines name no attempt.
     return {
         name: report if report.attempt_id in ("", rollout.attempt_id) else MachineReport()

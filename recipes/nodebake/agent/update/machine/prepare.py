@@ -161,7 +161,9 @@ def stage(
             artifact = rollback.stage(software, newest, system.path(paths.PREPARED_ARTIFACT))
         files.sync(system)
     with generation_store.verifying(artifact):
-        if missing := blobs.missing(system, artifact.payload.parts):
+        # After the reboot into another operating system, all services read their layers again.
+        parts = artifact.payload.parts if step.os_version else changes.parts_to_verify(system, artifact)
+        if missing := blobs.missing(system, parts):
             with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as urls:
                 blobs.download(system, missing, urls)
     return artifact
