@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import math
 import sys
 import time
 from pathlib import Path
@@ -45,7 +44,7 @@ class Ledger:
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         self._log = lab.folder / "writes.log"
-        self._rewound = (math.inf, math.inf)
+        self._rewound: list[tuple[float, float]] = []
         with self._log.open("wb") as log:
             lab.namespaces.start(_writer_command(lab.cluster, lab.admin_conf, lab.folder), stdout=log)
 
@@ -57,14 +56,17 @@ class Ledger:
 
     def rewind(self, backup_started: float, restore_ended: float) -> None:
         """Allow the loss of the writes between these two times (seconds since 1970), which a restore undoes."""
-        self._rewound = (backup_started, restore_ended)
+        self._rewound.append((backup_started, restore_ended))
 
     def check(self) -> int:
         """Assert that the cluster accepts writes, and has every acknowledged write. Return their number."""
         now = time.time()
         self._lab.wait(lambda: max(self.acknowledged().values(), default=0) > now, _TIMEOUT_S, "a write succeeds")
-        start, end = self._rewound
-        expected = {number for number, seconds in self.acknowledged().items() if not start <= seconds <= end}
+        expected = {
+            number
+            for number, seconds in self.acknowledged().items()
+            if not any(start <= seconds <= end for start, end in self._rewound)
+        }
         lost = expected - self._lab.wait(self._stored, _TIMEOUT_S, "the API server lists the writes")
         assert not lost, f"{len(lost)} acknowledged writes are lost, from write-{min(lost)} on"
         return len(expected)

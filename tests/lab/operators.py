@@ -23,7 +23,7 @@ class Procedure:
 
     Attributes:
         page: The name of the page's file, without .md.
-        words: The values of placeholders such as NAME.
+        words: The values of placeholders such as NAME. ANSWER replaces the `y` that is typed on a machine.
         by_hand: The action for each step without commands, by the step's number. None means that nothing is left to do.
         machine: The machine for steps that are neither for the build host nor for the workstation.
     """
@@ -72,7 +72,8 @@ class Operator:
             if action := procedure.by_hand[step.number]:
                 action()
             return ""
-        output = self._type(step.text, procedure.machine, procedure.fill(step.commands))
+        answer = procedure.machine if "type the machine's name" in step.text else procedure.words.get("ANSWER", "y")
+        output = self._type(step.text, procedure.machine, procedure.fill(step.commands), answer)
         assert all(procedure.fill(text) in output for text in step.promised), (step, output)
         return output
 
@@ -84,7 +85,7 @@ class Operator:
 
         return self.follow("update-the-cluster", by_hand={1: None, 3: carry_file}, FILE=BUNDLE)
 
-    def _type(self, text: str, machine: str, commands: str) -> str:
+    def _type(self, text: str, machine: str, commands: str, answer: str) -> str:
         lab = self.lab
         shell = ("bash", "-eo", "pipefail", "-c")
         needs_login = "kubectl nodebake" in commands and not self.has_plugin
@@ -98,7 +99,6 @@ class Operator:
             stdin = "y\n" if self.has_plugin else None
             done = lab.namespaces.run(lab.workstation(commands), check=False, stdin=stdin, timeout=WHOLE)
         else:
-            answer = machine if "type the machine's name" in text else "y"
             done = lab.machine(machine).run(*shell, commands, check=False, stdin=f"{answer}\n", timeout=2 * WHOLE)
         assert done.returncode == 0, f"{commands}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr

@@ -36,10 +36,13 @@ from tests.lab.updates import (
     carry,
     change_payloads,
     copy_tarball,
+    invocations,
     releases,
+    restarted_since,
 )
 from tests.lab.virtual import access
 from tests.support.cluster_files import merged
+from tests.support.doit_runs import last_bundle
 
 CONTROL_PLANES = ("control-1", "control-2", "control-3")
 WORKER = "worker-1"
@@ -63,6 +66,7 @@ def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
         for stage in (
             install,
             update,
+            restore_the_previous_releases_backup,
             roll_back,
             update_again,
             refuse_a_fork,
@@ -119,6 +123,35 @@ def update(site: Site) -> None:
     assert web_containers(lab) == containers
 
 
+def restore_the_previous_releases_backup(site: Site) -> None:
+    """Restore the backup that the previous release has taken before the update, and reapply, as the runbook says."""
+    lab = site.lab
+    plane = lab.machine("control-1")
+    containers = web_containers(lab)
+    daemons = invocations(lab)
+    [backup] = plane.run(f"ls {paths.ETCD_BACKUPS}/*-before-update*").stdout.split()
+    before_backup = int(plane.run("stat", "--format=%Y", BUNDLE).stdout)
+    lab.kubectl("create", "secret", "generic", "after-update")
+    answer = f"{plane.read(paths.ETCD_JOINED_CLUSTER).strip()}\ny"
+
+    by_hand = dict.fromkeys((1, 2, 4))
+    Operator(lab, site.project).follow("restore-etcd-from-a-backup", plane.name, by_hand, FILE=backup, ANSWER=answer)
+
+    site.ledger.rewind(before_backup, time.time())
+    api_servers = {(name, "kube-apiserver") for name in CONTROL_PLANES}
+    lab.wait(lambda: restarted_since(lab, daemons) >= api_servers, BOOT, "the API servers restart")
+    wait_healthy(lab)
+    assert "after-update" not in lab.kubectl("get", "secrets").stdout
+    assert "etcd was restored" in plane.run("nodebake status --json", check=False).stdout
+
+    result = plane.run("nodebake update reapply --yes", check=False, timeout=WHOLE)
+
+    assert result.returncode == 0 and not activated_machines(result.stdout), result.stdout + result.stderr
+    assert "etcd was restored" not in plane.run("nodebake status --json", check=False).stdout
+    assert releases(lab) == built_releases(lab)
+    assert web_containers(lab) == containers
+
+
 def roll_back(site: Site) -> None:
     """Return to the previous release, which has not kept its objects. Its coordinator has to end the rollback."""
     lab = site.lab
@@ -136,9 +169,9 @@ def roll_back(site: Site) -> None:
 def update_again(site: Site) -> None:
     """The previous release takes the same bundle. The new agents must not follow the rollback that they find."""
     lab = site.lab
-    plane = lab.machine("control-1")
+    command = lab.workstation(f"kubectl nodebake update {last_bundle(lab.build)} --yes --canary=10")
 
-    result = plane.run(f"nodebake update {BUNDLE} --yes --canary=10", check=False, timeout=WHOLE)
+    result = lab.namespaces.run(command, check=False, stdin="", timeout=WHOLE)
 
     assert result.returncode == 0, result.stdout + result.stderr
     assert releases(lab) == built_releases(lab), result.stdout

@@ -28,6 +28,7 @@ from tests.lab.scenario import (
     wait_healthy,
     writing,
 )
+from tests.support.doit_runs import last_bundle
 
 AUTHORITIES = [
     f"/etc/kubernetes/pki/{name}-ca.crt" for name in ("kubernetes", "kubelet-serving", "etcd", "front-proxy")
@@ -53,6 +54,26 @@ class Rotation:
     backup: str
 
 
+class PluginUser(Operator):
+    """Starts the update with the old kubeconfig, and replaces that file when the plug-in asks."""
+
+    def update(self) -> str:
+        lab = self.lab
+        shutil.copyfile(lab.admin_conf, lab.folder / "used.conf")
+        self.project.doit("update", f"cluster={lab.cluster.file}")
+        bundle = last_bundle(lab.build)
+        updates.carry(lab.machine("control-1"), bundle)  # for later steps
+        script = f"""
+            kubectl nodebake update {bundle} --kubeconfig=used.conf 2>&1 | while read -r line; do
+                echo "$line"
+                if [[ $line == *"waiting for access"* ]]; then cp {lab.admin_conf} used.conf; fi
+            done
+        """
+        result = lab.namespaces.run(lab.workstation(script), check=False, stdin="y\n", timeout=2 * updates.WHOLE)
+        assert result.returncode == 0 and "finished" in result.stdout.partition("waiting for access")[2], result.stdout
+        return result.stdout
+
+
 def test_all_keys_are_replaced_on_each_role(bake: Baker) -> None:
     with switched_on(bake, "roles") as lab:
         install(lab)
@@ -66,6 +87,7 @@ def test_all_keys_are_replaced_on_each_role(bake: Baker) -> None:
             check_that_the_old_keys_cannot_come_back,
             use_the_first_iso,
             use_a_new_iso_and_an_older_backup,
+            roll_back_after_the_restore,
         )
 
 
@@ -120,7 +142,7 @@ def rotate_while_a_pod_writes(rotation: Rotation) -> None:
     containers = checks.web_containers(lab)
     with writing(lab, "worker-1", token.strip()) as load:
         rotation.project.doit("rekey", "etcd-1", "control-1", f"cluster={lab.cluster.file}")
-        Operator(lab, rotation.project).follow("replace-the-clusters-keys")
+        PluginUser(lab, rotation.project).follow("replace-the-clusters-keys")
         written = len(stored_writes(lab))
         lab.wait(lambda: len(stored_writes(lab)) > written, 90, "the client writes after the rotation")
     report(f"{len(load.acknowledged)} writes acknowledged, {len(load.failed)} failed, longest gap {load.longest:.1f} s")
@@ -202,6 +224,17 @@ def use_a_new_iso_and_an_older_backup(rotation: Rotation) -> None:
     member.run("nodebake", "recover", rotation.backup, "--yes", end_cluster, timeout=BOOT)
     lab.wait(lambda: lasting_token(lab) == rotation.token, BOOT, "the API has the objects of the backup")
     assert lab.wait(lambda: get(lab, "secret/kept"), 60, "the API answers")["data"] == {"key": "dmFsdWU="}
+
+
+def roll_back_after_the_restore(rotation: Rotation) -> None:
+    """The backup has the old keys' state, and the control plane has lost all bundles. The keys must stay new."""
+    lab = rotation.lab
+    for machine in lab.machines.values():
+        wait_healthy(machine)
+    output = lab.machine("control-1").run("nodebake update rollback --yes --canary=10", timeout=updates.WHOLE).stdout
+    assert "only machines" in output and "finished rolling back" in output, output
+    assert "logged in" in lab.kubectl("get", "--raw=/api", f"--kubeconfig={rotation.kubeconfig}", check=False).stderr
+    assert not is_accepted(lab, rotation.token)
 
 
 def lasting_token(lab: Lab) -> str:

@@ -34,6 +34,7 @@ def test_a_cluster_is_operated_with_only_a_kubeconfig(bake: Baker) -> None:
             reboot,
             find_nothing_left,
             use_kubectl_after_a_login,
+            roll_back_to_the_previous_release,
         )
 
 
@@ -112,6 +113,18 @@ def find_nothing_left(operator: Operator) -> None:
 
 def use_kubectl_after_a_login(operator: Operator) -> None:
     assert MACHINE in operator.lab.machine(MACHINE).run("bash", "-lc", "kubectl get nodes").stdout
+
+
+def roll_back_to_the_previous_release(operator: Operator) -> None:
+    lab = operator.lab
+    machine = lab.machine(MACHINE)
+    wait_healthy(machine)
+    assert "not confirmed" in run(lab, "echo n | kubectl nodebake update rollback", 1)
+    output = run(lab, "echo y | kubectl nodebake update rollback")
+    assert "finished rolling back" in output and "since=" not in output, output
+    assert previous_release.VERSION in machine.run("nodebake --version").stdout
+    wait_healthy(machine)
+    assert "finished rolling back" in run(lab, "kubectl nodebake update")
 
 
 def state(lab: Lab) -> str:
