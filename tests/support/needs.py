@@ -24,6 +24,8 @@ PACKAGES = {  # program -> Debian package
     "apt-get": "apt",
     "bsdtar": "libarchive-tools",
     "chromium": "chromium",
+    "curl": "curl",
+    "sudo": "sudo",
     "faketime": "faketime",
     "docker-credential-pass": "golang-docker-credential-helpers",
     "docker-registry": "docker-registry",
