@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from importlib import import_module
+from typing import Any
 
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
@@ -25,24 +26,25 @@ def main(arguments: Sequence[str] | None = None) -> ExitCode:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace", line_buffering=True)
-    invocation = parser.parse(arguments)
-    configure(debug=invocation.debug, prefix=invocation.command.log_prefix)
+    parameters = vars(parser.build().parse_args(arguments))
+    command: parser.Command = parameters.pop("command")
+    configure(debug=parameters.pop("debug"), prefix=command.log_prefix)
     try:
-        return _run(invocation)
+        return _run(command, parameters)
     except (AgentError, OSError) as error:
         log.debug("traceback of the error", exc_info=error)
         if isinstance(error, BrokenPipeError) and _is_stdout_closed():  # as in `nodebake status | head`
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes it again at exit
         else:
-            _report(error, invocation.command.action)
+            _report(error, command.action)
         return error.exit_code if isinstance(error, AgentError) else ExitCode.FAILURE
 
 
-def _run(invocation: parser.Invocation) -> ExitCode:
-    log.debug("running %s", invocation.command.function)
-    module_name, _, function_name = invocation.command.function.partition(":")
+def _run(command: parser.Command, parameters: dict[str, Any]) -> ExitCode:
+    log.debug("running %s", command.function)
+    module_name, _, function_name = command.function.partition(":")
     function = getattr(import_module(f"..{module_name}", __package__), function_name)
-    return function(**invocation.parameters) or ExitCode.OK
+    return function(**parameters) or ExitCode.OK
 
 
 def _is_stdout_closed() -> bool:

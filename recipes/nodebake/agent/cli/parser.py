@@ -9,15 +9,16 @@ from __future__ import annotations
 import argparse
 import os
 import socket
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from nodebake.protocol import paths
+from nodebake.protocol.versions import NODEBAKE_VERSION
 
+from ..host import identity
 from ..host.log import DEBUG_VARIABLE
-from . import version
+from ..host.system import System
 
 _DEBUG_HELP = f"also log debug messages and tracebacks, like {DEBUG_VARIABLE}=1"
 
@@ -37,35 +38,15 @@ class Command:
     log_prefix: str
 
 
-@dataclass(frozen=True)
-class Invocation:
-    """A parsed command line.
-
-    Attributes:
-        command: The command to run.
-        parameters: Keyword arguments for the command's function.
-        debug: Whether `--debug` was given.
-    """
-
-    command: Command
-    parameters: dict[str, Any]
-    debug: bool
-
-
-def parse(arguments: Sequence[str] | None = None) -> Invocation:
-    """Parse a command line, by default that of this process.
-
-    Raises:
-        SystemExit: After `--help` or `--version`, or with ExitCode.USAGE if the arguments are wrong.
-    """
-    parameters = vars(build().parse_args(arguments))
-    command = parameters.pop("command")
-    debug = parameters.pop("debug")
-    return Invocation(command, parameters, debug)
+def describe_version() -> str:
+    """Return Nodebake's version, and the payload's name on an installed machine."""
+    if release := identity.release(System()):
+        return f"nodebake {NODEBAKE_VERSION}, payload {release}"
+    return f"nodebake {NODEBAKE_VERSION}"
 
 
 def build() -> argparse.ArgumentParser:
-    """Return the parser with all commands."""
+    """Return the parser. Its result has `command`, `debug`, and the parameters of the command's function."""
     parser = argparse.ArgumentParser(
         prog="nodebake",
         description="Show, diagnose and update this machine of a Nodebake cluster.",
@@ -73,7 +54,7 @@ def build() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     parser.add_argument(
-        "--version", action="version", version=version.describe(), help="show the version and the payload"
+        "--version", action="version", version=describe_version(), help="show the version and the payload"
     )
     parser.add_argument("--debug", action="store_true", help=_DEBUG_HELP)
     commands = _Commands(parser, "COMMAND", required=True)

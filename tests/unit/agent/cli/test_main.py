@@ -10,11 +10,11 @@ import sys
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 
-from nodebake.agent.cli import parser, status, version
+from nodebake.agent.cli import parser, status
 from nodebake.agent.cli.main import main
 from nodebake.agent.host.log import DEBUG_VARIABLE
 from nodebake.builder.render.overlays import AGENT
@@ -50,7 +50,7 @@ def test_each_command_names_a_function_that_takes_its_arguments(command: argpars
 
 
 def test_parsing_imports_no_module_of_a_command() -> None:
-    script = "import sys, nodebake.agent.cli.main as main; main.parser.parse(['health']); print(*sys.modules)"
+    script = "import sys, nodebake.agent.cli.main as m; m.parser.build().parse_args(['health']); print(*sys.modules)"
     output = subprocess.check_output([sys.executable, "-B", "-c", script], cwd=AGENT.parents[1], text=True)
     layers = {module.split(".")[2] for module in output.split() if module.startswith("nodebake.agent.")}
     assert layers == {"cli", "host"}
@@ -65,9 +65,8 @@ def test_help_lists_no_programs_of_units() -> None:
 
 def test_the_flags_of_etcd_are_passed_on() -> None:
     etcd_command = ["/bin/etcd", "--name=a", "--debug", "--version"]
-    invocation = parser.parse(["start-etcd", *etcd_command])
-    assert invocation.parameters == {"etcd_command": etcd_command}
-    assert not invocation.debug
+    arguments = parser.build().parse_args(["start-etcd", *etcd_command])
+    assert vars(arguments) == {"command": ANY, "debug": False, "etcd_command": etcd_command}
 
 
 def test_the_version_is_that_of_the_project(capsys: pytest.CaptureFixture[str]) -> None:
@@ -79,8 +78,8 @@ def test_the_version_is_that_of_the_project(capsys: pytest.CaptureFixture[str]) 
 def test_the_version_names_the_payload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine(tmp_path)
     machine.write(NODE_JSON, '{"release": "0123abcd"}')
-    monkeypatch.setattr(version, "System", lambda: machine.system)
-    assert version.describe() == f"nodebake {NODEBAKE_VERSION}, payload 0123abcd"
+    monkeypatch.setattr(parser, "System", lambda: machine.system)
+    assert parser.describe_version() == f"nodebake {NODEBAKE_VERSION}, payload 0123abcd"
 
 
 @pytest.mark.parametrize(
