@@ -47,9 +47,7 @@ def check(system: System, artifact: Artifact) -> None:
         )
 
 
-def apply(
-    system: System, artifact: Artifact, *, is_from_iso: bool = False, sleep: Callable[[float], object] = time.sleep
-) -> None:
+def apply(system: System, artifact: Artifact, *, is_from_iso: bool = False) -> None:
     """Give the machine the artifact's network. cloud-init has already applied the network of an ISO.
 
     Raises:
@@ -63,11 +61,11 @@ def apply(
         run(["systemctl", "try-restart", "systemd-networkd.service"], seconds=120)
     if interrupted := system.text(TRIAL):
         _end_trial(system, netplan.parse(interrupted), netplan.parse(applied))
-        sleep(_SETTLE_S)
+        time.sleep(_SETTLE_S)
     if wanted is None or wanted == applied:
         return
     if _is_change(system, artifact) and not is_from_iso:
-        _try(system, applied, wanted, sleep)
+        _try(system, applied, wanted)
         files.write_atomic(system.path(PERMANENT), wanted, mode=0o600)
     files.write_atomic(system.path(paths.APPLIED_NETWORK), wanted)
     system.path(TRIAL).unlink(missing_ok=True)
@@ -78,7 +76,7 @@ def _is_change(system: System, artifact: Artifact) -> bool:
     return None not in texts and texts[0] != texts[1]
 
 
-def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], object]) -> None:
+def _try(system: System, applied: str, wanted: str) -> None:
     old = netplan.parse(applied)
     new = netplan.parse(wanted)
     own_name = identity.identity(system).node
@@ -112,11 +110,11 @@ def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], obj
     log.info("trying the new network settings")
     files.write_atomic(system.path(TRIAL), wanted, mode=0o600)
     network_devices.remove_outdated(system, old, new)
-    problem = _netplan_apply() or _wait_until_connected(lambda: find_problem(new), sleep)
+    problem = _netplan_apply() or _wait_until_connected(lambda: find_problem(new))
     if problem:
         _end_trial(system, new, old)
         gateway = None
-        _wait_until_connected(lambda: find_problem(old), sleep)  # the pod network's routes need the old address
+        _wait_until_connected(lambda: find_problem(old))  # the pod network's routes need the old address
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
             f"cannot change the network: {problem}. The machine has reverted to its previous network settings",
@@ -124,11 +122,11 @@ def _try(system: System, applied: str, wanted: str, sleep: Callable[[float], obj
         )
 
 
-def _wait_until_connected(find_problem: Callable[[], str | None], sleep: Callable[[float], object]) -> str | None:
+def _wait_until_connected(find_problem: Callable[[], str | None]) -> str | None:
     """Return None as soon as the machine is connected, or else the last problem."""
     problem = None
     for _ in range(_TIMEOUT_S // _SETTLE_S):
-        sleep(_SETTLE_S)
+        time.sleep(_SETTLE_S)
         problem = find_problem()
         if problem is None:
             break

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -145,13 +145,7 @@ def wait_for_restarts(units: Sequence[str]) -> None:
         time.sleep(_JOB_POLL_S)
 
 
-def wait_until_healthy(
-    system: System,
-    progress: ProgressLog,
-    *,
-    find_problems: Callable[[System], list[str]] = health.find_problems,
-    sleep: Callable[[float], object] = time.sleep,
-) -> None:
+def wait_until_healthy(system: System, progress: ProgressLog) -> None:
     """Wait until this machine is healthy, however long that takes.
 
     Whenever the problems change, report them all, each with the time at which it was first seen. A check takes 0.3 s of
@@ -163,7 +157,7 @@ def wait_until_healthy(
     pause_s = 0
     while True:
         started = time.monotonic()
-        problems = find_problems(system)
+        problems = health.find_problems(system)
         if not problems:
             return
         pause_s += 1
@@ -174,7 +168,7 @@ def wait_until_healthy(
             last_problems = problems
             pause_s = 1
         check_duration_s = time.monotonic() - started
-        sleep(min(max(pause_s, _PAUSE_FACTOR * check_duration_s), _MAX_PAUSE_S))
+        time.sleep(min(max(pause_s, _PAUSE_FACTOR * check_duration_s), _MAX_PAUSE_S))
 
 
 def _report_problems(first_seen: dict[str, datetime], progress: ProgressLog) -> None:
@@ -194,7 +188,6 @@ def _disable_swap() -> None:
 
 
 def _systemctl(*arguments: str, seconds: float = 120) -> None:
-    log.debug("running: systemctl %s", " ".join(arguments))
     result = run(["systemctl", *arguments], seconds=seconds, errors=True)
     if result.code != 0:
         raise InstallError(

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from functools import partial
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -56,7 +56,7 @@ def host(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(network_devices, "run", host.run)
     monkeypatch.setattr(network, "_answers", lambda server: host.in_use != "vlan99")
     monkeypatch.setattr(network, "_is_neighbour", lambda system, address: False)
-    monkeypatch.setattr(network, "apply", partial(network.apply, sleep=lambda seconds: None))
+    monkeypatch.setattr(network, "time", Mock())
     machine.write(network.PERMANENT, "")
     assert machine.install(host.artifact(20)) == 0
     assert "ManageForeignRoutes=no" in machine.path(network.NETWORKD_SETTINGS).read_text()
@@ -104,12 +104,9 @@ def test_daemons_that_have_lost_their_device_in_a_trial_are_restarted(host: Host
 
 
 def test_the_rollback_ends_an_interrupted_trial(host: Host, machine: Machine) -> None:
-    def kill(seconds: float) -> None:
-        raise Killed
-
     generation_store.hold(machine.system)
-    with pytest.raises(Killed):
-        network.apply(machine.system, host.artifact(99), sleep=kill)
+    with patch.object(network, "time", Mock(sleep=Mock(side_effect=Killed))), pytest.raises(Killed):
+        network.apply(machine.system, host.artifact(99))
     assert host.in_use == "vlan99" and "vlan20" in machine.path(network.PERMANENT).read_text()
     assert machine.revert() == 0
     assert host.vlans == {"vlan20"}

@@ -39,10 +39,11 @@ def test_each_problem_is_reported_with_the_time_at_which_it_was_first_seen(
         pauses.append(seconds)
 
     monkeypatch.setattr(services, "datetime", SimpleNamespace(now=lambda _: now))
-    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: 0))
+    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: 0, sleep=sleep))
+    monkeypatch.setattr(services, "health", SimpleNamespace(find_problems=lambda _: next(answers)))
     progress = ProgressLog(system)
     progress.begin("health")
-    services.wait_until_healthy(system, progress, find_problems=lambda _: next(answers), sleep=sleep)
+    services.wait_until_healthy(system, progress)
     assert caplog.messages[1:] == [
         f"waiting since 2026-12-01 10:00 UTC: {first}",
         f"waiting since 2026-12-01 10:00 UTC: {first}",
@@ -66,8 +67,9 @@ def test_a_busy_machine_is_checked_less_often(system: System, monkeypatch: pytes
         clock[0] += seconds
         pauses.append(seconds)
 
-    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: clock[0]))
-    services.wait_until_healthy(system, ProgressLog(system), find_problems=health, sleep=sleep)
+    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: clock[0], sleep=sleep))
+    monkeypatch.setattr(services, "health", SimpleNamespace(find_problems=health))
+    services.wait_until_healthy(system, ProgressLog(system))
     assert pauses == pytest.approx([1, 6, 15])
 
 
