@@ -331,11 +331,10 @@ class _Comparison:
 
     def _place_of_network(self, name: str, key: str) -> Location:
         """Return the place of a key in the machine's entry, or else in the cluster's settings."""
-        spec, document = self._file
-        entries = [("nodes", at) for at, node in enumerate(spec.nodes) if node.name == name]
-        entries += [("pools", at) for at, pool in enumerate(spec.pools) if pool.name == name.rpartition("-")[0]]
-        places = [(*owner, *key.split(".")) for owner in (entries[0], ())]
-        return document.place(*next((place for place in places if document.contains(*place)), entries[0]))
+        _, document = self._file
+        entry = document.entry_of(name)
+        places = [(*owner, *key.split(".")) for owner in (entry, ())]
+        return document.place(*next((place for place in places if document.contains(*place)), entry))
 
     def objects(self) -> Iterator[Refusal]:
         remedy = f"give the object another name, or follow {PROCEDURES}"
@@ -346,13 +345,9 @@ class _Comparison:
 
     def _place(self, name: str, key: str) -> Location:
         """Return the place of a machine's key in the cluster file."""
-        spec, document = self._file
-        for index, node in enumerate(spec.nodes):
-            if node.name == name:
-                return document.place("nodes", index, key)
-        for index, pool in enumerate(spec.pools):
-            if pool.name == name.rpartition("-")[0]:
-                return document.place("pools", index, schema.POOL_KEYS.get(key, key))
+        _, document = self._file
+        if entry := document.entry_of(name):
+            return document.place(*entry, schema.POOL_KEYS.get(key, key) if entry[0] == "pools" else key)
         return Location(document.file)
 
     def _place_of_object(self, title: str) -> Location:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from nodebake.builder.clusterfile import locations, netplan_rules, schema
+from nodebake.builder.clusterfile import locations, netplan_rules
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.findings import Loc
 from nodebake.builder.render.network import configuration, node_file
@@ -61,9 +61,8 @@ def check_machine(cluster: Cluster, node: Node, tools: Tools, root: Path) -> Non
     else:
         words = re.findall(r"[\w.-]+", reason)
         path = next(((kind, word) for word in words for kind in KINDS if word in config.get(kind, {})), ())
-    spec, document = schema.read(cluster.file)
-    names = [entry.name for entry in (spec.pools if node.pool else spec.nodes)]
-    entry = ("pools" if node.pool else "nodes", names.index(node.pool or node.name))
+    document = locations.parse(cluster.file)
+    entry = document.entry_of(node.name)
     raise BakeError(
         f"netplan rejects the network of {node.pool or node.name}: {reason}",
         where=document.place(*netplan_rules.origin(document, entry, path), key="unknown key" in reason),

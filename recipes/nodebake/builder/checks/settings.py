@@ -114,10 +114,9 @@ def _located(cluster: Cluster, section: _Section, mistake: _Mistake) -> BakeErro
     """Return the error at the place where the setting is written: in the node or pool, or else for the cluster."""
     document = locations.parse(cluster.file)
     loc = (*section.loc, *mistake.path)
-    for key, name in (("pools", section.node.rpartition("-")[0]), ("nodes", section.node)):
-        for at, entry in enumerate(document.root.value.get(key, ())):
-            if entry["name"] == name and document.contains(key, at, *loc):
-                loc = (key, at, *loc)
+    entry = document.entry_of(section.node)
+    if document.contains(*entry, *loc):
+        loc = (*entry, *loc)
     where = document.place(*loc, key=mistake.meant is not None)
     *_, component, part = section.loc
     if part == "extraArgs" and settings_rules.remedy_if_owned(str(component), mistake.meant or ""):

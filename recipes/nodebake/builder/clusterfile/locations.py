@@ -78,6 +78,14 @@ class Document:
         """Return whether the file has a value at loc."""
         return len(self.root.path(loc)) > len(loc)
 
+    def entry_of(self, machine: str) -> Loc:
+        """Return the path of a machine's node or pool in a valid cluster file, or () if there is none."""
+        for key, name in (("nodes", machine), ("pools", machine.rpartition("-")[0])):
+            for at, entry in enumerate(self.root.value.get(key, ())):
+                if entry["name"] == name:
+                    return key, at
+        return ()
+
 
 def parse(file: Path) -> Document:
     """Parse a file that holds one mapping.

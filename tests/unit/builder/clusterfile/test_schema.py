@@ -393,3 +393,12 @@ def test_bare_words_that_readers_take_for_something_else(text: str, tmp_path: Pa
 def test_bare_words_that_are_text(text: str, tmp_path: Path) -> None:
     (tmp_path / "x.yaml").write_text(f"a: {text}\n")
     assert locations.parse(tmp_path / "x.yaml").root.value == {"a": text}
+
+
+def test_a_node_whose_name_begins_like_a_pool_has_its_own_entry(tmp_path: Path) -> None:
+    file = tmp_path / "c.yaml"
+    file.write_text("nodes: [{name: control}, {name: gpu-large}]\npools: [{name: gpu}]\n")
+    document = locations.parse(file)
+    assert document.entry_of("gpu-large") == ("nodes", 1)
+    assert document.entry_of("gpu-1") == ("pools", 0)
+    assert document.entry_of("") == ()
