@@ -125,7 +125,10 @@ def _find_secrets(text: str) -> Iterable[str]:
         return
     for login in logins:
         encoded = str(login.get("auth", "")) if isinstance(login, dict) else ""
-        user_and_password = base64.b64decode(encoded).decode(errors="replace")
+        try:
+            user_and_password = base64.b64decode(encoded).decode(errors="replace")
+        except ValueError:  # _NAMED has found the damaged value as it is
+            continue
         yield user_and_password
         yield user_and_password.partition(":")[2]
 
