@@ -66,6 +66,11 @@ def withdraw(system: System) -> None:
     system.path(paths.UPDATE_PINNED_IMAGES).unlink(missing_ok=True)
 
 
+def has_unfinished_import(system: System) -> bool:
+    """Return whether the import of an image has failed, or is still running."""
+    return '": ""' in (system.text(paths.IMPORTED_IMAGES) or "")
+
+
 def _sync(system: System) -> dict[str, str]:
     """Import missing, damaged and changed images, and unpin earlier images. Return name -> problem for failures."""
     record = system.path(paths.IMPORTED_IMAGES)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content.client import ContentError, NotFoundError
-from nodebake.agent.host import files
+from nodebake.agent.host import files, systemd
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs, changes
 from nodebake.agent.update.machine import prepare
@@ -63,6 +64,22 @@ def test_all_blobs_are_verified_before_a_reboot(
     monkeypatch.setattr(changes, "parts_to_verify", Mock(return_value=[]))
     stage(tmp_path, [INTACT, DAMAGED], Mock(), os_version="new")
     assert download.call_args.args[1] == [DAMAGED]
+
+
+@pytest.mark.parametrize(
+    ("problem", "imported", "is_repaired"),
+    [(None, "0a", False), ("has failed (signal)", "0a", True), (None, "", True)],
+)
+def test_a_small_update_repairs_the_blobs_of_a_failing_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, problem: str | None, imported: str, is_repaired: bool
+) -> None:
+    monkeypatch.setattr(blobs, "download", download := Mock())
+    monkeypatch.setattr(files, "sync", Mock())
+    monkeypatch.setattr(changes, "parts_to_verify", Mock(return_value=[]))
+    monkeypatch.setattr(systemd, "query", Mock(return_value=[Mock(problem=problem)]))
+    files.write_atomic(System(tmp_path).path(paths.IMPORTED_IMAGES), json.dumps({"example.org/app:1": imported}))
+    stage(tmp_path, [INTACT, DAMAGED], Mock())
+    assert download.called == is_repaired
 
 
 def test_a_blob_counts_as_written_once_its_damage_is_found(tmp_path: Path) -> None:

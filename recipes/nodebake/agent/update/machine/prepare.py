@@ -21,7 +21,7 @@ from nodebake.protocol.restarts import Impact
 from nodebake.protocol.update_round import SlotTarget, UpdateRound
 
 from ...content.client import Client, ContentError, NotFoundError
-from ...host import files, generations, identity, images
+from ...host import files, generations, identity, images, systemd
 from ...host.crypto import decrypt
 from ...host.system import System
 from ...install import blobs, changes, cluster_head, disks, entry, generation_store, layers, rollback, version_check
@@ -162,11 +162,19 @@ def stage(
         files.sync(system)
     with generation_store.verifying(artifact):
         # After the reboot into another operating system, all services read their layers again.
-        parts = artifact.payload.parts if step.os_version else changes.parts_to_verify(system, artifact)
+        verifies_all = step.os_version or _may_have_damaged_blobs(system)
+        parts = artifact.payload.parts if verifies_all else changes.parts_to_verify(system, artifact)
         if missing := blobs.missing(system, parts):
             with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as urls:
                 blobs.download(system, missing, urls)
     return artifact
+
+
+def _may_have_damaged_blobs(system: System) -> bool:
+    """Return whether a unit or an import fails. If a blob is the cause, no update succeeds without replacing it."""
+    return images.has_unfinished_import(system) or any(
+        unit.problem for unit in systemd.query(system, systemd.names(system))
+    )
 
 
 def discard(system: System) -> None:
