@@ -76,7 +76,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
     enforcing = [
         item
         for item in _of_kind(contents, "DaemonSet")
-        if (kinds.namespace(item), _pod(item)[1].get("serviceAccountName")) in enforcers
+        if (kinds.namespace(item), _pod(item).get("serviceAccountName")) in enforcers
     ]
     enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
     has_load_balancer = cluster.service_addresses or accounts_that_may(contents, "services/status", "update", "patch")
@@ -85,7 +85,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
         item = manifest.content
         kind = manifest.content["kind"]
         spec = item.get("spec") or {}
-        if _pod(item)[1] and (reason := violation(item)):
+        if _pod(item) and (reason := violation(item)):
             yield (
                 manifest,
                 "pod-security",
@@ -138,7 +138,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
 
 def _cni_problems(cluster: Cluster, manifest: Manifest) -> Iterator[Problem]:
     """Yield an object whose pods can break the network of new pods, as _problems() does."""
-    _, pod = _pod(manifest.content)
+    pod = _pod(manifest.content)
     words = [word for key in ("command", "args") for word in kinds.values_at(pod, ("containers", key))]
     if _MULTUS in words:
         if not _multus_renews_token(words):
@@ -148,7 +148,7 @@ def _cni_problems(cluster: Cluster, manifest: Manifest) -> Iterator[Problem]:
                 "never renews its token, which expires after an hour. Then no new pod gets a network",
                 "Use --multus-conf-file=auto and --cleanup-config-on-exit=true, without --skip-config-watch",
             )
-    elif cluster.pod_network == "flannel" and _mounts(manifest.content, _CNI_CONFIGURATION):
+    elif cluster.pod_network == "flannel" and _CNI_CONFIGURATION in _host_paths(pod):
         yield (
             manifest,
             "cni-configuration",
@@ -181,7 +181,7 @@ def _unknown_images(
     pod_creators -= accounts_that_may(contents, "*", "create", group="*")
     for manifest in manifests:
         item = manifest.content
-        _, pod = _pod(item)
+        pod = _pod(item)
         is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet")
         may_start_pods = (kinds.namespace(item), pod.get("serviceAccountName") or "default") in pod_creators
         if is_controller and may_start_pods and _names_only_own_images(manifest, with_custom, cluster):
@@ -197,7 +197,7 @@ def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
     """Yield each object that may need a program of the machines' own Linux, as _problems() does."""
     for manifest in manifests:
         item = manifest.content
-        _, pod = _pod(item)
+        pod = _pod(item)
         if _may_run_storage_programs(pod):
             yield (
                 manifest,
@@ -216,10 +216,6 @@ def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
                 )
 
 
-def _containers(pod: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    return [*(pod.get("initContainers") or ()), *(pod.get("containers") or ())]
-
-
 def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cluster: Cluster) -> bool:
     """Return whether neither a workload nor the configuration in its chart or file names a related image.
 
@@ -229,7 +225,7 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
     Return False if its images are in one of the cluster's registries, because that registry can have the others too.
     """
     siblings = [item.content for item in manifests if item.origin == workload.origin]
-    images = named_images.find([workload.content, *(item for item in siblings if not _pod(item)[1])], cluster)
+    images = named_images.find([workload.content, *(item for item in siblings if not _pod(item))], cluster)
     own_images = [image for image in images if not image.is_guess]
     publishers = {image.name.rpartition("/")[0] for image in own_images} - {"docker.io/library"}
     has_related = any(image.is_guess and image.name.rpartition("/")[0] in publishers for image in images)
@@ -238,8 +234,9 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
 
 def _may_run_storage_programs(pod: Mapping[str, Any]) -> bool:
     """Return whether a privileged pod mounts the machine's devices, and can enter the machine's file system."""
-    paths = {path.rstrip("/") or "/" for path in kinds.values_at(pod, ("volumes", "hostPath", "path"))}
-    is_privileged = any((container.get("securityContext") or {}).get("privileged") for container in _containers(pod))
+    paths = _host_paths(pod)
+    containers = [*(pod.get("initContainers") or ()), *(pod.get("containers") or ())]
+    is_privileged = any(kinds.values_at(containers, ("securityContext", "privileged")))
     return is_privileged and "/dev" in paths and bool(pod.get("hostPID") or paths & {"/", "/proc"})
 
 
@@ -253,8 +250,8 @@ def _of_kind(contents: Iterable[Mapping[str, Any]], *kinds: str) -> list[Mapping
     return [item for item in contents if item["kind"] in kinds]
 
 
-def _pod(item: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-    """Return metadata and spec of the pods that an object stands for; both are empty for other objects."""
+def _pod(item: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the spec of the pods that an object stands for. It is empty for other objects."""
     template: Any = {}
     if item["kind"] == "Pod":
         template = item
@@ -262,12 +259,11 @@ def _pod(item: Mapping[str, Any]) -> tuple[Mapping[str, Any], Mapping[str, Any]]
         template = next(kinds.values_at(item, ("spec", "template")), {})
     elif item["kind"] == "CronJob":
         template = next(kinds.values_at(item, ("spec", "jobTemplate", "spec", "template")), {})
-    return template.get("metadata") or {}, template.get("spec") or {}
+    return template.get("spec") or {}
 
 
-def _mounts(item: Mapping[str, Any], host_path: str) -> bool:
-    paths = kinds.values_at(_pod(item)[1], ("volumes", "hostPath", "path"))
-    return any(path.rstrip("/") == host_path for path in paths)
+def _host_paths(pod: Mapping[str, Any]) -> set[str]:
+    return {path.rstrip("/") or "/" for path in kinds.values_at(pod, ("volumes", "hostPath", "path"))}
 
 
 def _claims(item: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import difflib
 import json
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -13,6 +12,7 @@ import yaml
 
 from nodebake.builder.checks.api_server import ApiServer
 from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.settings import leaves
 from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
@@ -48,17 +48,9 @@ def without_values(message: str, values: str) -> str:
     """Return a message of Helm in one line, with "..." for each of the operator's values. Template names stay."""
     forms = set()
     with suppress(yaml.YAMLError):
-        for text in _scalars(list(yaml.load_all(values, yaml.BaseLoader))):
+        for _, text in leaves(list(yaml.load_all(values, yaml.BaseLoader))):
             quoted = json.dumps(text, ensure_ascii=False)[1:-1]
             forms |= {*text.splitlines(), quoted, quoted.replace('\\"', '"').replace("'", "\\'")}
     hidden = [re.escape(form) for form in sorted(forms, key=len, reverse=True) if len(form) >= _SHORTEST_SECRET]
     pattern = "|".join([r"([\w./-]{1,200}/templates/[\w./-]+)", *hidden])
     return " ".join(re.sub(pattern, lambda match: match[1] or "...", message).split())
-
-
-def _scalars(value: object) -> Iterator[str]:
-    if isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _scalars(item)
-    else:
-        yield str(value)

@@ -28,7 +28,9 @@ def routes(spec: ClusterFile, entry: NodeEntry | Pool) -> tuple[Route, ...]:
     """Return the routes of the machines' first network. Those of the cluster apply only in its subnet."""
     shared = spec.machine_network
     network = entry.machine_network
-    return _routes([*(shared.routes if network.subnet in (None, shared.subnet) else ()), *network.routes])
+    entries = [*(shared.routes if network.subnet in (None, shared.subnet) else ()), *network.routes]
+    # One route for each destination. The last one has precedence.
+    return tuple({route.to: Route(route.to, route.via) for route in entries}.values())
 
 
 def extra_networks(entry: NodeEntry | Pool, index: int, first: Network) -> tuple[Network, ...]:
@@ -69,11 +71,6 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
         yield from _check_addresses(entry, extra, where)
         earlier = [node.network, *node.extra_networks[:at]]
         yield from _check_device(node.extra_networks[at], earlier, (*where, "interface"))
-
-
-def _routes(entries: Sequence[RouteEntry]) -> tuple[Route, ...]:
-    """Return one route for each destination. The last one has precedence."""
-    return tuple({entry.to: Route(entry.to, entry.via) for entry in entries}.values())
 
 
 def _has_mac(entry: NodeEntry | Pool) -> bool:

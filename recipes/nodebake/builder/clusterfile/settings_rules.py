@@ -18,7 +18,7 @@ from nodebake.builder.clusterfile.fields import Malformed, host_of_url
 from nodebake.builder.clusterfile.schema import ClusterFile, Kubernetes, MachineEntry
 from nodebake.builder.model.cluster import DNS_SERVICE_INDEX
 from nodebake.builder.model.findings import Finding, Loc
-from nodebake.builder.model.settings import Settings, merge
+from nodebake.builder.model.settings import Settings, leaves, merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 
 _DECIMAL: Final = re.compile(r"(0|[1-9][0-9]{0,8})\.[0-9]{1,9}")  # every YAML reader takes this for the same number
@@ -117,10 +117,10 @@ def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Fi
         return
     yield from _section("kubelet", entry.kubelet.config, (*loc, "config"))
     yield from _cluster_dns(spec, entry.kubelet.config, (*loc, "config"))
-    merged = dict(_leaves(merge(spec.kubelet.config, entry.kubelet.config)))
+    merged = dict(leaves(merge(spec.kubelet.config, entry.kubelet.config)))
     for path in merged:
         if path[0] == "evictionSoft" and len(path) == 2 and ("evictionSoftGracePeriod", path[1]) not in merged:
-            section = loc if path in dict(_leaves(entry.kubelet.config)) else ("kubelet",)
+            section = loc if path in dict(leaves(entry.kubelet.config)) else ("kubelet",)
             remedy = f"Add evictionSoftGracePeriod: {{{path[1]}: 1m}}."
             yield Finding(f"evictionSoft of {path[1]} has no grace period", remedy, (*section, "config", *path))
 
@@ -134,7 +134,7 @@ def _section(component: str, fields: Mapping[str, Any], loc: Loc) -> Iterator[Fi
             problem = f"cannot set {name}: Nodebake cannot check flags that name a file or directory"
             yield Finding(problem, "Remove it.", (*loc, name), key=True)
         else:
-            for path, leaf in _leaves(value, (name,)):
+            for path, leaf in leaves(value, (name,)):
                 yield from _value(component, path, leaf, (*loc, *path))
 
 
@@ -144,15 +144,6 @@ def remedy_if_owned(component: str, name: str) -> str | None:
         if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
             return remedy
     return None
-
-
-def _leaves(value: Any, path: Loc = ()) -> Iterator[tuple[Loc, Any]]:
-    """Yield the path and the value of each scalar."""
-    if isinstance(value, dict | list):
-        for step, child in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _leaves(child, (*path, step))
-    else:
-        yield path, value
 
 
 def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Finding]:

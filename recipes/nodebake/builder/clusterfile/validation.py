@@ -10,7 +10,7 @@ import difflib
 import json
 import os
 import re
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -773,7 +773,11 @@ class _Rules:
             if re.search(r"^[./]|\.(tar|tar\.gz|tar\.zst|tgz|oci)$", text) or os.path.exists(path):  # noqa: PTH110 - takes any text
                 self._file(text, "images", at)
                 return str(path)
-        return self._parse(fields.image_reference, text, "images", at)
+        try:
+            fields.image_reference(text)
+        except fields.Malformed as error:
+            self.error(error.problem, error.remedy, "images", at)
+        return text
 
     def _image_pools(self, images: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
         """Yield each image that is limited to pools, with these pools."""
@@ -805,13 +809,6 @@ class _Rules:
                     yield image, signing_keys.read(path)
                 except fields.Malformed as error:
                     self.error(f"cannot use {entry.signed_by}: {error.problem}", error.remedy, *loc)
-
-    def _parse(self, parse: Callable[[str], str], text: str, *loc: str | int) -> str:
-        try:
-            return parse(text)
-        except fields.Malformed as malformed:
-            self.error(malformed.problem, malformed.remedy, *loc)
-            return text
 
     def _manifests(self) -> Iterator[ManifestFile]:
         for at, entry in enumerate(self.spec.extra_objects):

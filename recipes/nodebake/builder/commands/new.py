@@ -22,7 +22,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from nodebake.builder.clusterfile import fields, validation
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.util import atomic, portable_yaml
-from nodebake.builder.util.errors import BakeError, BakeErrors, printable
+from nodebake.builder.util.errors import BakeError, BakeErrors, printable, single_errors
 
 TEMPLATES = Path(__file__).with_name("site_files")
 IGNORED = ("/build/", "/.venv/", "__pycache__/")  # lines of .gitignore; the secret store has its own
@@ -228,7 +228,7 @@ def _validate(cluster_file: str) -> None:
         try:
             validation.load(Path(file.name), now=datetime.now(UTC))
         except BakeError as error:  # its place is in a file that the operator never sees
-            causes = error.errors if isinstance(error, BakeErrors) else [error]
+            causes = single_errors(error)
             errors = [BakeError(f"cannot create a site: {cause.problem}", remedy=cause.remedy) for cause in causes]
             raise BakeErrors(errors) from error
 

@@ -8,7 +8,6 @@ from datetime import datetime
 from pathlib import Path
 
 from nodebake.builder import addons
-from nodebake.builder.addons import installed
 from nodebake.builder.artifacts import disk, payload
 from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
@@ -296,7 +295,7 @@ def _machine_document(build: Build, node: Node, *, has_secrets: bool) -> dict[st
 
 
 def _addons(cluster: Cluster) -> str:
-    kept = installed(cluster, operator_objects.load(cluster.extra_objects))
+    kept = addons.installed(cluster, operator_objects.load(cluster.extra_objects))
     providers = {addon.key: addon.component if addon in kept else "extraObjects" for addon in addons.enabled(cluster)}
     return ", ".join(f"{key} ({provider})" for key, provider in providers.items()) or "none"
 

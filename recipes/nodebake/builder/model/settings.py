@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
+
+from nodebake.builder.model.findings import Loc
 
 Flags = tuple[tuple[str, str], ...]  # name without dashes and value, sorted by name
 _POD_SECURITY_DEFAULTS = {"enforce": "baseline", "audit": "restricted", "warn": "restricted"}
@@ -52,3 +54,12 @@ def merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]
         are_mappings = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
         merged[key] = merge(base[key], value) if are_mappings else value
     return merged
+
+
+def leaves(value: Any, path: Loc = ()) -> Iterator[tuple[Loc, Any]]:
+    """Yield the path and the value of each scalar."""
+    if isinstance(value, dict | list):
+        for step, child in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from leaves(child, (*path, step))
+    else:
+        yield path, value
