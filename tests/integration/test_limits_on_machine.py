@@ -360,7 +360,7 @@ def test_a_node_may_look_up_which_machines_to_probe(stand: Stand, system: System
     metadata = {"name": "dns", "labels": {"kubernetes.io/service-name": "kube-dns"}}
     endpoint_slice = {"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints}
     stand.admin.call("POST", "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices", endpoint_slice)
-    control_plane = Topology(stand.machine.node.name, "control-plane", address, None, [], [], [], None)
+    control_plane = Topology(stand.machine.node.name, "control-plane", None, [], [], [], None)
     dns = ProbeTarget("a-dns", address, pod)
     assert find_targets(system, control_plane) == [dns, ProbeTarget("a-plain", address)]
     assert find_targets(system, replace(control_plane, role="worker")) == [dns]

@@ -21,6 +21,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from nodebake.protocol.errors import AgentError
 
+from ..host.identity import parse_object
 from ..kube.client import Connection
 
 log = logging.getLogger(__name__)
@@ -208,7 +209,7 @@ class Etcd:
             with self._opener.open(request, timeout=seconds) as response:
                 content = json.loads(response.read())
         except urllib.error.HTTPError as error:
-            details = _parse_object(error.read())
+            details = parse_object(error.read())
             if details.get("code") == _COMPACTED:
                 return {}
             raise EtcdError(
@@ -269,11 +270,3 @@ def encode(text: str) -> str:
 
 def _decode(text: str) -> str:
     return base64.b64decode(text).decode(errors="replace")
-
-
-def _parse_object(text: bytes) -> dict[str, Any]:
-    try:
-        content = json.loads(text)
-    except ValueError:
-        return {}
-    return content if isinstance(content, dict) else {}

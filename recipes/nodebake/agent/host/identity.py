@@ -31,7 +31,7 @@ class Machine:
 
 def identity(system: System) -> Machine:
     """Return the machine's identity from node.json. If that file is missing or damaged, use node.env."""
-    fields = _parse_object(system.text(paths.NODE_JSON))
+    fields = parse_object(system.text(paths.NODE_JSON))
     variables = environment(system)
 
     def value(key: str, variable: str) -> str:
@@ -52,7 +52,7 @@ def identity(system: System) -> Machine:
 
 def release(system: System) -> str:
     """Return the name of the machine's payload, or "" if node.json is missing or damaged."""
-    return str(_parse_object(system.text(paths.NODE_JSON)).get("release", ""))
+    return str(parse_object(system.text(paths.NODE_JSON)).get("release", ""))
 
 
 def environment(system: System) -> dict[str, str]:
@@ -66,7 +66,8 @@ def environment(system: System) -> dict[str, str]:
     return variables
 
 
-def _parse_object(text: str | None) -> dict[str, Any]:
+def parse_object(text: str | bytes | None) -> dict[str, Any]:
+    """Parse a JSON object. Any other text gives an empty object."""
     try:
         value = json.loads(text or "{}")
     except (ValueError, RecursionError):

@@ -22,12 +22,6 @@ def is_ready(item: Json) -> bool:
     return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 
-def node_access(system: System, name: str) -> tuple[str, ssl.SSLContext] | None:
-    """Return the URL of this machine's Node, and a TLS context with its certificate. None without a kubelet."""
-    url = node_url(system, name)
-    return None if url is None else (url, node_context(system))
-
-
 def connect_as_node(system: System, seconds: float = TIMEOUT_S) -> closing[Connection]:
     """Return a connection to the API with the kubelet's certificate. `seconds` is its timeout.
 

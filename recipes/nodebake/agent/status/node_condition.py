@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from contextlib import closing
 from datetime import datetime
 from urllib.parse import urlsplit
 
 from nodebake.protocol.types import Json
 
 from ..host.system import System
-from ..kube.as_node import node_access
-from ..kube.client import STRATEGIC_MERGE, Connection
+from ..kube.as_node import connect_as_node, node_url
+from ..kube.client import STRATEGIC_MERGE
 from . import certificates
 from .collect import Status
 
@@ -34,12 +33,11 @@ def set_condition(system: System, node: str, lines: Sequence[str], now: datetime
         OSError: The API server cannot be reached.
         ApiError: The API server rejects the request.
     """
-    access = node_access(system, node)
-    if access is None:
+    url = node_url(system, node)
+    if url is None:
         return
-    url, context = access
     path = urlsplit(url).path
-    with closing(Connection(url, context, _TIMEOUT_S)) as connection:
+    with connect_as_node(system, _TIMEOUT_S) as connection:
         node_object = json.loads(connection.exchange("GET", path).checked())
         condition = _new_condition(node_object["status"].get("conditions", ()), lines, now)
         patch = json.dumps({"status": {"conditions": [condition]}}).encode()

@@ -43,8 +43,7 @@ class Topology:
     Attributes:
         node: The machine's name.
         role: The machine's role.
-        address: The address at which other machines reach this machine.
-        link: The route to the subnet of `address`, or None.
+        link: The route to the subnet of this machine's address, or None.
         control_planes: The addresses of the other control planes.
         etcd_members: The addresses of the other etcd members, if this machine is a member.
         routes: All routes of the main table.
@@ -53,7 +52,6 @@ class Topology:
 
     node: str
     role: str
-    address: IPv4Address
     link: KernelRoute | None
     control_planes: list[IPv4Address]
     etcd_members: list[IPv4Address]
@@ -79,7 +77,6 @@ def read(system: System) -> Topology | None:
     return Topology(
         node=variables.get("NODE_NAME", ""),
         role=variables.get("ROLE", ""),
-        address=address,
         link=max(links, key=lambda route: route.network.prefixlen, default=None),
         control_planes=[server for server in servers if server != address],
         etcd_members=[member for member in members if member != address],
