@@ -89,6 +89,20 @@ class ControllerConfig:
         """The folder with the target's objects and charts, if the installed artifact is of another build."""
         return self.target.with_name(Path(paths.TARGET_OBJECTS).name)
 
+    def masters_identity(self, file_name: str) -> Identity:
+        """Return a certificate of the group system:masters. Each thread needs its own file."""
+        return Identity(self.authority, self.runtime / file_name, "nodebake:apply", "system:masters")
+
+    @contextmanager
+    def connect(self, identity: Identity, timeout: float = 30.0) -> Iterator[Api]:
+        """Yield a client whose first request issues the certificate. Delete the certificate afterwards."""
+        api = Api(self.server, self.authority.certificate, identity, timeout)
+        try:
+            yield api
+        finally:
+            api.close()
+            identity.remove()
+
 
 class Applier:
     """Publishes the inventory of this machine's artifact, and applies the objects of the target.
@@ -107,7 +121,7 @@ class Applier:
         self._config = config
         self._on_new_artifact = on_new_artifact
         self._api = Api(config.server, config.authority.certificate, identity)
-        self._masters = Identity(config.authority, config.runtime / "apply.pem", "nodebake:apply", "system:masters")
+        self._masters = config.masters_identity("apply.pem")
         self._wake = threading.Event()
         self._desired: DesiredState | None = None
         self._plan: Plan | None = None
@@ -172,7 +186,7 @@ class Applier:
         if delay := self._backoff.remaining(inventory_configmap.NAME):  # somebody may keep changing the record
             return delay
         self._backoff.extend(inventory_configmap.NAME)
-        with self._as_masters() as api:
+        with self._config.connect(self._masters, _TIMEOUT_S) as api:
             record = self._publish_inventory(api, desired.inventory)
             if not is_authorized:
                 self._grant_permissions(api, desired)
@@ -180,7 +194,7 @@ class Applier:
         return 1.0
 
     def _follow_plan(self, local: DesiredState, record: InventoryRecord) -> float:
-        with self._as_masters() as masters:
+        with self._config.connect(self._masters, _TIMEOUT_S) as masters:
             plan, delay = self._apply_due(self._api, masters, local, record)
         if not delay:
             return 1.0
@@ -218,7 +232,7 @@ class Applier:
         if record.deployed is None:
             return []
         try:
-            with self._as_masters() as masters:
+            with self._config.connect(self._masters, _TIMEOUT_S) as masters:
                 return pending_removals.describe(self._api, masters, record.deployed)
         except (ApiError, TimeoutError) as error:  # the objects must be applied nevertheless
             return [f"cannot list the pending removals: {_short_reason(error)}"]
@@ -261,16 +275,6 @@ class Applier:
             return False, None
         self.authorized.set()
         return True, record
-
-    @contextmanager
-    def _as_masters(self) -> Iterator[Api]:
-        """Yield a client whose first request issues the certificate."""
-        api = Api(self._config.server, self._config.authority.certificate, self._masters, _TIMEOUT_S)
-        try:
-            yield api
-        finally:
-            api.close()
-            self._masters.remove()
 
     def _publish_inventory(self, api: Api, inventory: Inventory) -> InventoryRecord:
         """Write this machine's inventory into the record, if it is newer than the cluster's. Return the record."""

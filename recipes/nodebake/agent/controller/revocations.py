@@ -8,15 +8,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from contextlib import closing
 from typing import NoReturn
 
 from nodebake.protocol.administrators import ADMIN_BINDING
 from nodebake.protocol.facts import REVOKED, is_revoked
 
 from ..kube.backoff import RetryLoop
-from ..kube.client import Api
-from ..kube.client_certificates import Identity
 from .applier import ControllerConfig
 from .credential_objects import read_facts, without_revoked
 from .inventory_configmap import InventoryRecord
@@ -56,14 +53,9 @@ class Revocations:
             time.sleep(_POLL_S)
 
     def _correct_binding(self) -> None:
-        config = self._config
-        identity = Identity(config.authority, config.runtime / "revoke.pem", "nodebake:apply", "system:masters")
-        try:
-            with closing(Api(config.server, config.authority.certificate, identity)) as api:
-                binding = api.call("GET", _BINDING)
-                corrected = without_revoked(binding, self._facts)
-                if corrected != binding:
-                    api.call("PUT", _BINDING, corrected)
-                    log.info("removed revoked administrators from the ClusterRoleBinding %s", ADMIN_BINDING)
-        finally:
-            identity.remove()
+        with self._config.connect(self._config.masters_identity("revoke.pem")) as api:
+            binding = api.call("GET", _BINDING)
+            corrected = without_revoked(binding, self._facts)
+            if corrected != binding:
+                api.call("PUT", _BINDING, corrected)
+                log.info("removed revoked administrators from the ClusterRoleBinding %s", ADMIN_BINDING)

@@ -13,8 +13,8 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
@@ -27,7 +27,6 @@ from nodebake.protocol.types import Json
 from ...host.files import write_atomic
 from ...kube.backoff import KeyedBackoff, RetryLoop
 from ...kube.client import Api, ApiError
-from ...kube.client_certificates import Identity
 from .. import object_record, stored_consent
 from ..applier import ControllerConfig
 from ..deployment import Deployment
@@ -68,6 +67,7 @@ class ChartInstaller:
         self._program = program
         self._api = api
         self._deployed = deployed
+        self._masters = config.masters_identity("charts.pem")
         self._wake = threading.Event()
         self._ledger = Ledger()
         self._unchanged_since = time.monotonic()
@@ -155,7 +155,7 @@ class ChartInstaller:
 
     def _read_revisions(self, titles: list[str]) -> None:
         if titles and (titles != list(self._revisions) or time.monotonic() - self._revisions_read_at >= _RESYNC_S):
-            with self._masters() as api:
+            with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
                 self._revisions = {title: ReleaseRecords(api, *title.split("/")).trusted() for title in titles}
             self._revisions_read_at = time.monotonic()
 
@@ -164,23 +164,13 @@ class ChartInstaller:
         is_alive = time.monotonic() - self._unchanged_since < _TAKE_OVER_S
         return self._ledger.holder not in ("", self._config.node) and is_alive
 
-    @contextmanager
-    def _masters(self) -> Iterator[Api]:
-        config = self._config
-        identity = Identity(config.authority, config.runtime / "charts.pem", "nodebake:apply", "system:masters")
-        try:
-            with closing(Api(config.server, config.authority.certificate, identity, _WRITE_TIMEOUT_S)) as api:
-                yield api
-        finally:
-            identity.remove()
-
     def _operate(
         self, deployment: Deployment, rollout: Rollout | None, title: str, release: HelmRelease | None
     ) -> None:
         """Take the lock, run Helm, and record the outcome. Uninstall the release if `release` is None."""
         if not self._program.exists():
             raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
-        with self._masters() as api:
+        with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
             if not self._take_lock(api, deployment.inventory.generation, title, release.digest if release else ""):
                 return
             self._revisions = {}
