@@ -15,7 +15,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.facts import Facts, is_revoked
 from nodebake.protocol.types import Json
 
-from ..kube.client import MERGE, Api, ApiError, get_object
+from ..kube.client import MERGE, Api, get_object, try_call
 from ..kube.resources import NODES
 from . import inventory_configmap
 from .bootstrap_tokens import CREATED_AS, SECRETS
@@ -95,14 +95,6 @@ def _replace_secret(api: Api, secret: Json, expiration: str) -> None:
         "metadata": secret["metadata"] | {"annotations": {CREATED_AS: name, ADMITTED_UNTIL: expiration}},
         "stringData": secret["stringData"] | {"expiration": expiration},
     }
-    try:
-        api.call("DELETE", f"{SECRETS}/{name}")
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-    try:
-        api.call("POST", SECRETS, admitted)
-    except ApiError as error:
-        if error.status != HTTPStatus.CONFLICT:
-            raise
+    try_call(api, "DELETE", f"{SECRETS}/{name}", tolerated=(HTTPStatus.NOT_FOUND,))
+    if not try_call(api, "POST", SECRETS, admitted):
         api.call("PATCH", f"{SECRETS}/{name}", admitted, kind=MERGE)

@@ -23,7 +23,7 @@ from typing import NoReturn
 
 from nodebake.protocol.types import Json
 
-from ..kube.client import Api, ApiError, get_object
+from ..kube.client import Api, get_object, try_call
 from ..kube.informer import Informer
 from ..kube.resources import NAMESPACE, NODES
 from ..kube.workqueue import WorkQueue
@@ -195,12 +195,7 @@ class TokenManager:
             return
         self.queue.pause(kubelet.name)  # limits the number of writes if somebody keeps deleting the token
         metadata = {**secret["metadata"], "annotations": {CREATED_AS: secret["metadata"]["name"]}}
-        try:
-            self._api.call("POST", SECRETS, {**secret, "metadata": metadata})
-        except ApiError as error:
-            if error.status != 409:
-                raise
-        else:
+        if try_call(self._api, "POST", SECRETS, {**secret, "metadata": metadata}):
             log.info("bootstrap token %s of %s: created, valid until %s", kubelet.token_id, kubelet.name, expiration)
 
     def _delete_revoked(self, secrets: Informer[CachedToken], machine: str) -> None:
@@ -219,10 +214,5 @@ class TokenManager:
         """Delete a Secret, but not a newer Secret with the same name."""
         options = {"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": secret.uid}}
         self.queue.pause(machine)  # limits the number of writes if somebody keeps creating the Secret again
-        try:
-            self._api.call("DELETE", f"{SECRETS}/{name}", options)
-        except ApiError as error:
-            if error.status not in (404, 409):
-                raise
-        else:
+        if try_call(self._api, "DELETE", f"{SECRETS}/{name}", options, tolerated=(404, 409)):
             log.info("bootstrap token %s of %s: deleted, because %s", name.removeprefix(SECRET_PREFIX), machine, reason)

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
-from ..kube.client import Api, ApiError, get_object
+from ..kube.client import Api, get_object, try_call
 from ..kube.resources import CONFIG_MAPS, NAMESPACE
 from .inventory import Inventory, parse
 
@@ -122,16 +122,8 @@ def get(api: Api) -> InventoryRecord | None:
 
 def put(api: Api, record: InventoryRecord) -> bool:
     """Write a record, replacing record.version. Return False if another control plane was faster."""
-    try:
-        if record.version is None:
-            api.call("POST", CONFIG_MAPS, config_map(record))
-        else:
-            api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map(record))
-    except ApiError as error:
-        if error.status == 409:
-            return False
-        raise
-    return True
+    method, path = ("POST", CONFIG_MAPS) if record.version is None else ("PUT", f"{CONFIG_MAPS}/{NAME}")
+    return try_call(api, method, path, config_map(record))
 
 
 def pack(document: bytes) -> str:

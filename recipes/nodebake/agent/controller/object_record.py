@@ -15,12 +15,11 @@ import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from http import HTTPStatus
 from typing import NamedTuple
 
 from nodebake.protocol.types import Json
 
-from ..kube.client import Api, ApiError, get_object
+from ..kube.client import Api, get_object, try_call
 from ..kube.resources import CONFIG_MAPS
 from .inventory import title
 from .inventory_configmap import pack, unpack
@@ -114,15 +113,8 @@ def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
             return
         document = json.dumps({"generation": record.generation, "entries": record.entries, "removed": record.removed})
         config_map = {"metadata": stored.get("metadata", {"name": NAME}), "binaryData": {_KEY: pack(document.encode())}}
-        try:
-            if stored:
-                api.call("PUT", _PATH, config_map)
-            else:
-                api.call("POST", CONFIG_MAPS, config_map)
-        except ApiError as error:
-            if error.status != HTTPStatus.CONFLICT:
-                raise
-        else:
+        method, path = ("PUT", _PATH) if stored else ("POST", CONFIG_MAPS)
+        if try_call(api, method, path, config_map):
             return
 
 

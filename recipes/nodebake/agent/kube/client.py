@@ -11,7 +11,7 @@ import json
 import logging
 import socket
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -304,6 +304,19 @@ def get_object(api: Api, path: str, accept: str = "application/json") -> Json:
         if error.status != HTTPStatus.NOT_FOUND:
             raise
         return {}
+
+
+def try_call(
+    api: Api, method: str, path: str, body: Json | None = None, *, tolerated: Container[int] = (HTTPStatus.CONFLICT,)
+) -> bool:
+    """Send a request. Return False if it fails with a tolerated status: by default, if another writer was faster."""
+    try:
+        api.call(method, path, body)
+    except ApiError as error:
+        if error.status not in tolerated:
+            raise
+        return False
+    return True
 
 
 def _incomplete_response(error: Exception) -> OSError:

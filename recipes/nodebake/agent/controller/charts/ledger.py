@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from nodebake.protocol.types import Json
 
-from ...kube.client import Api, ApiError
+from ...kube.client import Api, get_object
 from ...kube.resources import CONFIG_MAPS, NAMESPACE
 
 NAME = "nodebake-charts"
@@ -83,12 +83,9 @@ class Ledger:
 
 def get(api: Api) -> Ledger:
     """Return the cluster's ledger. It is empty if Helm has never run."""
-    try:
-        config_map = api.call("GET", f"{CONFIG_MAPS}/{NAME}")
-    except ApiError as error:
-        if error.status == 404:
-            return Ledger()
-        raise
+    config_map = get_object(api, f"{CONFIG_MAPS}/{NAME}")
+    if not config_map:
+        return Ledger()
     data = config_map["data"]
     releases = {title: Outcome(**entry) for title, entry in json.loads(data["releases"]).items()}
     attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data.get("attempts", "{}")).items()}

@@ -14,13 +14,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from http import HTTPStatus
 
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.types import Json
 
-from ...kube.client import METADATA_LIST, Api, ApiError
+from ...kube.client import METADATA_LIST, Api, try_call
 
 _POLICIES = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies"
 _BINDINGS = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings"
@@ -117,10 +116,4 @@ class ReleaseRecords:
             "objectSelector": {"matchLabels": {"owner": "helm", "name": self.name}},
         }
         spec = {"policyName": POLICY, "validationActions": ["Deny"], "matchResources": resources}
-        try:
-            self.api.call("POST", _BINDINGS, {"metadata": {"name": self._binding_name}, "spec": spec})
-        except ApiError as error:
-            if error.status != HTTPStatus.CONFLICT:
-                raise
-            return False
-        return True
+        return try_call(self.api, "POST", _BINDINGS, {"metadata": {"name": self._binding_name}, "spec": spec})
