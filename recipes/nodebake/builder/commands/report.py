@@ -205,7 +205,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         "Run kubectl nodebake update BUNDLE",
     ]
     if CA in kinds or len(machines) < len(owners):
-        steps[1] += f" with your old kubeconfig, which step 1 keeps in {_short(build.paths.replaced)}"
+        steps[1] += f" with your old kubeconfig from {_short(build.paths.replaced)}"
     if changes:
         changes.append("ConfigMap nodebake-inventory: gets the next generation")
         steps[-1] += ". The update changes these objects:" + "".join(f"\n       {change}" for change in changes)

@@ -92,7 +92,7 @@ class Paths:
 
     @property
     def replaced(self) -> Path:
-        """A folder with the bundles and kubeconfigs that a build would have overwritten."""
+        """A folder with the bundles that a build would have overwritten, and kubeconfigs from before `doit rekey`."""
         return self.folder / "replaced"
 
     @property

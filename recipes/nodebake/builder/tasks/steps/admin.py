@@ -16,7 +16,6 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.site.inputs import digest_of_overlays
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
-from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.installation import PACKAGE
 
 
@@ -46,14 +45,7 @@ class AdminFiles(ClusterStep):
         build = self.build
         paths = self.build.paths
         for name, path in paths.kubeconfigs.items():
-            config = certificates.admin_conf(build.cluster, build.secrets, name)
-            credential = config.partition(b"\nusers:")[2]
-            if path.exists() and credential not in path.read_bytes():  # only the old one can deliver the update
-                kept = paths.replaced / f"{name}-{sha256_of(path)[:12]}.conf"
-                kept.parent.mkdir(mode=0o700, exist_ok=True)
-                atomic.write(kept, path.read_bytes(), mode=0o600)
-                build.host.progress.note(f"Kept the previous {path.name} as {kept}: the cluster may still need it.")
-            atomic.write(path, config, mode=0o600)
+            atomic.write(path, certificates.admin_conf(build.cluster, build.secrets, name), mode=0o600)
         atomic.write(paths.kubectl_plugin, (PACKAGE / "kubectl_plugin.py").read_bytes(), mode=0o755)
         if build.cluster.bake_ssh_host_keys:
             atomic.write(paths.known_hosts, node.known_hosts(build.cluster, build.secrets))

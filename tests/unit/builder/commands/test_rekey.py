@@ -1,0 +1,28 @@
+"""`doit rekey` keeps the kubeconfig that starts the update."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from nodebake.builder.commands import main
+from nodebake.builder.credentials.certificates import admin_conf
+from tests.support.build_host import Host
+
+
+@pytest.mark.slow
+def test_each_replaced_kubeconfig_is_kept_even_if_no_build_has_written_it(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    file = host.file("ha.yaml")
+    paths = host.record(file).paths
+    assert not paths.kubeconfigs["admin"].exists()
+    earlier = set()
+    for name, expected in (("control-1", 0), ("admin.conf", 1), ("ca", 2)):
+        build = host.create_build(file)
+        earlier.add(admin_conf(build.cluster, build.secrets, "admin"))
+        main.rekey(build, [name])
+        kept = list(paths.replaced.glob("*"))
+        assert len(kept) == expected
+    assert {path.read_bytes() for path in kept} == earlier
+    assert all(path.stat().st_mode & 0o777 == 0o600 and path in paths.artifacts for path in kept)
