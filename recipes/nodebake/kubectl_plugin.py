@@ -430,7 +430,8 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
             estimate = f" (machine updates to go: {remaining}{time_left(total - remaining, remaining, started)})"
             print(message + estimate if remaining and state in WORKING_STATES else message, flush=True)
         last_message = message
-        identities.add((*rollout["rounds"], rollout["is_reboot"], state.startswith("roll")))
+        if state != "aborted":  # that name is the same for both directions
+            identities.add((*rollout["rounds"], rollout["is_reboot"], state.startswith("roll")))
         if len(identities) > 1:
             raise PluginError("cannot follow the rollout: another command has replaced it. See kubectl nodebake update")
         if state not in WORKING_STATES and not rollout["assignments"]:

@@ -48,6 +48,11 @@ def test_a_rollout_ends_with_the_agents_exit_code(is_rollback: bool) -> None:
     assert follow(replace(finished, state=RolloutState.PAUSED, assignments={"a": Assignment.ACTIVATE}), finished) == 0
 
 
+def test_an_aborted_rollback_is_not_another_rollout() -> None:
+    rollback = replace(RUNNING, is_rollback=True)
+    assert follow(rollback, replace(rollback, state=RolloutState.ABORTED)) == 1
+
+
 def test_the_success_of_another_rollout_does_not_count() -> None:
     for other in (replace(RUNNING, is_rollback=True), replace(RUNNING, manifest="b", rounds=("b",))):
         with pytest.raises(plugin.PluginError, match="replaced"):
