@@ -27,6 +27,7 @@ _REFERENCE = re.compile(
     re.VERBOSE,
 )
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
+_VOLUME = "volumes.image"  # the only place where a pod may name an OCI artifact
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 
 
@@ -40,7 +41,7 @@ def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = 
     for file in cluster.extra_objects:
         for manifest in operator_objects.read([file])[0]:
             for name, place, is_guess, exemption in find([manifest.content], cluster, file.ignored_images + ignored):
-                if name in artifacts and not is_guess and not place.endswith("volumes.image"):
+                if name in artifacts and not is_guess and not place.endswith(_VOLUME):
                     problem = f"cannot run {name}: it is an OCI artifact, such as a chart ({place})"
                     errors.setdefault(name, BakeError(problem, where=manifest.where, remedy="Use a container image"))
                 if exemption or name in provided:
@@ -77,7 +78,7 @@ def find(objects: Iterable[Object], cluster: Cluster, ignored: Sequence[str] = (
             if any(fnmatchcase(text, pattern) for text in (name, reference) for pattern in ignored):
                 exemption = "ignoreImages"
             field = ".".join(path).rpartition("template.spec.")[2]
-            if name not in images or images[name].is_guess:
+            if name not in images or images[name].is_guess or images[name].place.endswith(_VOLUME):
                 images[name] = NamedImage(name, f"{kinds.title(item)}: {field}", is_guess, exemption)
     return sorted(images.values())
 
