@@ -29,7 +29,7 @@ from nodebake.builder.credentials.profiles import (
 )
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Node, PublicCertificate
-from nodebake.builder.model.files import File, Origin
+from nodebake.builder.model.files import File
 from nodebake.protocol import paths
 from nodebake.protocol.rotation import SERVICE_ACCOUNT
 
@@ -48,14 +48,14 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         pair = secrets.authorities[authority.name]
         for path, holders in authority.certificates:
             if any(holds(node, holder) for holder in holders):
-                files.append(_file(secrets, path, secrets.trusted[authority.name]))
+                files.append(_file(path, secrets.trusted[authority.name]))
         if authority.key is not None and node.role == "control-plane":
-            files.append(_file(secrets, authority.key, pair.key_pem, secret=True))
+            files.append(_file(authority.key, pair.key_pem, secret=True))
             # kube-controller-manager refuses to sign with a file that has two certificates.
-            files.append(_file(secrets, f"{PKI}/{authority.name}-signer.crt", pair.cert_pem))
+            files.append(_file(f"{PKI}/{authority.name}-signer.crt", pair.cert_pem))
         if node.role == "control-plane" and (endorsement := endorsements.find(cluster, pair)):
             first_to_expire = min(endorsement, key=lambda pem: pki.load_certificate(pem).not_valid_after_utc)
-            files.append(_file(secrets, f"{paths.ENDORSEMENT}-{authority.name}.pem", first_to_expire))
+            files.append(_file(f"{paths.ENDORSEMENT}-{authority.name}.pem", first_to_expire))
     for spec in profiles_of(cluster, node):
         key = secrets.leaf_keys[node.name, spec.name]
         certificate = _issue(cluster, node.name, spec, secrets, spec.sans.names(cluster, node) if spec.sans else ())
@@ -69,39 +69,39 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         if spec.name == "kube-apiserver":  # after the endorsement, because OpenSSL follows only the first issuer
             certificate += secrets.chain
         if spec.form == "pair":
-            files.append(_file(secrets, f"{spec.path}.crt", certificate))
-            files.append(_file(secrets, f"{spec.path}.key", key, secret=True))
+            files.append(_file(f"{spec.path}.crt", certificate))
+            files.append(_file(f"{spec.path}.key", key, secret=True))
         else:
             config = kubeconfig(
                 {cluster.name: _OWN_API_SERVER},
                 authority=secrets.trusted["kubernetes"],
                 credential=Credential(spec.common_name, certificate, key),
             )
-            files.append(_file(secrets, f"{spec.path}.conf", config, secret=True))
+            files.append(_file(f"{spec.path}.conf", config, secret=True))
     if node.role == "control-plane":
         files += [
-            _file(secrets, f"{PKI}/sa.pub", secrets.trusted[SERVICE_ACCOUNT]),
-            _file(secrets, f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
-            _file(secrets, WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
+            _file(f"{PKI}/sa.pub", secrets.trusted[SERVICE_ACCOUNT]),
+            _file(f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
+            _file(WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
         if cluster.public_certificate:
             files += _public_files(cluster.public_certificate, secrets)
     if node.role == "etcd" and cluster.monitoring_namespace:
-        files.append(_file(secrets, paths.METRICS_API_CA, secrets.trusted["kubernetes"]))
+        files.append(_file(paths.METRICS_API_CA, secrets.trusted["kubernetes"]))
     if node.role != "worker":
-        files.append(_file(secrets, UPDATE_KEY, secrets.update_keys[node.name], secret=True))
+        files.append(_file(UPDATE_KEY, secrets.update_keys[node.name], secret=True))
     if node.role in ("control-plane", "etcd"):
-        files.append(_file(secrets, BACKUP_KEY, secrets.backup_key, secret=True))
+        files.append(_file(BACKUP_KEY, secrets.backup_key, secret=True))
     return sorted(files, key=lambda file: file.path)
 
 
 def _public_files(public: PublicCertificate, secrets: Secrets) -> list[File]:
     leaf, *issuers = public.chain
     return [
-        _file(secrets, f"{paths.API_SNI}.crt", b"".join([leaf, *issuers[:-1]])),
-        _file(secrets, f"{paths.API_SNI}.key", secrets.sni_key, secret=True),
+        _file(f"{paths.API_SNI}.crt", b"".join([leaf, *issuers[:-1]])),
+        _file(f"{paths.API_SNI}.key", secrets.sni_key, secret=True),
         # Nothing trusts these files. Status and alerts watch only the first certificate of each file.
-        *(_file(secrets, f"{paths.API_SNI}-issuer-{number}.crt", pem) for number, pem in enumerate(issuers, 1)),
+        *(_file(f"{paths.API_SNI}-issuer-{number}.crt", pem) for number, pem in enumerate(issuers, 1)),
     ]
 
 
@@ -141,6 +141,5 @@ def _issue(cluster: Cluster, owner: str, spec: CertificateSpec, secrets: Secrets
     )
 
 
-def _file(secrets: Secrets, path: str, data: bytes, *, secret: bool = False) -> File:
-    origin = Origin("certificates", secrets.generated.date().isoformat(), "baked")
-    return File(path, data=data, mode=0o600 if secret else 0o644, origin=origin)
+def _file(path: str, data: bytes, *, secret: bool = False) -> File:
+    return File(path, data=data, mode=0o600 if secret else 0o644)

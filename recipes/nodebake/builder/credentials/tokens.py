@@ -12,7 +12,7 @@ from typing import Any
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.builder.credentials.store import Secrets, Token
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.model.files import File, Origin
+from nodebake.builder.model.files import File
 from nodebake.builder.util import compact_json
 
 PATH = "/etc/kubernetes/bootstrap-kubelet.conf"
@@ -27,8 +27,7 @@ def bootstrap_kubeconfig(cluster: Cluster, node: Node, secrets: Secrets) -> File
         authority=secrets.trusted["kubernetes"],
         credential=Credential("kubelet-bootstrap", token=secrets.tokens[node.name].bearer),
     )
-    origin = Origin("bootstrap token", secrets.life(node.name).generated.date().isoformat(), "baked")
-    return File(PATH, data=data, mode=0o600, origin=origin)
+    return File(PATH, data=data, mode=0o600)
 
 
 def secret_object(node: Node, token: Token, install_by: datetime) -> dict[str, Any]:
@@ -59,11 +58,6 @@ def for_control_plane(cluster: Cluster, secrets: Secrets) -> File:
         for node in cluster.kubelets
         if not node.denied
     ]
-    origin = Origin("bootstrap tokens", secrets.generated.date().isoformat(), "baked")
     return File(
-        "/etc/nodebake/objects/90-tokens.yaml",
-        data=compact_json.json_list(items),
-        mode=0o600,
-        owner="nodebake",
-        origin=origin,
+        "/etc/nodebake/objects/90-tokens.yaml", data=compact_json.json_list(items), mode=0o600, owner="nodebake"
     )

@@ -29,7 +29,7 @@ class Origin:
 
     component: str
     version: str
-    source: str  # "release", "modules (go1.26.8)", "debian", "operator", "baked"
+    source: str  # "release", "modules (go1.26.8)", "debian", "operator"
 
 
 # The origin of node files whose content the operator has chosen. They may refer to anything on the machine.
