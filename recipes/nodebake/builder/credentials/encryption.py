@@ -23,6 +23,7 @@ from typing import Any
 
 import pyrage
 
+from nodebake.builder.util.atomic import fsync
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.locks import locked
 
@@ -235,11 +236,7 @@ class PlainFiles:
     def sync(self, names: Iterable[str]) -> None:
         """Sync the directories of these files, so that the files survive a power failure."""
         for folder in sorted({(self.directory / name).parent for name in names}):
-            descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECTORY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            fsync(folder)
 
     def names(self) -> list[str]:
         """Return the names of all secret files, including incomplete ones that an interrupted process left behind."""

@@ -262,13 +262,25 @@ def open(
             if certificates have expired, or if installBy has passed for a new cluster. With generate=False also if the
             store is empty.
     """
+    now = _whole_seconds(now)
     with _locked_files(directory, key, create=generate) as files:
         if generate:
             write_git_files(directory)
         stored = _read_all(files, cluster)
         if stored is not None:
             opening(_summary(files, stored))
-        return _open(files, stored, cluster, _whole_seconds(now), generate, creating)
+        if not generate:
+            if stored is None:
+                raise _no_secrets(directory)
+            return _secrets(cluster, stored)
+        if stored is None:
+            incomplete = _new_cluster(cluster, now)
+            creating()
+        else:
+            _check_lifetimes(directory, cluster, stored, now)
+            incomplete = _without_former_administrators(stored, cluster)
+        complete = _complete(cluster, incomplete, now)
+        return _secrets(cluster, complete if complete == stored else _commit(files, stored, complete))
 
 
 def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None = None) -> Secrets:
@@ -307,8 +319,15 @@ def rekey(
     Raises:
         BakeError: The store cannot be used (see preview()), or its CAs have expired.
     """
+    now = _whole_seconds(now)
     with _locked_files(directory, key, create=False) as files:
-        return _rekey(files, cluster, owners, kinds, _whole_seconds(now))
+        if (stored := _read_all(files, cluster)) is None:
+            raise _no_secrets(directory)
+        _check_authorities(directory, cluster, stored.record, now, are_kept=CA not in kinds)
+        kept = _without(_rotated(cluster, stored, kinds, now) if kinds else stored, owners)
+        record = replace(kept.record, later={**kept.record.later, **dict.fromkeys(owners, now.isoformat())})
+        complete = _complete(cluster, replace(kept, record=record), now)
+        return _secrets(cluster, _commit(files, stored, complete))
 
 
 def renew_revision(directory: Path, cluster: Cluster, key: Key, opening: Callable[[Summary], None]) -> Secrets | None:
@@ -423,28 +442,6 @@ class _Contents:
     ssh: Mapping[str, SshHostKey]
 
 
-def _open(
-    files: PlainFiles,
-    stored: _Contents | None,
-    cluster: Cluster,
-    now: datetime,
-    generate: bool,
-    creating: Callable[[], None],
-) -> Secrets:
-    if not generate:
-        if stored is None:
-            raise _no_secrets(files.directory)
-        return _secrets(cluster, stored)
-    if stored is None:
-        incomplete = _new_cluster(cluster, now)
-        creating()
-    else:
-        _check_lifetimes(files.directory, cluster, stored, now)
-        incomplete = _without_former_administrators(stored, cluster)
-    complete = _complete(cluster, incomplete, now)
-    return _secrets(cluster, complete if complete == stored else _commit(files, stored, complete))
-
-
 def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
     """Generate the secrets that belong to the cluster as a whole. Raises BakeError if installBy has passed."""
     if (install_by := _life(cluster, now).install_by) <= now:
@@ -461,7 +458,7 @@ def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
 def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents:
     """Add the secrets that owners lack. The lifetime of an owner without any secrets begins now."""
     key_files = [_key_file(owner, spec.name) for owner, spec in leaf_owners(cluster)]
-    keys = {name: _new_key(cluster) for name in key_files if name not in contents.files}
+    keys = {name: pki.new_key(cluster.key_type) for name in key_files if name not in contents.files}
     passphrase_files = [f"keys/{node.name}/{_PASSPHRASE}" for node in cluster.nodes if cluster.needs_passphrase(node)]
     keys |= {name: passphrases.generate() for name in passphrase_files if name not in contents.files}
     update_owners = {WORKERS, *map(update_owner, cluster.nodes)}
@@ -495,19 +492,6 @@ def _import_sni_key(cluster: Cluster, contents: _Contents) -> dict[str, bytes]:
 def _sni_file(public: PublicCertificate) -> str:
     key = pki.load_certificate(public.chain[0]).public_key()
     return f"sni/{fingerprint_of(key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))}.key"
-
-
-def _rekey(
-    files: PlainFiles, cluster: Cluster, owners: Collection[str], kinds: Collection[str], now: datetime
-) -> Secrets:
-    stored = _read_all(files, cluster)
-    if stored is None:
-        raise _no_secrets(files.directory)
-    _check_authorities(files.directory, cluster, stored.record, now, are_kept=CA not in kinds)
-    kept = _without(_rotated(cluster, stored, kinds, now) if kinds else stored, owners)
-    record = replace(kept.record, later={**kept.record.later, **dict.fromkeys(owners, now.isoformat())})
-    complete = _complete(cluster, replace(kept, record=record), now)
-    return _secrets(cluster, _commit(files, stored, complete))
 
 
 def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now: datetime) -> _Contents:
@@ -654,10 +638,6 @@ def _check_authorities(
 # --- generating
 
 
-def _new_key(cluster: Cluster) -> bytes:
-    return pki.new_key(cluster.key_type)
-
-
 def _new_age_identity() -> bytes:
     return f"{pyrage.x25519.Identity.generate()}\n".encode()
 
@@ -739,21 +719,22 @@ def _read_record(files: PlainFiles, cluster: Cluster) -> _Record | None:
     return record
 
 
-def _read_listed(files: PlainFiles, name: str, digest: str) -> bytes:
+def _read_required(files: PlainFiles, name: str) -> bytes:
     try:
-        data = files.read(name)
+        return files.read(name)
     except FileNotFoundError:
         raise _damaged(files, name, "is missing") from None
+
+
+def _read_listed(files: PlainFiles, name: str, digest: str) -> bytes:
+    data = _read_required(files, name)
     if hashlib.sha256(data).hexdigest() != digest:
         raise _damaged(files, name, "is damaged: its content has changed")
     return data
 
 
 def _read_tokens(files: PlainFiles) -> dict[str, Token]:
-    try:
-        raw = _parse(files, _TOKENS, files.read(_TOKENS))
-    except FileNotFoundError:
-        raise _damaged(files, _TOKENS, "is missing") from None
+    raw = _parse(files, _TOKENS, _read_required(files, _TOKENS))
     return {node: Token(*bearer.split(".")) for node, bearer in raw.items()}
 
 
