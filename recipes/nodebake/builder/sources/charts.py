@@ -20,10 +20,10 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci.registry import Registry, Repository
+from nodebake.builder.sources.oci.pull import registry_of
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
-from nodebake.protocol.image_names import containerd_name, is_valid, parse, server_of
+from nodebake.protocol.image_names import containerd_name, is_valid, parse
 
 _SECTION: Final = "charts"  # of the lock file: source and version -> SHA-256 in hex
 _LAYER: Final = "application/vnd.cncf.helm.chart.content.v1.tar+gzip"
@@ -117,7 +117,7 @@ def _reference(url: str) -> str:
 def _pull(chart: HelmChart, url: str, sha256: str, build_host: BuildHost) -> Path:
     """Download a chart from a registry. Unless `sha256` is empty, it must match the archive or its manifest."""
     name = parse(_reference(url))
-    registry = Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host)
+    registry = registry_of(_reference(url), build_host)
     if name.digest:
         content = registry.fetch("manifests", name.digest, untrusted.LARGEST_DOCUMENT).read_bytes()
     else:

@@ -17,7 +17,7 @@ from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_unpinn
 from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.logins import find_login
 from nodebake.builder.sources.oci.pull import pull_image
-from nodebake.builder.sources.oci.registry import Registry, Repository
+from nodebake.builder.sources.oci.registry import Registry
 from nodebake.builder.sources.retries import RetryPolicy
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import Lines
@@ -267,7 +267,7 @@ def test_a_download_outlasts_many_tokens(build_host: BuildHost, other: Server) -
     expired = status(401, WWW_Authenticate=f'Bearer realm="{other.url}/token"')
     other.answers[f"/v2/a/blobs/{digest}"] = [expired, body(layer, cut=NETWORK_CHUNK)] * 5
     other.answers["/token"] = [body(b'{"token": "t"}')]
-    assert Registry(Repository(other.url, "a"), build_host).fetch("blobs", digest, len(layer)).read_bytes() == layer
+    assert Registry(other.url, "a", build_host).fetch("blobs", digest, len(layer)).read_bytes() == layer
 
 
 @pytest.mark.slow

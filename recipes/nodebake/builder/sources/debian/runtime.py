@@ -25,7 +25,7 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, packages
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.debian.tools import Tools
-from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.sources.golang import TRIPLETS, native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file, sha256_of
@@ -41,7 +41,6 @@ _ELF_HEADER_BYTES = 64
 _FOLDERS = {"usr/bin": "bin", "usr/sbin": "bin", "usr/lib": "lib"}  # in a package -> in the runtime
 # Libraries that programs load without naming them in their headers. glibc needs libgcc_s to end a thread.
 _LOADED_LATER = ("libgcc_s.so.1",)
-_TRIPLET: Mapping[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}
 _LOADER: Mapping[Arch, str] = {"amd64": "ld-linux-x86-64.so.2", "arm64": "ld-linux-aarch64.so.1"}
 # Package -> the dependencies that the rest of its payload lacks. Another name in a payload's main request would
 # discard the versions that lock files of Nodebake 0.2.0 have for that request.
@@ -217,7 +216,7 @@ def _target(path: Path) -> str:
     for source, target in _FOLDERS.items():
         if name.is_relative_to(source):
             rest = name.relative_to(source)
-            if any(fnmatchcase(rest.parts[0], triplet) for triplet in _TRIPLET.values()):
+            if any(fnmatchcase(rest.parts[0], triplet) for triplet in TRIPLETS.values()):
                 rest = PurePosixPath(*rest.parts[1:])
             return f"{target}/{rest}"
     raise ValueError(f"{name} is in none of {', '.join(_FOLDERS)}")
@@ -225,7 +224,7 @@ def _target(path: Path) -> str:
 
 def _with_libraries(files: Mapping[str, Path], folder: Path, arch: Arch) -> dict[str, Path]:
     """Add all libraries that the files need, by the names under which they are loaded."""
-    libraries = {path.name: path for path in sorted(folder.glob(f"*/usr/lib/{_TRIPLET[arch]}/*.so*"))}
+    libraries = {path.name: path for path in sorted(folder.glob(f"*/usr/lib/{TRIPLETS[arch]}/*.so*"))}
     complete = dict(files)
     waiting = [path for path in files.values() if _is_elf(path)]
     names = [_LOADER[arch], *_LOADED_LATER]

@@ -13,7 +13,7 @@ from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import LARGEST
 from nodebake.builder.sources.http_client import NotServed
-from nodebake.builder.sources.oci.registry import MANIFEST, Registry, Repository
+from nodebake.builder.sources.oci.registry import MANIFEST, Registry
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_names import parse, server_of
@@ -186,7 +186,7 @@ def find_index(reference: str, build_host: BuildHost) -> str:
 def registry_of(reference: str, build_host: BuildHost) -> Registry:
     """Return a client for the repository that a reference names."""
     name = parse(reference)
-    return Registry(Repository(f"https://{server_of(name.registry)}", name.repository), build_host)
+    return Registry(f"https://{server_of(name.registry)}", name.repository, build_host)
 
 
 def _document(registry: Registry, digest: str) -> tuple[Blob, dict[str, Any]]:

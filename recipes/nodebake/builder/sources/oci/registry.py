@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, TypeVar
 from urllib.parse import urlsplit
@@ -32,32 +31,21 @@ _MAX_PAGES = 50
 Result = TypeVar("Result")
 
 
-@dataclass(frozen=True, slots=True)
-class Repository:
-    """A repository in an OCI registry (OCI distribution specification v1.1)."""
-
-    registry: str  # "https://registry.example.internal:5000"
-    name: str
-
-    @property
-    def host(self) -> str:
-        return self.registry.partition("://")[2]
-
-    @property
-    def url(self) -> str:
-        """The base URL of the repository's blobs and manifests."""
-        return f"{self.registry}/v2/{self.name}"
-
-
 class Registry:
     """One repository of a registry, with the login that it requires.
 
     The login is that of the server which is contacted: a mirror gets its own, never upstream's. It is sent only over
     TLS, and only to that server and to the token service that the server names.
+
+    Args:
+        server: The registry's URL, such as "https://registry.example.internal:5000".
+        name: The repository's name.
     """
 
-    def __init__(self, repository: Repository, build_host: BuildHost) -> None:
-        self.repository = repository
+    def __init__(self, server: str, name: str, build_host: BuildHost) -> None:
+        self._host = server.partition("://")[2]
+        self._name = name
+        self._url = f"{server}/v2/{name}"  # the base URL of the repository's blobs and manifests
         self._build_host = build_host
         self._login: Login | None = None
         self._authorization = ""  # the header's value, once the registry has required it
@@ -73,8 +61,8 @@ class Registry:
             NotServed: If the registry refuses a request.
             WrongBytes: If a download does not match its digest.
         """
-        url = f"{self.repository.url}/{kind}/{digest}"
-        title = f"{self.repository.host}/{self.repository.name} ({kind.removesuffix('s')})"
+        url = f"{self._url}/{kind}/{digest}"
+        title = f"{self._host}/{self._name} ({kind.removesuffix('s')})"
         accept = _ACCEPT if kind == "manifests" else {}
         return self._authorize(
             lambda login: fetch(url, digest, self._build_host, title=title, headers=accept | login, limit=limit)
@@ -100,9 +88,9 @@ class Registry:
             query = link[link.index("?") :]  # the link's host could bypass a mirror, and must not get the login
 
     def _fetch_page(self, kind: str, tag: str, query: str = "") -> tuple[bytes, str]:
-        url = f"{self.repository.url}/{kind}/{tag}{query}"
+        url = f"{self._url}/{kind}/{tag}{query}"
         limit = untrusted.LARGEST_DOCUMENT
-        title = f"{self.repository.host}/{self.repository.name}:{tag}"
+        title = f"{self._host}/{self._name}:{tag}"
         return self._authorize(
             lambda login: fetch_page(url, self._build_host, title=title, headers=_ACCEPT | login, limit=limit)
         )
@@ -132,10 +120,10 @@ class Registry:
         except NotServed as refusal:
             if refusal.status in DENIED:
                 refusal.remedy = login_remedy(server, self._login)
-            elif refusal.status == 404 and not server.startswith(self.repository.url):
+            elif refusal.status == 404 and not server.startswith(self._url):
                 refusal.remedy = (
-                    f"check that the mirror has {self.repository.name} with this tag. If it is a registry, set "
-                    f"`mirror: https://REGISTRY/PREFIX` for {self.repository.host} in downloads.hosts, not mirror="
+                    f"check that the mirror has {self._name} with this tag. If it is a registry, set "
+                    f"`mirror: https://REGISTRY/PREFIX` for {self._host} in downloads.hosts, not mirror="
                 )
             raise
 
@@ -161,7 +149,7 @@ class Registry:
             service = challenge["realm"]  # a mirror of the service's host must not get this server's login
         if self._login and not service.startswith("https://"):
             raise NotServed(
-                f"cannot log in to {self.repository.host}: the password would be sent without encryption",
+                f"cannot log in to {self._host}: the password would be sent without encryption",
                 where=service,
                 remedy="serve the token service that the registry names over https://",
             )
@@ -171,7 +159,7 @@ class Registry:
 
     def _get_token(self, service: str, query: Mapping[str, str]) -> str:
         """Return the Authorization header's value with a new token from a token service."""
-        action = f"get a token for {self.repository.name}"
+        action = f"get a token for {self._name}"
         login = self._login
         with closing(HttpClient(action, service, self._build_host)) as http:
             if login and login.user == TOKEN_USER:
