@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+from datetime import datetime
 from pathlib import Path
 
 from nodebake.builder.checks import advisories, endorsements
 from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
-from nodebake.builder.tasks import cluster_warnings
 from nodebake.builder.tasks.steps.admin import admin_files
+from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warnings import BakeWarning
 
 
@@ -57,4 +58,18 @@ def _warnings(build: Build) -> list[BakeWarning]:
     warnings += advisories.warnings(build.cluster)
     warnings += endorsements.check(build.cluster, build.newest_secrets)
     warnings += secret_files.warnings(build)
-    return warnings + cluster_warnings.about_deadlines(build)
+    return warnings + _deadline_warnings(build)
+
+
+def _deadline_warnings(build: Build) -> list[BakeWarning]:
+    """Warn if installBy has passed for any machine."""
+    expired = [node.name for node in build.cluster.nodes if build.secrets.life(node.name).install_by <= build.now]
+    if not expired:
+        return []
+    has_date = isinstance(build.cluster.install_by, datetime)
+    remedy = "write a later media.installBy in the cluster file" if has_date else "run doit rekey NODE ..."
+    text = (
+        f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
+        f"control planes. Workers join only after `nodebake admit`. For a load balancer or a new cluster, {remedy}"
+    )
+    return [BakeWarning("install-by-passed", text)]

@@ -62,28 +62,24 @@ def atomic_write(target: Path, *, mode: int = 0o600, defer_sync: bool = False) -
         BakeError: The disk is full or read-only, or access is denied.
     """
     with disk_errors(target.parent):
-        yield from _write_beside(target, mode, defer_sync)
-
-
-def _write_beside(target: Path, mode: int, defer_sync: bool) -> Iterator[IO[bytes]]:
-    target.parent.mkdir(parents=True, exist_ok=True)
-    descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
-    temporary = Path(name)
-    try:
-        with os.fdopen(descriptor, "r+b") as out:
-            os.fchmod(descriptor, mode)
-            yield out
-            out.flush()
-            if not defer_sync:
-                os.fsync(out.fileno())
-        temporary.replace(target)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-    if defer_sync:
-        _unsynced.append(target)
-    else:
-        fsync(target.parent)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
+        temporary = Path(name)
+        try:
+            with os.fdopen(descriptor, "r+b") as out:
+                os.fchmod(descriptor, mode)
+                yield out
+                out.flush()
+                if not defer_sync:
+                    os.fsync(out.fileno())
+            temporary.replace(target)
+        except BaseException:
+            temporary.unlink(missing_ok=True)
+            raise
+        if defer_sync:
+            _unsynced.append(target)
+        else:
+            fsync(target.parent)
 
 
 def pending_syncs() -> list[Path]:

@@ -81,7 +81,7 @@ class Runner(DoitRunner):  # type: ignore[misc]
 
     def run_tasks(self, task_dispatcher: Any) -> None:
         self._tasks = task_dispatcher.tasks
-        parallel_tasks = sum(self._is_parallel(task) for task in self._tasks.values())
+        parallel_tasks = sum(task.meta is PARALLEL for task in self._tasks.values())
         if parallel_tasks < MIN_PARALLEL_TASKS or CORES == 1:
             super().run_tasks(task_dispatcher)
             return
@@ -97,7 +97,7 @@ class Runner(DoitRunner):  # type: ignore[misc]
                 if node == "hold on":  # every remaining task waits for one that is running
                     node = self._finish_next(pool)
                 elif self.select_task(node, self._tasks):
-                    if self._is_parallel(node.task):
+                    if node.task.meta is PARALLEL:
                         self.reporter.execute_task(node.task)
                         self._nodes[node.task.name] = node
                         pool.begin(node.task.name)
@@ -106,9 +106,6 @@ class Runner(DoitRunner):  # type: ignore[misc]
                         self.process_task_result(node, self.execute_task(node.task))
             while pool:
                 self._finish_next(pool)
-
-    def _is_parallel(self, task: Any) -> bool:
-        return task.meta is PARALLEL
 
     def _execute_in_worker(self, name: str) -> tuple[Any, Any, list[Path]]:
         """Run a task in a worker process. Return its failure or None, its values, and the files to sync."""

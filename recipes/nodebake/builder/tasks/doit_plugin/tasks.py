@@ -13,7 +13,7 @@ from doit.exceptions import TaskFailed
 from nodebake.builder.site import handover
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.tasks.steps.step import Step
-from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.errors import BakeError, single_errors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.warnings import BakeWarning
 
@@ -116,4 +116,4 @@ def action(run: Callable[..., dict[str, Any] | None], *arguments: object) -> Cal
 
 def error_message(error: BakeError) -> str:
     """Return the text to print after "ERROR: ". Each further error of a BakeErrors gets an "ERROR: " of its own."""
-    return "\nERROR: ".join(map(str, error.errors)) if isinstance(error, BakeErrors) else str(error)
+    return "\nERROR: ".join(map(str, single_errors(error)))
