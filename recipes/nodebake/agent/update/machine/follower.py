@@ -178,6 +178,9 @@ class Follower:
         if target is None or rollout.state == RolloutState.OFFERED:
             return target
         stored = generations.target(self._system) or target
+        is_withdrawn = stored.is_rollback and stored.confirmed.number == target.confirmed.number
+        if is_withdrawn and rollout.target is None and rollout.state == RolloutState.ABORTED:
+            return stored  # Nodebake 0.2 records an aborted rollback like an aborted update
         is_alike = (stored.confirmed.number, stored.is_rollback) == (target.confirmed.number, target.is_rollback)
         if is_alike and stored.sequence and rollout.target is None:
             target = replace(stored, is_finished=target.is_finished)
