@@ -75,6 +75,12 @@ def test_a_machine_stays_ahead_and_names_the_iso_if_a_part_is_lost() -> None:
     assert "lacks layers/etcd of generation 2" in decision.reason and "ISO" in decision.reason
 
 
+def test_a_machine_that_the_withdrawn_update_has_added_needs_no_reinstallation() -> None:
+    decision = decide(machine(3), ROLLBACK, Bundles(bundle(3)))
+    assert (decision.verdict, decision.position) == (Verdict.RUN, Position.AHEAD)
+    assert "generation 2 does not list it" in decision.reason and "ISO" not in decision.reason
+
+
 @pytest.mark.parametrize(("number", "verdict"), [(1, Verdict.INSTALL), (2, Verdict.INSTALL), (3, Verdict.RUN)])
 def test_after_a_restore_or_without_a_turn_machines_only_go_forward(number: int, verdict: Verdict) -> None:
     assert decide(machine(number), replace(ROLLBACK, is_restored=True), BOTH).verdict == verdict

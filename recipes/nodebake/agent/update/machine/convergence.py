@@ -173,6 +173,9 @@ def _compare_software(local: LocalState, target: ClusterTarget, bundles: Bundles
     has_later_os = step is not None and not step.changes_files(local) and local.last.target_generation > number
     is_ahead = target.is_rollback and (local.software.number > number or has_later_os)
     position = Position.AHEAD if is_ahead else Position.BEHIND
+    if step is None and is_ahead and target.build.bundle:  # no ISO of that generation exists for the machine
+        reason = f"generation {number} does not list it, so it keeps its software until the next update"
+        return Decision(Verdict.RUN, position, reason)
     if step is None or bundles.missing:
         lacking = bundles.missing or "its files"
         remedy = "Reinstall it from its ISO of that generation"
