@@ -155,6 +155,7 @@ class Rollout:
         keys_begun: Keys.number of the last round that has begun.
         keys_finished: Keys.number of the last round that has finished.
         provisional_generation: `generation` from the start of an update until it has finished once, otherwise 0.
+        finalized_generation: The last generation in which a control plane was told to end its emulation, or 0.
         consent: Title -> UID of the removals that the confirmed plan has named. See consent.py.
         consent_revision: etcd's revision when that plan was made.
         attempt: Increases with `resume`, after which machines that failed try again.
@@ -197,6 +198,7 @@ class Rollout:
     keys_begun: int = 0
     keys_finished: int = 0
     provisional_generation: int = 0
+    finalized_generation: int = 0
     consent: Mapping[str, str] = field(default_factory=dict)
     consent_revision: int = 0
     attempt: int = 0

@@ -260,6 +260,26 @@ def test_key_rotations_and_minor_upgrades_need_all_control_planes(site: Site) ->
             site.update(REKEYED, absent=["control-2"])
 
 
+@pytest.mark.parametrize("phase", [Phase.READY, Phase.EMULATING])
+@pytest.mark.parametrize("is_reapplied", [False, True])
+def test_a_rollback_needs_a_control_plane_that_may_have_ended_its_emulation(
+    site: Site, cluster: Cluster, phase: Phase, is_reapplied: bool
+) -> None:
+    add_dead_control_plane(site, 3, MachineReport(phase=Phase.DONE))
+    cluster.reports |= {"control-2": MachineReport(phase=phase), "worker-1": MachineReport(phase=Phase.DONE)}
+    site.update(REKEYED)
+    reconcile(cluster, 2)
+    assert "control-2" in cluster.rollout.assignments
+    cluster.reports["control-2"] = MachineReport(phase=Phase.LOST)
+    reconcile(cluster, 3)
+    if is_reapplied:
+        site.run(command.reapply, absent=["control-2"])
+    refusal = pytest.raises(UpdateError, match="control-2 may have stored data")
+    with refusal if phase == Phase.EMULATING else nullcontext():
+        site.run(command.roll_back, absent=["control-2"])
+    assert site.target.is_rollback == (phase == Phase.READY)
+
+
 def test_a_reboot_needs_no_bundle_commits_nothing_and_keeps_the_way_back(
     site: Site, cluster: Cluster, capsys: Output
 ) -> None:

@@ -91,7 +91,8 @@ def offered(
         if previous and previous.target and previous.started != planned_after:
             raise _replaced()
         begun, finished = _key_progress(system, previous)
-        return replace(offer, keys_begun=begun, keys_finished=finished)
+        finalized = previous.finalized_generation if previous else 0
+        return replace(offer, keys_begun=begun, keys_finished=finished, finalized_generation=finalized)
 
     try:
         yield modify(config_map, cover)

@@ -86,6 +86,12 @@ def check_machines(manifest: UpdateRound, reports: Mapping[str, MachineReport], 
         subject = "the rollback" if offer.is_rollback else "the bundle"
         raise UpdateError(f"cannot {action}: {name} has refused {subject}{also}: {reports[name].reason}")
     offline = [name for name, report in essential.items() if report.phase in (Phase.OFFLINE, Phase.LOST)]
+    planes = [name for name in offline if manifest.machines[name].role == "control-plane"]
+    if planes and offer.target and offer.target.build.number < offer.finalized_generation:
+        raise UpdateError(
+            f"cannot {action}: {abbreviate(planes)} may have stored data for the new minor version of Kubernetes",
+            f"Power on these machines, or follow {paths.RUNBOOK}/the-update-went-wrong.md",
+        )
     if set(offline) - set(offer.absent):
         raise UpdateError(
             f"cannot {action}: no answer from {abbreviate(offline)}, and only workers may be offline",

@@ -346,6 +346,8 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     batch_reboots = any(seen.reports[name].needs_reboot for name in batch)
     goes_back = rollout.is_rollback and _goes_back(seen.reports[batch[0]])
     rollout = replace(rollout, assignments=assignments, batch_reboots=batch_reboots, batch_goes_back=goes_back)
+    if Assignment.FINALIZE in assignments.values():
+        rollout = replace(rollout, finalized_generation=rollout.generation)
     if _needs_canary(batch[0], rollout, seen):
         rollout = replace(
             rollout, canary=batch[0], tried_impacts=(*rollout.tried_impacts, seen.reports[batch[0]].impact)
