@@ -33,7 +33,7 @@ from ..deployment import Deployment
 from . import ledger, leftovers, releases
 from .helm import Helm
 from .ledger import Attempt, Ledger, Outcome
-from .records import HelmError, ReleaseRecords, has_succeeded, last_manual
+from .records import HelmError, ReleaseRecords, blocks_upgrades, has_succeeded, last_manual
 from .releases import HelmRelease
 from .stored_release import StoredRelease
 
@@ -171,7 +171,7 @@ class ChartInstaller:
         if not self._program.exists():
             raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
         with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
-            if not self._take_lock(api, deployment.inventory.generation, title, release.digest if release else ""):
+            if not self._take_lock(api, deployment, title, release.digest if release else ""):
                 return
             self._revisions = {}
             outcomes = dict(self._ledger.releases)
@@ -185,7 +185,7 @@ class ChartInstaller:
                 del outcomes[title]
             self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
 
-    def _take_lock(self, api: Api, generation: int, title: str, digest: str) -> bool:
+    def _take_lock(self, api: Api, deployment: Deployment, title: str, digest: str) -> bool:
         """Return False if another control plane was faster.
 
         The same write lists the release before Helm creates anything, so that a crash leaves nothing unknown behind.
@@ -197,9 +197,14 @@ class ChartInstaller:
         if records.has_untrusted():  # the records that an administrator adopts are no correction
             attempts.pop(title, None)
         elif not self._ledger.has_tried(title, digest):
-            attempts[title] = Attempt(digest, last_manual(records.trusted()).get("uid", ""))
-            error = ""
+            revisions = records.trusted()
+            if digest and not deployment.target.is_rollback and blocks_upgrades(revisions):
+                attempts.pop(title, None)  # the `helm rollback` that unblocks the release is no correction either
+            else:
+                attempts[title] = Attempt(digest, last_manual(revisions).get("uid", ""))
+                error = ""
         outcomes[title] = Outcome(error=error)
+        generation = deployment.inventory.generation
         taken = replace(self._ledger, holder=self._config.node, releases=outcomes, attempts=attempts)
         try:
             self._ledger = ledger.put(api, replace(taken, generation=max(taken.generation, generation)))

@@ -46,6 +46,14 @@ def last_manual(revisions: Sequence[Json]) -> Json:
     return next(filter(is_manual, decisive[-1:]), {})
 
 
+def blocks_upgrades(revisions: Sequence[Json]) -> bool:
+    """Return whether an administrator has to run `helm rollback` before Nodebake can upgrade the release."""
+    if not revisions:
+        return False
+    status: str = revisions[-1]["labels"]["status"]
+    return status == "uninstalling" or (status.startswith("pending-") and is_manual(revisions[-1]))
+
+
 @dataclass(frozen=True, slots=True)
 class ReleaseRecords:
     """The records of one release. All methods raise ApiError or OSError.
