@@ -271,6 +271,8 @@ class ChartInstaller:
             elif outcome.digest != digest:
                 reason = outcome.error or f"the Helm release {title} differs from the target"
                 warnings.append(f"{reason}. Helm waits, because no update is running")
+            elif not self._revisions[title]:
+                warnings.append(f"the Helm release {title} is gone. It returns when its entry in helmCharts changes")
         warnings += [error for title in removed if (error := self._ledger.releases[title].error)]
         report = {"artifact": deployment.inventory.digest, "warnings": warnings}
         write_atomic(self._config.runtime / "charts.json", json.dumps(report), mode=0o600)
