@@ -120,10 +120,11 @@ def _failures(cluster: Cluster, secrets: Secrets, name: str, permitted: _Permitt
 
 
 def _permits(permitted: _Permitted, name: str) -> bool:
-    """Return whether an address, or a host name without dots, is in a permitted subtree."""
+    """Return whether an address or a host name is in a permitted subtree."""
     subtree = _subtree(name)
     allowed = permitted.get(type(subtree))
     if allowed and isinstance(subtree, x509.IPAddress):
         network = ip_network(name)
         return any(str(network.supernet(bits)) in allowed for bits in range(network.prefixlen + 1))
-    return not allowed or name in allowed
+    labels = name.split(".")
+    return not allowed or any(".".join(labels[start:]) in allowed for start in range(len(labels)))
