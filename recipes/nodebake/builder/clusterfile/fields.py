@@ -544,6 +544,8 @@ def image_reference(text: str) -> str:
         if "@" not in text:
             remedy += " For a pod that names no tag, write NAME:latest."
         raise Malformed(f"{_quote(text)} is neither an existing archive nor a reference with a tag or digest", remedy)
+    if (in_registry := text.removeprefix("oci://").replace("+", "_")) != text:
+        raise Malformed(f"{_quote(text)} is Helm's spelling of a reference", f"Write {in_registry}.")
     image_name(str(image_names.parse(text)))
     return text
 

@@ -329,6 +329,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
     "image without tag": ("images: [nginx]", 8, 10, "neither an existing archive nor a reference", "NAME:latest"),
     "image with a capital": ("images: [Team/app:1]", 8, 10, "not a valid image name", "team/app"),
+    "chart in Helm's spelling": ("images: [oci://r.x/a:1+b]", 8, 10, "Helm's spelling", "Write r.x/a:1_b"),
     "image that containerd refuses": ("images: [r.x/a..b:1]", 8, 10, "not a valid image name", "team/app"),
     "image for an unknown pool": (f"images: [{{pools: [gpu], image: r.x/a@{DIGEST}}}]", 8, 19, "no pool with", "pools"),
     "image with a short digest": ('images: ["r.x/a@sha256:12"]', 8, 10, "nor a reference with a tag", "sha256"),
