@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.checks import changes
 from nodebake.builder.clusterfile import schema, validation
 from nodebake.builder.commands import diff
@@ -303,7 +304,10 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
     build.host.choices.remember("charts", downloaded.source, "1" * 64)  # as a full build does
 
     def machines(cluster: Cluster) -> dict[str, diff.Machine]:
-        return diff._planned(diff.preview_of(build, cluster), LastBuild(), History().lineage)
+        preview = diff.preview_of(build, cluster)
+        for role, _ in cluster.payloads:  # a full build would stop here
+            preview.audit.payload(node_recipe.settings(cluster, role, node_recipe.any_images({})), role)
+        return diff._planned(preview, LastBuild(), History().lineage)
 
     def worker_facts(cluster: Cluster, name: str) -> list[str | None]:
         preview = diff.preview_of(build, cluster)

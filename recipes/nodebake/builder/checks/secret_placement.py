@@ -190,6 +190,8 @@ class Audit:
         # Most node files are the same on thousands of machines.
         self._search = lru_cache(maxsize=128)(index.search)
         self._joining = frozenset(node.name for node in cluster.kubelets if not node.denied)
+        is_mounted = cluster.backup_target and cluster.backup_target.path  # rclone then needs no login
+        self._paths = _PATHS - {BACKUP_TARGET} if is_mounted else _PATHS
 
     def payload(self, files: Iterable[File], name: str) -> None:
         """Check that a payload contains no secret at all.
@@ -226,7 +228,7 @@ class Audit:
     ) -> Iterator[tuple[str, str]]:
         """Yield (path, error message) for each rule that a file breaks."""
         locations = allowed.get(file.path, ())
-        if not locations and (file.path in _PATHS or _NAME_OF_SECRET.search(file.path)):
+        if not locations and (file.path in self._paths or _NAME_OF_SECRET.search(file.path)):
             yield file.path, "this path is for a secret that must not be here"
         for _, location in locations:
             if (file.mode, file.owner) != (0o600, location.owner):

@@ -21,7 +21,7 @@ from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks import secret_placement
 from nodebake.builder.credentials import certificates, pki, store, tokens
 from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, admin_owner
-from nodebake.builder.model.cluster import Cluster, ManifestFile, Node, Registry
+from nodebake.builder.model.cluster import BackupTarget, Cluster, ManifestFile, Node, Registry
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol.generation import Generation, Lineage
@@ -313,6 +313,14 @@ def test_files_with_names_of_secrets_are_errors(ha: BuildHost, path: str) -> Non
     assert f"{path}: this path is for a secret" in rejection(ha, worker, [File(path, data=b"")])
     with pytest.raises(BakeErrors, match=re.escape(path)):
         ha.audit.payload([File(path, link="elsewhere")], "payload worker")
+
+
+def test_only_a_backup_target_without_a_login_may_be_in_the_shared_settings(ha: BuildHost) -> None:
+    cluster = replace(ha.cluster, backup_target=BackupTarget("/mnt/backups"))
+    settings = nodes.settings(cluster, "control-plane", ha.parts.references)
+    replace(ha, cluster=cluster).audit.payload(settings, "settings")
+    with pytest.raises(BakeErrors, match=r"rclone\.conf: this path is for a secret"):
+        ha.audit.payload(settings, "settings")
 
 
 def test_unknown_secrets_are_found_by_their_format_in_artifacts(ha: BuildHost) -> None:
