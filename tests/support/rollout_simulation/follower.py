@@ -240,6 +240,8 @@ def _maintain_record(cluster: Cluster, machine: Machine) -> None:
             machine.disk = replace(disk, finished=running)
     elif disk.finished is running:
         etcd.finished = running
+    elif (stored := cluster.entries.get(FINISHED)) and stored is disk.finished and stored.number > etcd.finished.number:
+        etcd.finished = stored
     elif disk.software is running and running.digest != disk.last.target_node_files_digest:
         etcd.by_hand[machine.name] = running
         if all(etcd.by_hand.get(plane.name) is running for plane in cluster.planes):

@@ -16,7 +16,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_head
-from nodebake.agent.update.machine import behind, early_keys, offers, target_record
+from nodebake.agent.update.machine import behind, catch_up, early_keys, offers, target_record
 from nodebake.agent.update.machine.behind import Installed, reason
 from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
@@ -181,3 +181,24 @@ def test_a_later_iso_serves_unless_it_would_upgrade_kubernetes(
     finished = replace(MANIFEST, lineage=Lineage(Generation(5)), versions=VERSIONS | {"kubernetes": kubernetes})
     assert ("ISO has Kubernetes v1.37.1" in problem_of(worker, monkeypatch, finished)) != may_serve
     assert worker.system.exists(paths.NEW_MACHINE) != may_serve
+
+
+@pytest.mark.parametrize(
+    ("restored", "stored", "is_raised"), [(1, MANIFEST, True), (7, MANIFEST, False), (1, LATER, False)]
+)
+def test_a_restore_in_the_next_round_does_not_lose_the_finished_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restored: int, stored: UpdateRound, is_raised: bool
+) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.FINISHED_GENERATION), Head(MANIFEST.lineage).to_json())
+    write_atomic(system.path(paths.GENERATION), Head(LATER.lineage).to_json())
+    write_atomic(system.path(paths.KEY_STATE), json.dumps(KEYS._replace(step=RotationStep.RETIRE)._asdict()))
+    write_atomic(system.path(paths.VERSIONS), json.dumps(VERSIONS))
+    write_atomic(system.path(paths.INSTALLED), "files")
+    entries = json.dumps({FINISHED: [0, "digest", {}]}).encode()
+    monkeypatch.setattr(catch_up, "local_client", lambda _: Mock(send=Mock(return_value=entries)))
+    monkeypatch.setattr(catch_up, "verify_manifest", lambda *_: stored)
+    monkeypatch.setattr(catch_up, "_control_planes", lambda _: [])
+    monkeypatch.setattr(catch_up, "finished", records := Mock())
+    catch_up.maintain_record(system, Mock(), Finished(Generation(restored), Keys(), {}))
+    assert [call.args[1] for call in records.record.call_args_list] == ([CLUSTER] if is_raised else [])

@@ -64,6 +64,7 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(19128562795, id="a revocation fails, and its bundle is lost"),
         pytest.param(589683498889, id="a new control plane returns to the files of its ISO"),
         pytest.param(867473497292, id="a control plane is ahead of all plans, but runs broken software"),
+        pytest.param(324865395154, id="old ISOs after a restore between two rounds"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:

@@ -13,14 +13,16 @@ from contextlib import suppress
 from nodebake.protocol import paths, rotation, versions
 from nodebake.protocol.descent import Head, Relation, relation
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.generation import Generation
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import ContentError, client_context, local_client
-from ...content.index import FINISHED, STARTED
+from ...content.index import FINISHED, STARTED, parse_entries
 from ...etcd import client as etcd
 from ...etcd import finished
 from ...etcd.finished import Finished
 from ...host import files, generations
+from ...host.crypto import verify_manifest
 from ...host.identity import Machine, identity
 from ...host.system import System, run
 from ...install import accounts, cluster_head, generation_store, removed_logins, rollback, version_check
@@ -73,10 +75,27 @@ def maintain_record(system: System, member: etcd.Etcd, cluster: Finished | None)
             files.write_atomic(system.path(paths.FINISHED_GENERATION), head.to_json())
     elif was_finished:
         finished.record(member, local)
+    elif marker and cluster and (lost := _lost_record(system, marker.generation, cluster)):
+        finished.record(member, lost)
     elif not is_rolled_back and digest != activation.load(system).target_node_files_digest:
         finished.record_installation(
             member, identity(system).node, local, [server.name for server in _control_planes(system)]
         )
+
+
+def _lost_record(system: System, marker: Generation, cluster: Finished) -> Finished | None:
+    """Return the finished round that a restore has taken from etcd while this machine was in the next round.
+
+    Without that record, a control plane from an old ISO would not catch up, and no bundle has the rounds that it lacks.
+    """
+    if marker.number <= cluster.generation.number:
+        return None
+    content = local_client(60)
+    entry = parse_entries(content.send("GET", "/entries")).get(FINISHED)
+    if entry is None:
+        return None
+    manifest = verify_manifest(system, content.send("GET", f"/blobs/{entry.top}"))
+    return Finished(marker, manifest.keys, manifest.versions) if manifest.generation == marker else None
 
 
 def is_suitable(
