@@ -60,7 +60,8 @@ class Site:
         self.write(paths.VERSIONS, json.dumps(VERSIONS))
         self.write(paths.INSTALLED, "files")
         self.write(paths.GENERATION, FIRST.to_json())
-        command.unconfirmed_build(cluster.system)  # records the first target
+        assert self.target.build.kubernetes  # recorded before the first API server starts
+        command.unconfirmed_build(cluster.system)  # records the finished generation
 
     @property
     def target(self) -> ClusterTarget:

@@ -22,10 +22,11 @@ from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
-from tests.support.follower import TARGET, VERSIONS, Worker
+from tests.support.follower import ASSIGNED, TARGET, VERSIONS, Worker
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})
@@ -181,6 +182,43 @@ def test_a_later_iso_serves_unless_it_would_upgrade_kubernetes(
     finished = replace(MANIFEST, lineage=Lineage(Generation(5)), versions=VERSIONS | {"kubernetes": kubernetes})
     assert ("ISO has Kubernetes v1.37.1" in problem_of(worker, monkeypatch, finished)) != may_serve
     assert worker.system.exists(paths.NEW_MACHINE) != may_serve
+
+
+@pytest.mark.parametrize("history", ["plain", "a skipped bundle", "a key round", "a rewritten rollback", "a retry"])
+@pytest.mark.parametrize(("kubernetes", "may_serve"), [("v1.37.0", True), ("v1.36.4", False)])
+def test_a_minor_upgrade_stays_withdrawn_although_nodebake_0_2_has_started_it(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch, kubernetes: str, may_serve: bool, history: str
+) -> None:
+    """The new control plane has the withdrawn version from its ISO, or from the finished round of a key rotation."""
+    record = Finished(Generation(4 if history == "a skipped bundle" else 6, "old"), KEYS, {"kubernetes": kubernetes})
+    swap_target = Mock(return_value=True)
+
+    def read_target(_: object) -> tuple[ClusterTarget | None, str, str]:
+        return swap_target.call_args.args[1] if swap_target.called else None, "0", "etcd"
+
+    def withdraw(rollout: Rollout, manifest: UpdateRound) -> None:
+        started = target_record.synchronize(worker.system, Mock(), target_record.of_rollout(rollout, manifest))
+        assert started.way_back
+        target_record.synchronize(worker.system, Mock(), started.moved_to(started.way_back, 0))
+
+    monkeypatch.setattr("nodebake.agent.etcd.finished.read", lambda _: record)
+    monkeypatch.setattr("nodebake.agent.etcd.finished.read_target", read_target)
+    monkeypatch.setattr("nodebake.agent.etcd.finished.swap_target", swap_target)
+    update = replace(ASSIGNED, target=None)
+    later = replace(update, started=update.started + 60)
+    withdraw(update, MANIFEST)
+    if history not in ("plain", "a skipped bundle"):
+        record = CLUSTER
+    if history == "a rewritten rollback":
+        derived = target_record.of_rollout(replace(later, is_rollback=True), MANIFEST)
+        target_record.synchronize(worker.system, Mock(), derived)
+    if history == "a retry":
+        withdraw(replace(later, generation=8), LATER)
+    worker.write(paths.NEW_MACHINE, "")
+    problem = behind.too_far_ahead(worker.system, target_record.synchronize(worker.system, Mock()), record)
+    assert (f"has Kubernetes v1.37.1, and the cluster has {kubernetes}" in problem) != may_serve
+    if history == "a key round":
+        assert "or earlier" not in problem, "an ISO of 0.2 would catch up with the withdrawn round again"
 
 
 @pytest.mark.parametrize(

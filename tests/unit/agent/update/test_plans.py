@@ -11,7 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content import index
+from nodebake.agent.etcd import finished
 from nodebake.agent.host import generations
+from nodebake.agent.install import cluster_head
 from nodebake.agent.update import progress
 from nodebake.agent.update.command import control, plan
 from nodebake.agent.update.command import main as command
@@ -46,6 +48,12 @@ def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(site: Site, clust
     assert site.backups.create.call_args.kwargs == {"is_before_update": True}
     with pytest.raises(UpdateError, match="is running"):
         site.update(NEWEST)
+
+
+def test_a_confirmed_plan_is_in_etcd_before_any_machine_acts(site: Site, cluster: Cluster) -> None:
+    site.update(REKEYED)
+    recorded, _, _ = finished.read_target(cluster_head.ask_etcd(cluster.system)[0])
+    assert recorded and recorded.build.generation == REKEYED.generation
 
 
 def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Output) -> None:

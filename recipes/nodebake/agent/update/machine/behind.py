@@ -87,10 +87,12 @@ def too_far_ahead(system: System, target: ClusterTarget, cluster: Finished | Non
         accepted = Build(cluster.generation, kubernetes=cluster.versions["kubernetes"])
     if versions.distance(accepted.kubernetes, version) <= 0:
         return ""
+    remedy = f"or reinstall this machine from an ISO of generation {accepted.number} or earlier"
+    if not accepted.generation.digest and cluster and accepted.number < cluster.generation.number:
+        remedy = "and reinstall this machine from that update's ISO"  # one of Nodebake 0.2 would catch up again
     return (
         f"the API server is out of service: this machine's ISO has Kubernetes {version}, and the cluster has"
-        f" {accepted.kubernetes}. Update the cluster from another control plane,"
-        f" or reinstall this machine from an ISO of generation {accepted.number} or earlier"
+        f" {accepted.kubernetes}. Update the cluster from another control plane, {remedy}"
     )
 
 

@@ -45,7 +45,7 @@ def synchronize(system: System, member: etcd.Etcd, confirmed: ClusterTarget | No
     while True:
         recorded, revision, etcd_cluster = finished.read_target(member)
         target = latest([recorded, generations.target(system), confirmed]) or _first(system, member)
-        target = target.found_in(etcd_cluster)
+        target = _with_version_of_way_back(target.found_in(etcd_cluster), recorded, member)
         try:
             if target.is_restored:  # the controller has to know that even if etcd refuses the write
                 generations.remember_target(system, target)
@@ -55,6 +55,25 @@ def synchronize(system: System, member: etcd.Etcd, confirmed: ClusterTarget | No
         except (etcd.EtcdError, OSError) as error:  # a full database or disk must not keep the API server down
             log.warning("cannot record the cluster's target: %s", error)
         return target
+
+
+def _with_version_of_way_back(
+    target: ClusterTarget, recorded: ClusterTarget | None, member: etcd.Etcd
+) -> ClusterTarget:
+    """Add the Kubernetes version that Nodebake 0.2 ran. The target that is derived from its rollout lacks it.
+
+    After a rollback, behind.too_far_ahead() needs it to stop a new control plane with a withdrawn minor version.
+    """
+    way_back = target.way_back
+    if way_back is None or way_back.kubernetes or (record := finished.read(member)) is None:
+        return target
+    number = record.generation.number
+    kubernetes = record.versions["kubernetes"] if number <= way_back.number else ""
+    has_rollback = target.is_rollback or (recorded and recorded.is_rollback)  # which may have finished a key round
+    if recorded and recorded.way_back and has_rollback and number <= recorded.confirmed.number:
+        kubernetes = recorded.way_back.kubernetes or kubernetes
+    build = way_back._replace(kubernetes=kubernetes)
+    return replace(target, build=build) if target.is_rollback else replace(target, previous=build)
 
 
 def _first(system: System, member: etcd.Etcd) -> ClusterTarget:
