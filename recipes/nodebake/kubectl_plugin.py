@@ -127,9 +127,10 @@ def run_nodebake(channel: Channel, *, has_download: bool) -> None:
         with suppress(ConnectionError):
             while text := channel.receive()[1]:
                 os.write(process.stdin.fileno(), text)
-        process.stdin.close()
+            process.stdin.close()
         sys.stdin.buffer.read()
         process.terminate()  # the operator is gone, so a plan must be withdrawn even with --yes
+        process.stdin.close()  # not earlier: in Nodebake 0.2, the signal would interrupt that withdrawal
 
     threading.Thread(target=relay_input).start()
     output = b""

@@ -8,7 +8,7 @@ import json
 import re
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -92,6 +92,16 @@ def test_uploads_and_rollouts_show_the_time_left(
     (tmp_path / "bundle").write_bytes(bytes(3 * plugin.CHUNK_BYTES))
     plugin.Request(plugin.parse(["update", str(tmp_path / "bundle")])).send(Mock())
     assert re.search(r"66% of 3.1 MB, about .* left\n.*100% of 3.1 MB\n", capsys.readouterr().err)
+
+
+def test_a_command_at_its_prompt_gets_the_signal_before_the_end_of_input(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The end of input starts the withdrawal of a plan, which a signal would interrupt in Nodebake 0.2."""
+    process = Mock(returncode=1, **{"stdout.read1.return_value": b""})
+    monkeypatch.setattr(plugin, "subprocess", Mock(Popen=lambda *_, **__: process))
+    monkeypatch.setattr(plugin, "threading", Mock(Thread=lambda target: Mock(start=target)))
+    monkeypatch.setattr("sys.stdin", Mock())
+    plugin.run_nodebake(Mock(receive=Mock(side_effect=ConnectionError)), has_download=False)
+    assert process.mock_calls[:2] == [call.terminate(), call.stdin.close()]
 
 
 def test_a_read_error_names_the_file() -> None:

@@ -76,8 +76,17 @@ def reboot(
 
 
 def _exit_on_signals() -> None:
-    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # withdraw a rollout that has not started
-        signal.signal(number, lambda number, frame: sys.exit(128 + number))
+    """Let the first signal raise SystemExit, which withdraws an unconfirmed plan. Ignore later signals."""
+    is_exiting = False
+
+    def exit_once(number: int, _: object) -> None:
+        nonlocal is_exiting
+        if not is_exiting:
+            is_exiting = True
+            sys.exit(128 + number)
+
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, exit_once)
 
 
 def _print_progress(*, as_json: bool) -> None:

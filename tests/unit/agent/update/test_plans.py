@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import io
 import json
+import signal
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.cli import update as cli
 from nodebake.agent.content import index
 from nodebake.agent.etcd import finished
 from nodebake.agent.host import generations
@@ -18,10 +21,11 @@ from nodebake.agent.update import progress
 from nodebake.agent.update.command import control, plan
 from nodebake.agent.update.command import main as command
 from nodebake.agent.update.coordinator.main import Coordinator
+from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import REQUESTED, Topic
-from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
+from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 from nodebake.protocol.update_round import Target
 from tests.support.coordinator import MACHINES, MANIFEST, STARTED, Cluster, overwrite, reconcile
@@ -111,6 +115,33 @@ def test_nothing_that_happens_at_the_prompt_erases_the_last_rollout(
     assert site.target == before.target
     site.run(command.roll_back)
     assert (cluster.rollout.title, cluster.rollout.manifest) == ("rollback to generation 1", before.manifest)
+
+
+@pytest.mark.parametrize("at_prompt", [None, signal.SIGINT], ids=["end of input", "Ctrl-C"])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGTERM])
+def test_no_signal_prevents_the_withdrawal_of_a_plan(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, at_prompt: int | None, number: int
+) -> None:
+    def leave() -> str:
+        monkeypatch.setattr(RolloutConfigMap, "write", interrupted_write)
+        if at_prompt:
+            handlers[at_prompt](at_prompt, None)
+        return ""
+
+    def interrupted_write(config_map: RolloutConfigMap, rollout: Rollout) -> Rollout | None:
+        handlers[number](number, None)
+        return write(config_map, rollout)
+
+    site.finish(REKEYED)
+    write = RolloutConfigMap.write
+    handlers: dict[int, Callable[[int, None], None]] = {}
+    monkeypatch.setattr(cli, "signal", Mock(signal=handlers.__setitem__, **signal.Signals.__members__))
+    monkeypatch.setattr("sys.stdin", Mock(readline=leave))
+    cli._exit_on_signals()
+    with pytest.raises(SystemExit) as raised:
+        site.update(NEWEST, yes=False)
+    assert raised.value.code == 128 + (at_prompt or number)
+    assert cluster.rollout.state == RolloutState.FINISHED
 
 
 def test_a_confirmed_bundle_is_kept_although_another_was_uploaded_at_the_prompt(

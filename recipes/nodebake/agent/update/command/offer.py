@@ -94,11 +94,18 @@ def offered(
         finalized = previous.finalized_generation if previous else 0
         return replace(offer, keys_begun=begun, keys_finished=finished, finalized_generation=finalized)
 
+    def withdraw() -> None:
+        with suppress(UpdateError, ApiError, OSError):
+            modify(config_map, lambda stored: config_map.withdrawn(require_offer(stored, offer), _NOT_STARTED))
+
     try:
         yield modify(config_map, cover)
     finally:
-        with suppress(UpdateError, ApiError, OSError):
-            modify(config_map, lambda stored: config_map.withdrawn(require_offer(stored, offer), _NOT_STARTED))
+        try:
+            withdraw()
+        except SystemExit:  # a closed terminal ends the input, and then sends a signal. Only the first signal exits
+            withdraw()
+            raise
 
 
 def require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
