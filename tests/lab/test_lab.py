@@ -164,10 +164,10 @@ def test_each_machine_has_its_own_kernel_settings(lab: Lab) -> None:
 
 
 def test_machines_accept_all_kernel_settings_of_the_overlays(lab: Lab) -> None:
-    """Try all settings except gc_thresh, which exists only in the host's own network namespace."""
+    """Try all but gc_thresh and the settings of overlays/os, which only the host's own namespaces may change."""
     machine = lab.machine("control-1")
-    files = sorted((ROOT / "overlays").glob("*/etc/sysctl.d/*.conf"))
-    text = "".join(file.read_text() for file in files)
+    files = sorted(ROOT.glob("overlays/*/etc/sysctl.d/*.conf"))
+    text = "".join(file.read_text() for file in files if not file.is_relative_to(ROOT / "overlays/os"))
     lines = [line for line in text.splitlines() if "=" in line and not line.startswith("#") and "gc_thresh" not in line]
     for line in lines:
         key, _, value = line.partition("=")
