@@ -307,6 +307,25 @@ def test_an_archive_cannot_replace_a_signed_image(publisher: Publisher, tmp_path
             obtain(build, "amd64")
 
 
+@pytest.mark.parametrize("bundle", [False, True])
+def test_entries_with_one_digest_need_the_same_key(publisher: Publisher, tmp_path: Path, bundle: bool) -> None:
+    def entries(second: str, key: str) -> str:
+        first = f"{{image: registry.example/{repository}:1, signedBy: cosign.pub}}"
+        return f"images:\n- {first}\n- {{image: registry.example/{second}, signedBy: {key}.pub}}"
+
+    repository = f"twice-{bundle:d}"
+    for name in (f"{repository}:1", f"{repository}:2", f"{repository}-copy:1"):
+        publisher.push_image(f"oci-archive:{publisher.folder / 'app.tar'}", name)
+    publisher.sign(f"{repository}:1", bundle=bundle)
+    contents(site(tmp_path, publisher, entries(f"{repository}:2", "cosign")))
+    for name in (f"{repository}:2", f"{repository}-copy:1"):
+        publisher.sign(name, bundle=bundle, key="rsa")
+    with pytest.raises(BakeError, match=r"ha\.yaml:9:3: cannot add .*:2: an earlier entry .* another signedBy"):
+        contents(site(tmp_path, publisher, entries(f"{repository}:2", "rsa")))
+    contents(site(tmp_path, publisher, entries(f"{repository}:2", "cosign")))
+    contents(site(tmp_path, publisher, entries(f"{repository}-copy:1", "rsa")))
+
+
 def test_a_container_cannot_run_a_chart(publisher: Publisher, tmp_path: Path) -> None:
     spec = {"containers": [{"name": "app", "image": f"{CHART}:1.0.0"}]}
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app", "namespace": "default"}, "spec": spec}

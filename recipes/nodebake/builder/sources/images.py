@@ -78,7 +78,7 @@ def obtain(
             listed = _operators_archive(Path(source), arch, cluster, build_host)
             provided.update(name for name in listed if not _may_complete_archive(name, build_host))
         else:
-            listed = _listed_reference(source, arch, cluster, build_host)
+            listed = _listed_reference(source, arch, cluster, build_host, images)
             provided.update(containerd_names(source))
         is_public = source in cluster.public_images
         images += [replace(image, pools=pools, is_public=is_public) for image in listed.values() if image]
@@ -219,7 +219,9 @@ def _images_of_charts(
     return images
 
 
-def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost) -> dict[str, Image | None]:
+def _listed_reference(
+    reference: str, arch: Arch, cluster: Cluster, build_host: BuildHost, earlier: Sequence[Image] = ()
+) -> dict[str, Image | None]:
     """Pull an entry of `images` and its signatures. Return name -> image, or None for another architecture.
 
     If the image is missing or not signed, or none of its nodes can run it, the error has its line.
@@ -229,6 +231,12 @@ def _listed_reference(reference: str, arch: Arch, cluster: Cluster, build_host: 
     try:
         digest = _digest_of(reference, build_host)
         signed = signatures.obtain(reference, digest, key, build_host) if key else []  # before the digest is locked
+        if any(old.reference == new.reference and old.digest != new.digest for new in signed for old in earlier):
+            raise BakeError(  # the signatures of one digest share a tag
+                f"cannot add {reference}: an earlier entry has the same repository and digest, but another signedBy",
+                where=locations.parse(cluster.file).place("images", cluster.images.index(reference)),
+                remedy=f"use the same key for all entries with the digest {digest}, or keep only one of them",
+            )
         try:
             image = _operators_reference(reference, arch, build_host, usable, digest)
         except NotAnImage:
