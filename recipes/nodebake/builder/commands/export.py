@@ -49,6 +49,8 @@ def write_export(build: Build, base: str | None = None) -> None:
         raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
     carriers = _carriers(build, base.lower()) if base else {}
     build.examine_host()
+    for leftover in host.build.glob(".*-export*.tar*"):  # of killed exports. The build lock excludes running ones
+        leftover.unlink()
     suffix = f"-after-{base.lower()[:12]}" if base else ""  # the base must not be overwritten
     path = host.build / f"{build.cluster.name}-export{suffix}.tar"
     nodebake = hashlib.sha256(wheels.own_wheel()).hexdigest()

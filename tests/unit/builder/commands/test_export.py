@@ -24,6 +24,7 @@ from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from tests.support.build_host import FILE, NOW, Host
+from tests.support.kills import copies_at_each_step
 from tests.support.sources import plant, sha256
 
 
@@ -179,6 +180,20 @@ def test_a_new_nodebake_is_carried_once(outside: Build, inside: Build, monkeypat
     assert subprocess.check_output(["tar", "-xOf", second[0], "wheels"]) == b"wheel"
     with pytest.raises(BakeError, match=second[1]):
         export.import_export(inside, *third)
+
+
+def test_an_export_removes_the_temporary_files_of_killed_exports(outside: Build) -> None:
+    _, base = exported(outside)
+    folder = outside.host.build
+    splitting = replace(outside, cluster=replace(outside.cluster, max_file_size=2000))
+    copies = copies_at_each_step(folder, lambda: export.write_export(splitting, base))
+    leftovers = {folder / path.name for copy in copies for path in copy.glob(".*export*")}
+    assert leftovers
+    unrelated = {folder / ".lock", folder / "other-export.tar"}
+    for path in leftovers | unrelated:
+        path.touch()
+    exported(outside)
+    assert set(filter(Path.exists, leftovers | unrelated)) == unrelated
 
 
 @pytest.mark.parametrize("base", ["0" * 64, "../../ha.lock"])
