@@ -152,6 +152,8 @@ def _shape_error(candidate: Any) -> str | None:
         if not pattern.fullmatch(value):
             return f"{field} has an invalid format"
     metadata = candidate.get("metadata")
+    if isinstance(metadata, dict) and metadata.get("generateName") and not metadata.get("name"):
+        return "server-side apply needs metadata.name instead of generateName"  # also for Helm's hooks
     if not isinstance(metadata, dict) or not isinstance(metadata.get("name"), str):
         return "metadata.name is missing"
     if not isinstance(metadata.get("namespace"), str | None):

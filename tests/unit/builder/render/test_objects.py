@@ -271,6 +271,7 @@ spec:
         ("just text", 1, "it must be a mapping"),
         ("kind: ConfigMap\nmetadata: {name: x}", 1, "apiVersion is missing"),
         ("apiVersion: v1\nkind: ConfigMap\nmetadata: {}", 1, "metadata.name is missing"),
+        ("apiVersion: v1\nkind: Pod\nmetadata: {generateName: x-}", 1, "needs metadata.name instead of generateName"),
         ("apiVersion: a.example/v1\nkind: A\nmetadata: {name: shop/web}", 1, "metadata.name must not contain"),
         ("\n\napiVersion: v1\nkind: Config-Map\nmetadata: {name: x}", 3, "kind has an invalid format"),
     ],
