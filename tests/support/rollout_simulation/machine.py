@@ -112,7 +112,10 @@ class Machine:
             paths.VERSIONS: self.disk.software.manifest.versions,
         }
         files = SimpleNamespace(
-            path=lambda name: SimpleNamespace(read_text=lambda: json.dumps(documents[name])),
+            path=lambda name: SimpleNamespace(
+                read_text=lambda: json.dumps(documents[name]),
+                is_symlink=lambda: {paths.HEALTHY_ARTIFACT: not self.disk.is_new}[name],
+            ),
             read=lambda name: {paths.TARGET: self.disk.target and self.disk.target.to_json()}[name],
             exists={paths.NEW_MACHINE: self.disk.is_new}.__getitem__,
         )

@@ -184,6 +184,27 @@ def test_a_later_iso_serves_unless_it_would_upgrade_kubernetes(
     assert worker.system.exists(paths.NEW_MACHINE) != may_serve
 
 
+@pytest.mark.parametrize(
+    ("kubernetes", "was_healthy", "may_serve"),
+    [
+        pytest.param("v1.36.4", False, False, id="a withdrawn minor version"),
+        pytest.param("v1.37.0", False, True, id="the cluster's minor version"),
+        pytest.param("v1.36.4", True, True, id="a running control plane that waits for its turn to go back"),
+    ],
+)
+def test_the_version_is_checked_until_the_machine_has_been_healthy(
+    worker: Worker, kubernetes: str, was_healthy: bool, may_serve: bool
+) -> None:
+    """Nodebake 0.2's daemon removes the marker of a new machine if its catch-up fails after writing the files."""
+    if was_healthy:
+        worker.system.path(paths.HEALTHY_ARTIFACT).symlink_to(f"{paths.GENERATIONS}/1")
+    before = Build(Generation(6), kubernetes=kubernetes)
+    update = ClusterTarget.first(before).moved_to(Build(CLUSTER.generation, kubernetes="v1.37.1"), 1000)
+    assert not worker.system.exists(paths.NEW_MACHINE)
+    problem = behind.too_far_ahead(worker.system, update.moved_to(before, 2000), CLUSTER)
+    assert (problem == "") == may_serve
+
+
 @pytest.mark.parametrize("history", ["plain", "a skipped bundle", "a key round", "a rewritten rollback", "a retry"])
 @pytest.mark.parametrize(("kubernetes", "may_serve"), [("v1.37.0", True), ("v1.36.4", False)])
 def test_a_minor_upgrade_stays_withdrawn_although_nodebake_0_2_has_started_it(

@@ -79,7 +79,9 @@ def refusal(system: System, cluster: Head | None) -> str:
 
 def too_far_ahead(system: System, target: ClusterTarget, cluster: Finished | None) -> str:
     """Return why a new control plane would upgrade the cluster's data without a plan, with the remedy, or ""."""
-    if not system.exists(paths.NEW_MACHINE) or target.is_restored or not target.build.kubernetes:
+    # The marker alone is not enough: Nodebake 0.2's daemon removes it if catching up fails after the files are written.
+    is_new = system.exists(paths.NEW_MACHINE) or not system.path(paths.HEALTHY_ARTIFACT).is_symlink()
+    if not is_new or target.is_restored or not target.build.kubernetes:
         return ""
     version = versions.installed(system.path(paths.VERSIONS))["kubernetes"]
     accepted = target.build
