@@ -86,7 +86,8 @@ def _exit_on_signals() -> None:
             sys.exit(128 + number)
 
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, exit_once)
+        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            signal.signal(number, exit_once)
 
 
 def _print_progress(*, as_json: bool) -> None:

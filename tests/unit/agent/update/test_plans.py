@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import json
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
@@ -142,6 +144,11 @@ def test_no_signal_prevents_the_withdrawal_of_a_plan(
         site.update(NEWEST, yes=False)
     assert raised.value.code == 128 + (at_prompt or number)
     assert cluster.rollout.state == RolloutState.FINISHED
+
+
+def test_a_command_under_nohup_keeps_ignoring_hangups() -> None:
+    code = f"import signal, {cli.__name__} as cli; cli._exit_on_signals(); signal.raise_signal(signal.SIGHUP)"
+    assert subprocess.run(["nohup", sys.executable, "-c", code], capture_output=True).returncode == 0
 
 
 def test_a_confirmed_bundle_is_kept_although_another_was_uploaded_at_the_prompt(
