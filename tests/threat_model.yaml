@@ -242,6 +242,7 @@ Another user is on the build host:
 
 Files in `build/` are changed:
   - integration/test_dodo.py::test_a_changed_record_is_replaced_and_not_used
+  - unit/builder/sources/test_charts.py::test_a_writer_of_the_cache_cannot_vouch_for_a_chart
   - unit/builder/artifacts/test_layers.py::test_a_damaged_layer_is_packed_again
   - unit/builder/artifacts/test_layers.py::test_a_forged_note_does_not_select_another_layer
   - unit/builder/artifacts/test_layers.py::test_a_replaced_program_does_not_select_its_cached_layer

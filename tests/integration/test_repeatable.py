@@ -16,7 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.sources import cache_key
 from tests.conftest import Project, copy_project
+from tests.support.cache import DOWNLOADS
 
 pytestmark = pytest.mark.built
 NOBODY = 65534
@@ -85,6 +87,7 @@ def again(baked: Project) -> Iterator[Again]:
             else:
                 shutil.copy2(baked.root / name, root / name)
         own_cache(root / "build" / "downloads")
+        shutil.copytree(cache_key.path_for(DOWNLOADS).parent, folder / "state/nodebake")
         if user:
             for path in (folder, *folder.rglob("*")):
                 if not path.is_relative_to(root / "build" / "downloads" / "sha256") or path.is_dir():
@@ -93,6 +96,7 @@ def again(baked: Project) -> Iterator[Again]:
         environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(folder),
+            "XDG_STATE_HOME": str(folder / "state"),
             "PYTHONPATH": str(root / "recipes"),
             "TZ": "Asia/Kathmandu",
             "LC_ALL": "C",

@@ -16,7 +16,7 @@ from nodebake.builder.formats import split
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site import secret_files
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import binaries, charts, export_file, images, wheels
+from nodebake.builder.sources import binaries, cache_key, charts, export_file, images, wheels
 from nodebake.builder.sources.build_host import IMPORTED, BuildHost
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.debian.versions import security_status
@@ -133,6 +133,7 @@ def import_export(build: Build, name: str, sha256: str) -> None:
     if not re.fullmatch("[0-9a-fA-F]{64}", sha256):
         remedy = "run doit import FILE SHA256, with the 64 digits that doit export printed"
         raise BakeError("cannot import: the SHA-256 is malformed", remedy=remedy)
+    cache_key.require_stored(host.cache.key_file)
     path = Path(name)
     digest = sha256.lower()
     try:

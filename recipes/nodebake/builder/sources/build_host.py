@@ -51,7 +51,7 @@ class BuildHost:
                 where=self.choices.path,
                 remedy="check that names, versions and signedBy keys match the connected host's. For new software, "
                 "make the same change there and run doit export. Then run doit import here. If only the download "
-                "cache is new or damaged, import the last export again",
+                "cache or its key is new or damaged, import the last export again",
             )
 
     def settings_for(self, url: str) -> DownloadHost | None:

@@ -8,7 +8,6 @@ import functools
 import hmac
 import json
 import os
-import pwd
 import re
 import shutil
 import tempfile
@@ -16,13 +15,12 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from nodebake.builder.sources import cache_key
 from nodebake.builder.util import atomic
 from nodebake.builder.util.atomic import disk_errors, fsync
-from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file, remember, sha256_of
 
 STALE = 2 * 86400.0  # seconds; older temporary files belong to runs that were killed
-_KEY_BYTES = 32
 
 
 class Cache:
@@ -78,6 +76,15 @@ class Cache:
         remember(path.stat(), sha256)
         return path
 
+    @functools.cached_property
+    def key_file(self) -> Path:
+        """The file with the secret of mac()."""
+        return cache_key.path_for(self.root)
+
+    def mac(self, *values: object) -> str:
+        """Return an HMAC-SHA-256 (hex) of JSON values, which other writers of the cache cannot compute."""
+        return hmac.new(cache_key.load(self.key_file), json.dumps(values).encode(), "sha256").hexdigest()
+
     def derived(self, inputs: object, build: Callable[[], Path]) -> Path:
         """Return the file that this user has made from the same inputs. Build it if it is missing or damaged.
 
@@ -96,12 +103,12 @@ class Cache:
 
     def find_derived(self, inputs: object) -> Path | None:
         """Return the file that note_derived() has recorded for this user, or None. See derived()."""
-        note = self.root / "derived" / _mac(inputs)
+        note = self.root / "derived" / self.mac(inputs)
         sha256, _, mac = (note.read_text("ascii", "ignore") if note.exists() else "").partition(" ")
-        return self.find(sha256) if hmac.compare_digest(mac, _mac(inputs, sha256)) else None
+        return self.find(sha256) if hmac.compare_digest(mac, self.mac(inputs, sha256)) else None
 
     def note_derived(self, inputs: object, sha256: str) -> None:
-        atomic.write(self.root / "derived" / _mac(inputs), f"{sha256} {_mac(inputs, sha256)}".encode())
+        atomic.write(self.root / "derived" / self.mac(inputs), f"{sha256} {self.mac(inputs, sha256)}".encode())
 
     def reject(self, path: Path, name: str) -> Path:
         """Move a damaged or wrong file to root/rejected, where the operator can examine it. Return its new path."""
@@ -144,25 +151,6 @@ class Cache:
             self._cleaned = True
             _remove_stale(folder)
         return folder
-
-
-def _mac(*values: object) -> str:
-    return hmac.new(_user_key(), json.dumps(values).encode(), "sha256").hexdigest()
-
-
-@functools.cache
-def _user_key() -> bytes:
-    """Return a secret from outside the cache. If the secret cannot be stored, the next run derives its files again."""
-    key = os.urandom(_KEY_BYTES)
-    with contextlib.suppress(OSError, KeyError, BakeError):
-        state = Path(os.environ.get("XDG_STATE_HOME", ""))
-        if not state.is_absolute():  # HOME may be unset, or be another user's under sudo
-            state = Path(pwd.getpwuid(os.geteuid()).pw_dir, ".local/state")
-        path = state / "nodebake/cache.key"
-        if path.exists() and path.stat().st_size == _KEY_BYTES:
-            return path.read_bytes()
-        atomic.write(path, key, mode=0o600)
-    return key
 
 
 def _remove_stale(folder: Path) -> None:

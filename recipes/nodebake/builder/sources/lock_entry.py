@@ -3,11 +3,11 @@
 Nobody can review a digest in a merge request. Finding the digest in the cache proves nothing either, because the cache
 also holds other people's charts and images. So each build host derives an entry once from its real source, such as
 Debian's signed index, and notes that in its cache. Only then does the entry replace a request to that source.
+The name of that receipt is a MAC, so other writers of the cache cannot create one.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,4 +66,4 @@ class LockEntry:
 
     def _receipt(self, value: Any) -> Path:
         claim = json.dumps([self.section, self.key, value], sort_keys=True)
-        return self.host.cache.root / "verified" / hashlib.sha256(claim.encode()).hexdigest()
+        return self.host.cache.root / "verified" / self.host.cache.mac("verified", claim)

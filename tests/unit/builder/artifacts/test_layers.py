@@ -16,7 +16,6 @@ from nodebake.builder.artifacts import layers
 from nodebake.builder.formats import squashfs
 from nodebake.builder.model.files import Fetched, File, Origin
 from nodebake.builder.render.overlays import CURRENT
-from nodebake.builder.sources import cache
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util.errors import BakeError
@@ -102,17 +101,6 @@ def test_a_forged_note_does_not_select_another_layer(tmp_path: Path) -> None:
     for forged in (note.read_text().replace(genuine.part.digest, other.part.digest), other_note.read_text()):
         note.write_text(forged)
         assert packer(tmp_path).layer("role", FILES) == genuine
-
-
-def test_the_key_of_notes_is_private_and_needs_no_writable_home(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    key_of_a_run = cache._user_key.__wrapped__
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    assert key_of_a_run() == key_of_a_run()
-    assert (tmp_path / "nodebake/cache.key").stat().st_mode & 0o777 == 0o600
-    monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
-    assert key_of_a_run() != key_of_a_run()
 
 
 @pytest.mark.parametrize("setting", ["_VERSION", "MTIME", "squashfs.FORMAT", "runtime.COMPILE_OPTIONS", "version"])

@@ -12,6 +12,7 @@ import pytest
 
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, images
+from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import FILE, Host
 from tests.support.charts import publish_image, upload
@@ -57,6 +58,17 @@ def test_a_chart_that_is_published_again_does_not_replace_the_locked_one(entry: 
         obtain(tmp_path, entry)
     (tmp_path / "ha.lock").unlink()
     assert obtain(tmp_path, entry) == b"second"
+
+
+def test_a_writer_of_the_cache_cannot_vouch_for_a_chart(tmp_path: Path) -> None:
+    publish_chart(tmp_path, b"first")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path / "attacker"))
+        attacker = create_build(tmp_path, IN_REPO)
+        LockEntry(attacker.host, "charts", attacker.cluster.helm_charts[0].source).replace(plant(attacker.host))
+        assert b"foreign" in obtain(tmp_path, IN_REPO)
+    with pytest.raises(BakeError, match="contradicts the chart's repository"):
+        obtain(tmp_path, IN_REPO)
 
 
 def test_an_unknown_version_is_reported_at_its_entry_and_locks_nothing(tmp_path: Path) -> None:

@@ -1,0 +1,58 @@
+"""Keep the secret that authenticates the records in the download cache. The secret is outside the cache."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import pwd
+from pathlib import Path
+
+from nodebake.builder.util import atomic
+from nodebake.builder.util.errors import BakeError
+
+_KEY_BYTES = 32
+
+
+def path_for(cache: Path) -> Path:
+    """Return the key's file. Under sudo, root uses the caller's key for the caller's cache."""
+    caller = os.environ.get("SUDO_UID") if os.geteuid() == 0 else None
+    with contextlib.suppress(OSError):
+        owner = cache.stat().st_uid
+        if caller == str(owner) and _path_of(owner).is_file():
+            return _path_of(owner)
+    return _path_of(os.geteuid())
+
+
+@functools.cache
+def load(path: Path) -> bytes:
+    """Return the key, and generate it if necessary. A key that cannot be stored is valid for this run only."""
+    key = os.urandom(_KEY_BYTES)
+    with contextlib.suppress(OSError, BakeError):
+        if path.exists() and path.stat().st_size == _KEY_BYTES:
+            return path.read_bytes()
+        atomic.write(path, key, mode=0o600)
+    return key
+
+
+def require_stored(path: Path) -> None:
+    """Raise BakeError unless later runs will have the same key."""
+    with contextlib.suppress(OSError):
+        if load(path) == path.read_bytes():
+            return
+    raise BakeError(
+        "cannot store the key of the download cache: later builds would not trust the cached files",
+        where=path,
+        remedy="set XDG_STATE_HOME to a private directory that you can write to, also for later builds",
+    )
+
+
+def _path_of(user: int) -> Path:
+    state = Path(os.environ.get("XDG_STATE_HOME", ""))
+    if not state.is_absolute():
+        try:
+            home = pwd.getpwuid(user).pw_dir  # HOME may be unset, or be another user's under sudo
+        except KeyError:  # containers can run with any user ID
+            home = os.environ.get("HOME", "/")
+        state = Path(home, ".local/state")
+    return state / "nodebake/cache.key"
