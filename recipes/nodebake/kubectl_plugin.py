@@ -3,7 +3,7 @@
 
 The build copies this file to kubectl-nodebake, so it may use only kubectl and the standard library of Python 3.9.
 The plug-in starts a privileged pod, and sends its own source through `kubectl exec`. On the machine, serve() runs in a
-systemd unit. Machines therefore need no support for the plug-in, and may run any version since 0.2.0.
+systemd unit. Machines therefore need no support for the plug-in.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def run_nodebake(channel: Channel, *, has_download: bool) -> None:
             process.stdin.close()
         sys.stdin.buffer.read()
         process.terminate()  # the operator is gone, so a plan must be withdrawn even with --yes
-        process.stdin.close()  # not earlier: in Nodebake 0.2, the signal would interrupt that withdrawal
+        process.stdin.close()
 
     threading.Thread(target=relay_input).start()
     output = b""
@@ -431,8 +431,7 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
             estimate = f" (machine updates to go: {remaining}{time_left(total - remaining, remaining, started)})"
             print(message + estimate if remaining and state in WORKING_STATES else message, flush=True)
         last_message = message
-        if state != "aborted":  # that name is the same for both directions
-            identities.add((*rollout["rounds"], rollout["is_reboot"], state.startswith("roll")))
+        identities.add((*rollout["rounds"], rollout["is_reboot"], rollout["is_rollback"]))
         if len(identities) > 1:
             raise PluginError("cannot follow the rollout: another command has replaced it. See kubectl nodebake update")
         if state not in WORKING_STATES and not rollout["assignments"]:

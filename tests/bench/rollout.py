@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from math import ceil, inf
 from pathlib import Path
 
@@ -51,6 +51,7 @@ from tests.conftest import ROOT
 from tests.lab import previous_release
 from tests.support import content, plane
 from tests.support.layout import Running
+from tests.support.machine_reports import report_body
 
 MACHINES = 5_000
 ACTIVATION_S = 30.0
@@ -92,7 +93,7 @@ class SimulatedFollower:
         self.due = max(min(time.monotonic() + delay, self._activation_end), time.monotonic() + 0.1)
 
     def _exchange(self) -> None:
-        answer = self._client.poll(f"/update/reports/{self._name}", asdict(self._report))
+        answer = self._client.poll(f"/update/reports/{self._name}", report_body(self._report))
         self._interval = answer["interval"]
         if not answer["rollout"]:
             return

@@ -7,6 +7,7 @@ import re
 import sys
 import tempfile
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from nodebake.agent.content.client import local_client
@@ -18,7 +19,9 @@ from nodebake.agent.update.coordinator import transitions
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.protocol import paths
+from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.target import Build, ClusterTarget
 
 
 def coordinate(name: str) -> None:
@@ -29,6 +32,7 @@ def start(fields: str) -> None:
     """Offer a rollout and start it, as `nodebake update` does. Print the peak memory of this process, in bytes."""
     config_map = RolloutConfigMap(System(), Path(paths.UPDATE_RUNTIME))
     offer = Rollout(started=time.time(), **json.loads(fields))
+    offer = replace(offer, target=ClusterTarget.first(Build(Generation(offer.generation), offer.manifest)))
     modify(config_map, lambda stored: offer)
     wait_until_prepared(config_map, local_client(), offer)
     modify(config_map, lambda stored: transitions.start(require_offer(stored, offer), 0))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import tarfile
 from collections.abc import Iterator
-from dataclasses import asdict
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -22,6 +21,7 @@ from tests.support import samples
 from tests.support.content import client, serving
 from tests.support.follower import Worker
 from tests.support.layout import Layout, on_loopback
+from tests.support.machine_reports import report_body
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def test_the_archive_has_each_machine_or_a_reason(
 
 
 def test_a_machine_sends_only_its_own_archive_and_reads_none(plane: Layout) -> None:
-    report = asdict(MachineReport())
+    report = report_body(MachineReport())
     root = client(plane)
     worker = client(plane, "system:node:worker-1")
     root.call("PUT", "/diagnoses/1", ["worker-1"])

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
@@ -52,6 +51,7 @@ from tests.lab.workload import write_image
 from tests.support import artifacts, samples
 from tests.support.content import client, serving
 from tests.support.layout import Layout, on_loopback
+from tests.support.machine_reports import report_body
 from tests.support.plane import eventually
 
 NODE = "system:node:worker-1"
@@ -144,7 +144,7 @@ def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
     senders = {"worker": client(planes[0], NODE), "plane": client(planes[0], "", token), "": client(planes[0], "")}
     for label, sender in senders.items():
         for name in ("worker-1", "worker-2", "control-2", "control-3", "unknown"):
-            sender.call("POST", f"/update/reports/{name}", {**asdict(MachineReport()), "problems": f"{label}\x1b"})
+            sender.call("POST", f"/update/reports/{name}", {**report_body(MachineReport()), "problems": f"{label}\x1b"})
         with pytest.raises(ContentError, match="access denied"):
             sender.call("GET", "/health")
     assert client(planes[0]).call("GET", "/health") == {"worker-1": "worker?", "control-2": "plane?"}
@@ -621,7 +621,7 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
     for digest, content in {bundle.digest: bundle.signed_manifest, **blobs}.items():
         root.send("PUT", f"/blobs/{digest}", content)
-    root.call("PUT", "/update/rollout", asdict(rollout))
+    root.call("PUT", "/update/rollout", rollout.document())
     clients = {
         "worker-1": client(planes[0], NODE),
         "control-2": client(planes[0], "", update_round.report_token(secrets.update_keys["control-2"])),
@@ -631,7 +631,9 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     for owner, machine in clients.items():
         for name in bundle.manifest.machines:
             answer = machine.call(
-                "POST", f"/update/reports/{name}", asdict(MachineReport(rollout.attempt_id, Phase.FAILED, "a\x1bb"))
+                "POST",
+                f"/update/reports/{name}",
+                report_body(MachineReport(rollout.attempt_id, Phase.FAILED, "a\x1bb")),
             )
             assert bool(answer["rollout"]) == (name == owner)
             if name != owner:
@@ -658,12 +660,12 @@ def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: 
     root = client(plane)
     with serving(plane):
         root.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
-        root.call("PUT", "/update/rollout", asdict(rollout))
+        root.call("PUT", "/update/rollout", rollout.document())
         phases = {name: report["phase"] for name, report in root.call("GET", "/update/reports").items()}
         assert (phases["worker-1"], phases["control-2"]) == (Phase.OFFLINE, Phase.PREPARING)
 
         write_atomic(
             plane.path(paths.CONTENT_USERS), json.dumps({"pools": {}, "servers": {}, "nodes": [NODE]}).encode()
         )
-        client(plane, NODE).call("POST", "/update/reports/worker-1", asdict(MachineReport(rollout.attempt_id)))
+        client(plane, NODE).call("POST", "/update/reports/worker-1", report_body(MachineReport(rollout.attempt_id)))
         assert root.call("GET", "/update/reports")["worker-1"]["phase"] == Phase.PREPARING

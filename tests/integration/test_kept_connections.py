@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -29,6 +29,7 @@ from nodebake.protocol.rollout import MachineReport
 from tests.support import samples
 from tests.support.content import certificate, client, serving
 from tests.support.layout import Layout, on_loopback
+from tests.support.machine_reports import report_body
 from tests.support.plane import eventually
 
 NODES = [f"system:node:worker-{number}" for number in range(1, 71)]
@@ -193,7 +194,7 @@ def test_a_worker_reconnects_when_its_certificate_or_its_cas_change(
 def test_no_report_is_lost_after_a_restart_of_the_service(plane: Layout, worker: Client) -> None:
     for _ in range(2):
         with serving(plane):
-            assert worker.poll("/update/reports/worker-1", asdict(MachineReport()))["interval"]
+            assert worker.poll("/update/reports/worker-1", report_body(MachineReport()))["interval"]
             assert socket_of(worker)
 
 
@@ -220,7 +221,6 @@ def test_a_silent_control_plane_costs_one_timeout_and_its_late_answer_is_dropped
 
 
 def test_a_client_may_close_after_each_report(start: Start, worker: Client) -> None:
-    """Workers of release 0.1 do that."""
     server = start()
     for number in range(5):
         assert worker.call("POST", "/", number) == [NODE, number]
@@ -228,7 +228,7 @@ def test_a_client_may_close_after_each_report(start: Start, worker: Client) -> N
 
 
 def test_a_server_may_close_after_each_report(start: Start, worker: Client) -> None:
-    """Control planes of release 0.1 answer with "Connection: close"."""
+    """A server that has reached its limit of kept connections answers with "Connection: close"."""
     server = start()
     server.keep_alive_conn_limit = 0
     for number in range(3):

@@ -395,7 +395,7 @@ def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeyp
     apply(plane, 1, binding, secret("frozen"), secret("waiting"))
     plane.admin.call("PATCH", f"{CORE}/secrets/frozen", {"immutable": True}, kind=MERGE)
     changed = secret("frozen", "second", "default")
-    rollout = confirmed(plan(plane, changed))
+    rollout = replace(confirmed(plan(plane, changed)), target=ClusterTarget.first(Build(Generation(2))))
     with plane.daemon(plane.artifact(2, with_objects(plane, changed))):
         plane.applied(2, refused=1)
     manifest = Mock(generation=Generation(2), keys=Keys())
@@ -508,6 +508,6 @@ def test_the_record_has_room_for_two_of_the_largest_builds(plane: Stand, length:
         f"Secret a/{name}": AppliedObject(f"/api/v1/namespaces/a/secrets/{name}", str(uuid.uuid4()), uuid.uuid4().hex)
         for name in names[:count]
     }
-    record = ObjectRecord(1, entries, list(entries)[: count // 2])
+    record = ObjectRecord(entries, list(entries)[: count // 2])
     object_record.modify(plane.control_plane, lambda _: record)
     assert object_record.get(plane.admin) == record

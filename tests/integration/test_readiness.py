@@ -69,11 +69,11 @@ class Site:
         readiness.record_baseline(self.system, self.target, proposed)
         self.start(proposed)
 
-    def start(self, target: ClusterTarget | None) -> None:
+    def start(self, target: ClusterTarget) -> None:
         offer = Rollout("digest", 2, 1.0, 10, 600, leader="control-1", target=target)
         self.commit.reset_mock()
         self.config_map.read()
-        self.config_map.write(transitions.start(replace(offer, is_rollback=bool(target and target.is_rollback)), 0))
+        self.config_map.write(transitions.start(replace(offer, is_rollback=target.is_rollback), 0))
 
     def set_image(self, path: str, image: str) -> None:
         patch = {"spec": {"template": {"spec": {"containers": [{"name": "main", "image": image}]}}}}
@@ -157,7 +157,7 @@ def site(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
 
 
 def test_an_update_finishes_only_when_its_workloads_are_ready(site: Site) -> None:
-    site.start(None)  # as by Nodebake 0.2, without a baseline
+    site.start(site.target)  # without a baseline
     site.run_until(r"are ready: Deployment.apps default/legacy \([^()]*\)$")
 
     site.confirm(SECOND)

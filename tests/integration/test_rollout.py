@@ -43,6 +43,7 @@ from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, is_ready
+from tests.support.removals import INSTALLATION
 
 WORKERS = ("worker-1", "worker-2")
 READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
@@ -228,8 +229,9 @@ def test_zones_come_from_the_labels_of_the_nodes(cluster: Cluster) -> None:
 
 def test_the_rollout_sees_whether_its_objects_are_applied(cluster: Cluster) -> None:
     api = cluster.config_map.api
-    assert not commit.unapplied_objects(api, STARTED, Mock(generation=Generation(1, "")))
-    assert commit.unapplied_objects(api, STARTED, Mock(generation=Generation(2, ""))).startswith("waiting until")
+    rollout = replace(STARTED, target=INSTALLATION.target)
+    assert not commit.unapplied_objects(api, rollout, Mock(generation=Generation(1, "")))
+    assert commit.unapplied_objects(api, rollout, Mock(generation=Generation(2, ""))).startswith("waiting until")
 
 
 def test_a_key_rotation_skips_an_immutable_token_but_waits_for_an_operators_policy(stand: Stand) -> None:

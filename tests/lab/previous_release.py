@@ -14,8 +14,8 @@ import pytest
 from tests.conftest import ROOT, Project
 
 # The last step of a release changes both: see .github/RELEASING.md.
-COMMIT = "5f6797d0148332e33fa95c9ecba6bffbf1884692"
-VERSION = "0.2.0"
+COMMIT = "73d1bf070c7ef466cb30f8ba346d67936b2a35f4"
+VERSION = "0.3.0"
 
 _SOURCES = ("dodo.py", "overlays", "pyproject.toml", "recipes/docs", "recipes/nodebake")
 # These come from the working tree. Older components would have to be compiled, and a container cannot update its

@@ -60,8 +60,7 @@ def parse(content: bytes) -> Catalog:
     """Parse the content of FILE."""
     document = json.loads(content)
     blobs = {digest: BakedBlob(*fields) for digest, fields in document["blobs"].items()}
-    public = document.get("public", {})  # catalogs of 0.2 have none
-    return Catalog(document["architectures"], document["names"], document["pinned"], blobs, public)
+    return Catalog(document["architectures"], document["names"], document["pinned"], blobs, document["public"])
 
 
 def read(path: Path) -> Catalog:

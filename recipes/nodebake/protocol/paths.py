@@ -40,8 +40,7 @@ INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has
 
 KUBERNETES_PKI = "/etc/kubernetes/pki"
 API_SNI = "/etc/kubernetes/pki/kube-apiserver-sni"  # the operator's certificate: .crt, .key and -issuer-N.crt
-# -CA.pem, only for status and alerts. With the suffix .crt, an expired file would make a machine with 0.2 unhealthy.
-ENDORSEMENT = "/etc/nodebake/endorsement"
+ENDORSEMENT = "/etc/nodebake/endorsement"  # followed by -CA.pem; only for status and alerts
 KUBERNETES_CA = "/etc/kubernetes/pki/kubernetes-ca.crt"  # only on machines that run an API server or connect to one
 KUBERNETES_CA_KEY = "/etc/kubernetes/pki/kubernetes-ca.key"  # only on control planes
 BOOTSTRAP_KUBECONFIG = "/etc/kubernetes/bootstrap-kubelet.conf"

@@ -76,7 +76,7 @@ TRANSITIONS: Mapping[tuple[RolloutState, Trigger], RolloutState] = {
 }
 # The states that the coordinator leaves without a command of the operator, at the latest after a deadline
 WORKING_STATES = frozenset(state for state, trigger in TRANSITIONS if trigger == Trigger.PROBLEM)
-# The states of a rollback have their own names in JSON and metrics. Otherwise Nodebake 0.2 would install the manifest.
+# The states of a rollback have their own names in JSON and metrics.
 ROLLBACK_NAMES = {
     RolloutState.UPDATING: "rolling-back",
     RolloutState.VERIFYING: "rolling-back",
@@ -180,7 +180,7 @@ class Rollout:
         is_reboot: Whether machines only restart.
         batch_reboots: Whether machines of the last batch restart.
         batch_goes_back: Whether the last batch's turn excludes optional steps, which may restart more.
-        target: What the plan proposes or has confirmed. None in a restart, and if Nodebake 0.2 wrote the rollout.
+        target: What the plan proposes or has confirmed. None in a restart, and in an aborted offer.
         is_rollback: Whether the target is older than the manifest.
         restores_objects: Whether a rollback still waits for its objects and releases, which go back first.
         absent: The machines other than workers that the operator has allowed to be offline.
@@ -230,7 +230,7 @@ class Rollout:
     is_outdated: bool = False
 
     def document(self) -> Json:
-        """Return the JSON object for parse()."""
+        """Return the JSON object for parse(). Its "state" is the name that operators and the plug-in know."""
         return asdict(self) | {"state": self.state_name, "step": self.state}
 
     @classmethod
@@ -239,20 +239,19 @@ class Rollout:
 
         Raises:
             ValueError: A value of an enum is unknown.
+            KeyError: A field is missing.
         """
         rollout = cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
-        rollback_state = next((state for state, name in ROLLBACK_NAMES.items() if name == rollout.state), None)
         return replace(
             rollout,
-            state=RolloutState(fields.get("step", rollback_state) if rollback_state else rollout.state),
-            is_rollback=rollout.is_rollback or rollback_state is not None,
+            state=RolloutState(fields["step"]),
             rounds=tuple(rollout.rounds),
             assignments={name: Assignment(value) for name, value in rollout.assignments.items()},
             tried_impacts=tuple(rollout.tried_impacts),
             upcoming=tuple(rollout.upcoming),
             blocked_drains=tuple(rollout.blocked_drains),
             waiting_for=WaitingFor(rollout.waiting_for),
-            target=ClusterTarget.parse(fields.get("target")),
+            target=ClusterTarget.parse(fields["target"]),
             absent=tuple(rollout.absent),
         )
 
@@ -332,10 +331,7 @@ class Rollout:
 
     def deploys(self, target: ClusterTarget) -> bool:
         """Return whether this rollout is carrying out a target now, so that objects and Helm releases may change."""
-        if self.target:
-            is_same = self.target.sequence == target.sequence
-        else:
-            is_same = self.generation == target.build.number and not self.is_rollback
+        is_same = self.target is not None and self.target.sequence == target.sequence
         is_working = self.is_started and self.state in WORKING_STATES and bool(self.provisional_generation)
         return is_same and is_working and not (target.is_restored or target.keeps_objects)
 
@@ -371,7 +367,6 @@ class MachineReport:
         reason: Why the machine has refused or failed, or what it waits for. In Phase.DONE, a warning.
         health_problem: Why the machine is not healthy. Workers leave it empty.
         needs_drain: Whether the machine's pods have to be evicted before the activation.
-        is_irreversible: Always false. Control planes with Nodebake 0.2 require the field.
         impact: The effect of the activation on the machine's services, such as "restarts kubelet", or "".
         restarts_nothing: Whether the activation only replaces files, and none with settings of the host.
         needs_reboot: Whether the activation restarts the whole machine.
@@ -383,7 +378,6 @@ class MachineReport:
     reason: str = ""
     health_problem: str = ""
     needs_drain: bool = False
-    is_irreversible: bool = False
     impact: str = ""
     restarts_nothing: bool = False
     needs_reboot: bool = False
@@ -411,7 +405,7 @@ class MachineReport:
             impact=_printable(fields["impact"]),
             restarts_nothing=bool(fields["restarts_nothing"]),
             needs_reboot=bool(fields["needs_reboot"]),
-            is_optional=bool(fields.get("is_optional")),
+            is_optional=bool(fields["is_optional"]),
         )
 
 

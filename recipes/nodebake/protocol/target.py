@@ -31,7 +31,7 @@ class Build(NamedTuple):
     """A generation that is or was the target.
 
     Attributes:
-        generation: In a key rotation, the last round. The ID is "" for what Nodebake 0.2 ran before an update.
+        generation: In a key rotation, the last round.
         bundle: Digest of the last round's manifest, or "" if the generation has come only on ISOs or tarballs.
         kubernetes: The version of Kubernetes, or "" if it is unknown.
     """

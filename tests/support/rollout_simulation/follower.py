@@ -100,7 +100,7 @@ def _follow(cluster: Cluster, machine: Machine, rollout: Rollout) -> MachineRepo
         return report
     if machine.remaining_ticks:
         return MachineReport(phase=Phase.ACTIVATING)
-    target = target_record.of_rollout(rollout, None)
+    target = target_record.of_rollout(rollout)
     if target and rollout.state != RolloutState.OFFERED:
         machine.remember(target)
         merged = machine.disk.target
@@ -263,6 +263,10 @@ def _install(cluster: Cluster, machine: Machine, offer: Edition) -> None:
     cluster.note("caught up", f"{machine.name}: {step.software.digest} {step.credentials} {step.os_version}")
     invariants.check_catch_up(cluster, machine, step)
     if step.new_os:
-        last = Activation(target_generation=step.software.number, previous_os_version=machine.disk.os)
+        last = Activation(
+            target_generation=step.software.number,
+            previous_os_version=machine.disk.os,
+            way_back_os_version=machine.disk.os,
+        )
         machine.disk = replace(machine.disk, os=step.os_version, other_slot=machine.disk.os, last=last)
     machine.install(editions[step.software.digest], editions[step.credentials])

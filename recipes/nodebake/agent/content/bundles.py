@@ -38,7 +38,7 @@ class BundleList:
 
 
 def send_bundles(request: Request, digests: Mapping[str, str]) -> None:
-    """Send entry -> digest of a manifest. The target shows whether a bundle is withdrawn; Nodebake 0.2 ignores it."""
+    """Send entry -> digest of a manifest. The target shows whether a bundle is withdrawn."""
     target = generations.target(System()) if digests else None
     request.answer_json({**digests, "target": target.to_json()} if target else digests)
 

@@ -41,10 +41,6 @@ _GRACE_S = 10
 _MAX_REPORT_BYTES = 16384
 _ACTIVE_POLL_S = 1.0  # the shortest interval during a rollout
 _BATCH_POLL_S = 0.5  # the same for the current and the next batch
-_OLD_AGENT = (
-    "it runs Nodebake 0.2, so removed logins may work there until an update reaches it. After a rollback,"
-    " update the cluster again, or reinstall the machine from its newest ISO"
-)
 
 
 class _CurrentUpdate(NamedTuple):
@@ -197,13 +193,11 @@ class Relay:
         if is_authentic and "problems" in fields:
             self._health[name] = time.monotonic(), printable(fields["problems"], MAX_PROBLEM_LENGTH)
         if is_authentic:
-            position, reason = fields.get("position", (Position.BEHIND, _OLD_AGENT))
+            position, reason = fields["position"]
             self._positions[name] = Position(position), printable(reason, MAX_PROBLEM_LENGTH)
         rollout = None
         target = self._authenticate(request, name)
         if self._current and target:
-            if "position" not in fields and self._current.rollout.is_rollback and not self._current.rollout.is_started:
-                report = MachineReport(report.attempt_id, Phase.DONE, _OLD_AGENT)  # it takes the offer for an update
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
                 rollout = self._current.rollout.for_machine(name).document()

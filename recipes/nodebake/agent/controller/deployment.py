@@ -61,7 +61,8 @@ def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRe
 def plan_of(rollout: Rollout | None, on_disk: ClusterTarget | None, local: Inventory, record: InventoryRecord) -> Plan:
     """Decide for read_plan(). No I/O."""
     installed = ClusterTarget.first(Build((record.deployed or local).lineage.generation))
-    target = latest([on_disk, _confirmed_by(rollout, local)]) or installed
+    confirmed = rollout.target if rollout and rollout.state != RolloutState.OFFERED else None
+    target = latest([on_disk, confirmed]) or installed
     if rollout and rollout.deploys(target):
         return Plan(target, is_running=True, consent=rollout.consent, attempt=rollout.attempt)
     if record.deployed is None:  # the cluster is empty
@@ -80,15 +81,3 @@ def find(target: ClusterTarget, local: DesiredState, artifact: Path, kept: Path)
             if desired.inventory.is_of(target.build):
                 return Deployment(target, desired, kept)
     return None
-
-
-def _confirmed_by(rollout: Rollout | None, local: Inventory) -> ClusterTarget | None:
-    if rollout is None or rollout.state == RolloutState.OFFERED:
-        return None
-    if rollout.target or rollout.is_rollback:
-        return rollout.target
-    # Nodebake 0.2 names no target, and may finish its rollout before this machine's disk has one.
-    if not 0 <= rollout.provisional_generation - local.generation < len(rollout.rounds):
-        return None
-    build = Build(local.lineage.generation._replace(number=rollout.generation))
-    return ClusterTarget(build, build, sequence=int(rollout.started))

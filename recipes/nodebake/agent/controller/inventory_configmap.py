@@ -30,7 +30,6 @@ from .inventory import Inventory, parse
 NAME = "nodebake-inventory"
 _INVENTORY = "inventory.json.gz"
 _DEPLOYED = "deployed.json.gz"
-_UNKNOWN_PLAN = "-1"  # Nodebake 0.2 has written the record
 _REFUSED = "refused.json.gz"
 _MAX_SIZE = 16 << 20  # bytes after decompression; the inventory of 5,000 machines has 1.5 MB
 _MAX_REASONS = 100  # more would not fit in a ConfigMap, so further objects have only a title
@@ -80,7 +79,7 @@ def read(config_map: Json) -> InventoryRecord:
         applied = config_map["data"]["applied"]
         binary = dict(config_map["binaryData"])
         inventory = parse(unpack(binary[_INVENTORY]))
-        plan = config_map["data"].get("plan", _UNKNOWN_PLAN)
+        plan = config_map["data"]["plan"]
         sequence = int(plan or 0)
         deployed = parse(unpack(binary[_DEPLOYED])) if _DEPLOYED in binary else inventory
         refused = {str(title): str(reason) for title, reason in json.loads(unpack(binary[_REFUSED])).items()}

@@ -56,19 +56,17 @@ class ObjectRecord:
     """The content of the record.
 
     Attributes:
-        generation: The newest generation whose objects were compared with the entries. Nodebake 0.2 needs it.
         entries: Title of the stored object -> entry, in the order of the first application.
         removed: Titles of the entries that the target does not have.
     """
 
-    generation: int = 0
     entries: Mapping[str, AppliedObject] = field(default_factory=dict)
     removed: Sequence[str] = ()
 
     def without(self, settled: Mapping[str, AppliedObject]) -> ObjectRecord:
         """Return the record without these entries, unless they have changed."""
         entries = {name: entry for name, entry in self.entries.items() if settled.get(name) != entry}
-        return ObjectRecord(self.generation, entries, [name for name in self.removed if name in entries])
+        return ObjectRecord(entries, [name for name in self.removed if name in entries])
 
 
 def possible_titles(item: Json) -> tuple[str, str]:
@@ -111,7 +109,7 @@ def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
         record = change(before)
         if record == before:
             return
-        document = json.dumps({"generation": record.generation, "entries": record.entries, "removed": record.removed})
+        document = json.dumps({"entries": record.entries, "removed": record.removed})
         config_map = {"metadata": stored.get("metadata", {"name": NAME}), "binaryData": {_KEY: pack(document.encode())}}
         method, path = ("PUT", _PATH) if stored else ("POST", CONFIG_MAPS)
         if try_call(api, method, path, config_map):
@@ -126,7 +124,7 @@ def _parse(config_map: Json) -> ObjectRecord:
         # A control plane with a later version of the agent may have added values.
         size = len(AppliedObject._fields)
         entries = {name: AppliedObject(*values[:size]) for name, values in fields["entries"].items()}
-        return ObjectRecord(int(fields["generation"]), entries, [name for name in fields["removed"] if name in entries])
+        return ObjectRecord(entries, [name for name in fields["removed"] if name in entries])
     except (ValueError, LookupError, TypeError, AttributeError, zlib.error):
         log.warning("ignoring the ConfigMap %s, because its content is damaged", NAME)
         return ObjectRecord()

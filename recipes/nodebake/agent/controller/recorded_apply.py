@@ -101,6 +101,5 @@ class RecordedApply:
     def _with_changes(self, record: ObjectRecord, *, is_complete: bool) -> ObjectRecord:
         entries = {name: entry for name, entry in {**record.entries, **self._changes}.items() if entry is not None}
         if not is_complete:
-            return ObjectRecord(record.generation, entries, [name for name in record.removed if name in entries])
-        generation = max(record.generation, self._desired.inventory.generation)
-        return ObjectRecord(generation, entries, object_record.missing_from(self._desired.objects.values(), entries))
+            return ObjectRecord(entries, [name for name in record.removed if name in entries])
+        return ObjectRecord(entries, object_record.missing_from(self._desired.objects.values(), entries))

@@ -120,18 +120,13 @@ def commit(system: System) -> None:
         _set_variables(esps, {"good": _kernel_options(system)["slot"]})
     if watchdog := _active_watchdog(system):
         watchdog.write_bytes(b"V")  # "Magic Close" in Linux's Documentation/watchdog/watchdog-api.rst
-    clean_up_after_trial(system)
-
-
-def clean_up_after_trial(system: System) -> None:
-    """Undo the settings of a trial whose watchdog has stopped. Further calls do nothing."""
     if has_trial_settings(system) and not is_on_trial(system) and (current := running(system)):
         trial_settings.undo(system, current.kernel_args)
         system.path(paths.TRIAL_ENDED).touch()
 
 
 def has_trial_settings(system: System) -> bool:
-    """Return whether this start was a trial, and clean_up_after_trial() has not undone its settings."""
+    """Return whether this start was a trial, and commit() has not undone its settings."""
     return "trial" in _kernel_options(system) and not system.exists(paths.TRIAL_ENDED)
 
 

@@ -267,7 +267,7 @@ def _leaves_a_target(outgoing: Artifact, artifact: Artifact) -> bool:
     new = generations.running(artifact.node_files)
     if old is None or new is None:
         return False
-    if target is None:  # the machine comes from Nodebake 0.2, or has never reached the cluster
+    if target is None:  # the machine has never reached the cluster
         return old.number < new.number
     return any(build and old.number <= build.number < new.number for build in (target.build, target.previous))
 

@@ -37,7 +37,6 @@ _MEMBER_LISTS = {
     "/etc/systemd/timesyncd.conf.d/10-nodebake.conf": r"nodebake-time.*\nNTP=.*",
     "/usr/local/lib/nodebake/bypass-proxy": r"(direct=\$direct,[\d.]+\n)+",
 }
-_UPLOAD_UNIT = "/etc/systemd/system/nodebake-upload.service"
 _LISTINGS = (paths.SETTINGS, paths.MACHINE_SETTINGS)
 # Patterns of the node files that are rolled back, besides those that the listings name.
 CONFIGURATION = (
@@ -99,8 +98,6 @@ def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
     artifact = previous.copy_to(folder)
     remove_credentials(artifact)  # they are still there if the newest generation is not confirmed
     settings = _listed_settings(previous) | _listed_settings(newest)
-    if artifact.node_files.exists(_UPLOAD_UNIT) and not artifact.node_files.exists(paths.BACKUP_TARGET):
-        settings.discard(paths.BACKUP_TARGET)  # the previous file counted as a credential, so the newest file stays
     for path, source in files_below(newest.node_files.root).items():
         target = artifact.node_files.path(path)
         if not _is_configuration(path, settings):

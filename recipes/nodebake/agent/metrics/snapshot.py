@@ -66,7 +66,7 @@ class Snapshot:
             yield Sample(Gauge.GENERATION, running.number)
         if highest := combine([generations.last_followed(system), generations.highest(system)]):
             yield Sample(Gauge.HIGHEST_GENERATION, highest.generation.number)
-        with suppress(ValueError, TypeError):  # the machine has received no rollout since it booted
+        with suppress(ValueError, KeyError, TypeError):  # the machine has received no rollout since it booted
             rollout = Rollout.parse(json.loads(system.text(paths.LAST_ROLLOUT) or ""))
             for state in dict.fromkeys((*RolloutState, *ROLLBACK_NAMES.values())):
                 yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state_name, {"state": state})

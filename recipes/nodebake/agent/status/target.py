@@ -34,7 +34,7 @@ def pause_warnings(system: System) -> list[str]:
     """Return a line if the last rollout that this machine has received is paused."""
     try:
         rollout = Rollout.parse(json.loads(system.text(paths.LAST_ROLLOUT) or ""))
-    except (ValueError, TypeError):
+    except (ValueError, KeyError, TypeError):
         return []
     return [f"{rollout.title}: {rollout.pause_reason}"] if rollout.state == RolloutState.PAUSED else []
 

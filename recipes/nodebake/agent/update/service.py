@@ -56,8 +56,6 @@ def main() -> None:
     for thread in threads:
         thread.start()
     while all(thread.is_alive() for thread in threads):
-        with suppress(OSError):
-            slots.clean_up_after_trial(system)  # the agent of Nodebake 0.2 only stops the watchdog
         time.sleep(10)
 
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import credential_objects, deployment, inventory, inventory_configmap
+from nodebake.agent.controller import credential_objects, deployment, inventory
 from nodebake.agent.controller.apply_round import ApplyRound
 from nodebake.agent.controller.inventory import DesiredState, Inventory
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
@@ -49,7 +49,6 @@ def api_with(rollout: Rollout | None) -> Mock:
         pytest.param(FIRST, None, 1, id="newer ISO"),
         pytest.param(FIRST, replace(RUNNING, state=RolloutState.OFFERED), 1, id="offer"),
         pytest.param(FIRST, RUNNING, 2, id="confirmed"),
-        pytest.param(FIRST, replace(RUNNING, target=None), 2, id="confirmed by 0.2"),
         pytest.param(FIRST, replace(RUNNING, state=RolloutState.PAUSED), None, id="paused"),
         pytest.param(UPDATE, replace(RUNNING, state=RolloutState.ABORTED), None, id="aborted"),
         pytest.param(UPDATE, replace(RUNNING, provisional_generation=0), None, id="late machine"),
@@ -65,15 +64,6 @@ def test_only_the_installation_and_a_running_plan_deploy(
     (tmp_path / "target").write_text(on_disk.to_json())
     plan = deployment.read_plan(api_with(rollout), tmp_path / "target", NEW, InventoryRecord(NEW, deployed=OLD))
     assert (plan.target.build.number if plan.is_running else None) == deployed
-
-
-def test_a_cluster_of_the_previous_release_is_not_a_new_installation(tmp_path: Path) -> None:
-    stored = inventory_configmap.config_map(InventoryRecord(OLD, applied=True, version="1"))
-    del stored["data"]["plan"]
-    (tmp_path / "target").write_text(ClusterTarget.first(UPDATE.build).to_json())
-    assert not deployment.read_plan(
-        api_with(None), tmp_path / "target", NEW, inventory_configmap.read(stored)
-    ).is_running
 
 
 def state(listed: Inventory, *items: Json) -> DesiredState:

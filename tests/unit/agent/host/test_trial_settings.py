@@ -61,18 +61,6 @@ def test_only_the_operators_settings_remain(tmp_path: Path, run: Mock, kernel_ar
     assert programs == ["systemd-sysctl", "modprobe", "systemd-modules-load"]
 
 
-def test_a_trial_that_an_older_agent_has_ended_is_cleaned_up_once(tmp_path: Path, run: Mock) -> None:
-    system = start_trial(tmp_path)
-    slots.clean_up_after_trial(system)
-    assert values(system) == ["1", "1"]
-    system.path(STATE).write_text("inactive\n")
-    slots.clean_up_after_trial(system)
-    assert values(system) == ["0", "N"]
-    run.reset_mock()
-    slots.clean_up_after_trial(system)
-    assert not run.called
-
-
 def test_a_later_user_of_the_watchdog_does_not_revive_the_trial(tmp_path: Path) -> None:
     system = start_trial(tmp_path)
     slots.commit(system)

@@ -22,11 +22,10 @@ from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
-from tests.support.follower import ASSIGNED, TARGET, VERSIONS, Worker
+from tests.support.follower import TARGET, VERSIONS, Worker
 
 KEYS = Keys(["first"], [ENCRYPTION], RotationStep.USE)
 CLUSTER = Finished(Generation(7), KEYS, {"kubernetes": "v1.37.1"})
@@ -185,61 +184,22 @@ def test_a_later_iso_serves_unless_it_would_upgrade_kubernetes(
 
 
 @pytest.mark.parametrize(
-    ("kubernetes", "was_healthy", "may_serve"),
+    ("kubernetes", "is_new", "may_serve"),
     [
-        pytest.param("v1.36.4", False, False, id="a withdrawn minor version"),
-        pytest.param("v1.37.0", False, True, id="the cluster's minor version"),
-        pytest.param("v1.36.4", True, True, id="a running control plane that waits for its turn to go back"),
+        pytest.param("v1.36.4", True, False, id="a withdrawn minor version"),
+        pytest.param("v1.37.0", True, True, id="the cluster's minor version"),
+        pytest.param("v1.36.4", False, True, id="a running control plane that waits for its turn to go back"),
     ],
 )
-def test_the_version_is_checked_until_the_machine_has_been_healthy(
-    worker: Worker, kubernetes: str, was_healthy: bool, may_serve: bool
+def test_a_new_machine_does_not_serve_a_withdrawn_minor_version(
+    worker: Worker, kubernetes: str, is_new: bool, may_serve: bool
 ) -> None:
-    """Nodebake 0.2's daemon removes the marker of a new machine if its catch-up fails after writing the files."""
-    if was_healthy:
-        worker.system.path(paths.HEALTHY_ARTIFACT).symlink_to(f"{paths.GENERATIONS}/1")
+    if is_new:
+        worker.write(paths.NEW_MACHINE, "")
     before = Build(Generation(6), kubernetes=kubernetes)
     update = ClusterTarget.first(before).moved_to(Build(CLUSTER.generation, kubernetes="v1.37.1"), 1000)
-    assert not worker.system.exists(paths.NEW_MACHINE)
     problem = behind.too_far_ahead(worker.system, update.moved_to(before, 2000), CLUSTER)
     assert (problem == "") == may_serve
-
-
-@pytest.mark.parametrize("history", ["plain", "a skipped bundle", "a key round", "a rewritten rollback", "a retry"])
-@pytest.mark.parametrize(("kubernetes", "may_serve"), [("v1.37.0", True), ("v1.36.4", False)])
-def test_a_minor_upgrade_stays_withdrawn_although_nodebake_0_2_has_started_it(
-    worker: Worker, monkeypatch: pytest.MonkeyPatch, kubernetes: str, may_serve: bool, history: str
-) -> None:
-    """The new control plane has the withdrawn version from its ISO, or from the finished round of a key rotation."""
-    record = Finished(Generation(4 if history == "a skipped bundle" else 6, "old"), KEYS, {"kubernetes": kubernetes})
-    swap_target = Mock(return_value=True)
-
-    def read_target(_: object) -> tuple[ClusterTarget | None, str, str]:
-        return swap_target.call_args.args[1] if swap_target.called else None, "0", "etcd"
-
-    def withdraw(rollout: Rollout, manifest: UpdateRound) -> None:
-        started = target_record.synchronize(worker.system, Mock(), target_record.of_rollout(rollout, manifest))
-        assert started.way_back
-        target_record.synchronize(worker.system, Mock(), started.moved_to(started.way_back, 0))
-
-    monkeypatch.setattr("nodebake.agent.etcd.finished.read", lambda _: record)
-    monkeypatch.setattr("nodebake.agent.etcd.finished.read_target", read_target)
-    monkeypatch.setattr("nodebake.agent.etcd.finished.swap_target", swap_target)
-    update = replace(ASSIGNED, target=None)
-    later = replace(update, started=update.started + 60)
-    withdraw(update, MANIFEST)
-    if history not in ("plain", "a skipped bundle"):
-        record = CLUSTER
-    if history == "a rewritten rollback":
-        derived = target_record.of_rollout(replace(later, is_rollback=True), MANIFEST)
-        target_record.synchronize(worker.system, Mock(), derived)
-    if history == "a retry":
-        withdraw(replace(later, generation=8), LATER)
-    worker.write(paths.NEW_MACHINE, "")
-    problem = behind.too_far_ahead(worker.system, target_record.synchronize(worker.system, Mock()), record)
-    assert (f"has Kubernetes v1.37.1, and the cluster has {kubernetes}" in problem) != may_serve
-    if history == "a key round":
-        assert "or earlier" not in problem, "an ISO of 0.2 would catch up with the withdrawn round again"
 
 
 @pytest.mark.parametrize(

@@ -59,17 +59,6 @@ def test_a_rollback_undoes_no_earlier_update(worker: Worker, generation: int, ph
     assert worker.act(rollback, replace(MANIFEST, lineage=Lineage(Generation(generation)))).phase == phase
 
 
-def test_a_rollback_that_the_previous_release_aborts_stays_the_target(worker: Worker) -> None:
-    """Nodebake 0.2 writes the same record for an aborted rollback as for an aborted update."""
-    rollback = replace(ROLLBACK, started=2003.0, provisional_generation=7, assignments={})
-    worker.act(rollback)
-    worker.act(replace(rollback, state=RolloutState.ABORTED, target=None, is_rollback=False))
-    assert generations.target(worker.system) == ROLLBACK.target
-    worker.act(replace(WAITING, started=3000.0, provisional_generation=7, target=None))  # the same bundle again
-    target = generations.target(worker.system)
-    assert target and not target.is_rollback
-
-
 def test_an_unhealthy_machine_rolls_back_by_itself_and_tries_again_only_in_the_next_attempt(worker: Worker) -> None:
     worker.unhealthy_release = "new"
     worker.act(ASSIGNED)

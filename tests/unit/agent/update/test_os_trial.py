@@ -437,7 +437,7 @@ def test_a_new_machine_can_return_to_the_system_of_its_iso(server: Server, monke
     installed = os_trial.running_version(server.system)
     begin_to_catch_up(server, monkeypatch)
     last = activation.load(server.system)
-    assert (last.os_at_previous_target, last.target_generation) == (installed, WITH_OS.generation.number)
+    assert (last.way_back_os_version, last.target_generation) == (installed, WITH_OS.generation.number)
     assert not last.is_running
 
 

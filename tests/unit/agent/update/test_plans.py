@@ -16,9 +16,7 @@ import pytest
 
 from nodebake.agent.cli import update as cli
 from nodebake.agent.content import index
-from nodebake.agent.etcd import finished
 from nodebake.agent.host import generations
-from nodebake.agent.install import cluster_head
 from nodebake.agent.update import progress
 from nodebake.agent.update.command import control, plan
 from nodebake.agent.update.command import main as command
@@ -54,12 +52,6 @@ def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(site: Site, clust
     assert site.backups.create.call_args.kwargs == {"is_before_update": True}
     with pytest.raises(UpdateError, match="is running"):
         site.update(NEWEST)
-
-
-def test_a_confirmed_plan_is_in_etcd_before_any_machine_acts(site: Site, cluster: Cluster) -> None:
-    site.update(REKEYED)
-    recorded, _, _ = finished.read_target(cluster_head.ask_etcd(cluster.system)[0])
-    assert recorded and recorded.build.generation == REKEYED.generation
 
 
 def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Output) -> None:
@@ -164,19 +156,6 @@ def test_a_confirmed_bundle_is_kept_although_another_was_uploaded_at_the_prompt(
     monkeypatch.setattr("sys.stdin", Mock(readline=hesitate))
     site.update(REKEYED, yes=False)
     assert [site.entries[index.STARTED]] == uploads
-
-
-def test_a_rollback_does_not_start_as_an_update_after_an_older_leader_has_rewritten_its_offer(
-    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def hesitate() -> str:
-        overwrite(cluster.system.root, replace(cluster.rollout, target=None, is_rollback=False, leader="control-2"))
-        return "y"
-
-    site.finish(REKEYED)
-    monkeypatch.setattr("sys.stdin", Mock(readline=hesitate))
-    site.run(command.roll_back, yes=False)
-    assert cluster.rollout.title == "rollback to generation 1"
 
 
 def test_a_later_iso_moves_no_target_and_leaves_the_bundles_on_site_usable(site: Site) -> None:

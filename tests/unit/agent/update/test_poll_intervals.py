@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -16,6 +15,7 @@ from nodebake.agent.content.node_users import NodeUsers
 from nodebake.protocol import update_round
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.update_round import Target
+from tests.support.machine_reports import report_body
 
 NAMES = [f"w{number}" for number in range(5000)]
 WORKER = Target("worker")
@@ -30,12 +30,12 @@ def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> relay.Relay:
         json.dumps({"nodes": [f"system:node:{name}" for name in NAMES], "pools": {}, "servers": {}})
     )
     service = relay.Relay(Mock(read=lambda _: []), tmp_path / "key", NodeUsers(tmp_path / "users"))
-    service._put_rollout(Mock(content=lambda: json.dumps(asdict(ROLLOUT))))
+    service._put_rollout(Mock(content=lambda: json.dumps(ROLLOUT.document())))
     return service
 
 
 def report(service: relay.Relay, name: str, phase: Phase) -> Any:
-    body = json.dumps(asdict(MachineReport(ROLLOUT.attempt_id, phase)))
+    body = json.dumps(report_body(MachineReport(ROLLOUT.attempt_id, phase)))
     request = Mock(content=lambda _: body, peer=Mock(user=f"system:node:{name}"))
     service._post_report(request, name)
     return request.answer_json.call_args.args[0]
@@ -56,13 +56,3 @@ def test_a_finished_worker_may_miss_as_many_reports_as_any_other(
     service._get_reports(request)
     reports = request.answer_json.call_args.args[0]
     assert (reports["w1000"]["phase"], reports["w1001"]["phase"]) == (Phase.OFFLINE, Phase.DONE)
-
-
-def test_status_and_a_rollbacks_plan_warn_about_the_logins_of_an_old_agent(service: relay.Relay) -> None:
-    offer = replace(ROLLOUT, state=RolloutState.OFFERED, is_rollback=True)
-    service._put_rollout(Mock(content=lambda: json.dumps(offer.document())))
-    report(service, "w0", Phase.READY)  # without a position, like Nodebake 0.2
-    for route in (service._get_positions, service._get_reports):
-        request = Mock()
-        route(request)
-        assert "removed logins may work" in str(request.answer_json.call_args.args[0]["w0"])

@@ -23,7 +23,10 @@ from tests.support.coordinator import Cluster, reconcile
 from tests.support.generations import REKEYED
 from tests.support.plans import Site
 
-VERIFYING = Rollout("last", 2, 1.0, 10, 60, state=RolloutState.VERIFYING, provisional_generation=2, keys_begun=3)
+TARGET = ClusterTarget(Build(Generation(2), "last"), Build(Generation(2), "last"))
+VERIFYING = Rollout(
+    "last", 2, 1.0, 10, 60, state=RolloutState.VERIFYING, provisional_generation=2, keys_begun=3, target=TARGET
+)
 UNREADY = Observation(readiness=Readiness(unready=["app (pod a: Error)"]), elapsed=40)
 
 
@@ -125,12 +128,12 @@ def test_a_cordon_or_a_machine_that_has_not_joined_excuses_only_add_ons(
     pod = {"metadata": {"name": "dns-1"}, "spec": {}, "status": {"conditions": [condition]}}
     serving = {"metadata": {}, "spec": {}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
     pods = [pod, serving] if "didn't match pod" in reasons else [pod]
-    record = object_record.ObjectRecord(2, {"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
+    record = object_record.ObjectRecord({"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
     monkeypatch.setattr(object_record, "get", lambda api: record)
     monkeypatch.setattr(inventory_configmap, "get", lambda api: Mock(deployed=Mock(kubelets=kubelets, document=b"{}")))
     monkeypatch.setattr(readiness, "_pods", lambda *_: (pods, set()))
     api = Mock(call=Mock(return_value=workload), items=Mock(return_value=nodes))
-    result = readiness.WorkloadCheck(System())._check(api, None)
+    result = readiness.WorkloadCheck(System())._check(api, TARGET)
     assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)
 
 

@@ -104,17 +104,6 @@ def test_a_rollback_restores_a_path_together_with_its_unit(tmp_path: Path, keys:
     assert PASSWORD not in (newest.node_files.text(paths.BACKUP_TARGET) or "")
 
 
-@pytest.mark.parametrize("old_path", ["/mnt/backups", None])
-def test_a_rollback_keeps_the_path_for_a_unit_whose_target_was_not_listed(tmp_path: Path, old_path: str | None) -> None:
-    """Release 0.1 has not listed the file. Without it, uploads fail, and `nodebake retire` erases the target's disk."""
-    previous = generation(tmp_path / "previous", BackupTarget(old_path) if old_path else None)
-    listing = previous.node_files.path(paths.SETTINGS)
-    lines = listing.read_text().splitlines(keepends=True)
-    listing.write_text("".join(line for line in lines if paths.BACKUP_TARGET not in line))
-    newest = generation(tmp_path / "newest", BackupTarget("/mnt/backups"))
-    assert mount_point(rollback.stage(previous, newest, tmp_path / "staged").node_files) == old_path
-
-
 def test_status_asks_for_an_update_after_a_rollback_to_a_removed_bucket(tmp_path: Path) -> None:
     bucket = cluster_files.load(tmp_path, cluster_file(tmp_path, BUCKET)).backup_target
     previous = generation(tmp_path / "previous", bucket)

@@ -122,7 +122,7 @@ class ChartInstaller:
         return _POLL_S
 
     def _is_first_installation(self, deployment: Deployment, title: str, digest: str) -> bool:
-        """Return whether a release needs no plan. A cluster of Nodebake 0.2 also has the sequence 0."""
+        """Return whether a release needs no plan. Only a plan replaces what somebody else has installed."""
         target = deployment.target
         if target.sequence or target.is_restored or self._ledger.generation > deployment.inventory.generation:
             return False

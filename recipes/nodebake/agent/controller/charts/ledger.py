@@ -4,7 +4,7 @@
     data.holder       the control plane on which Helm runs now, or ""
     data.renewals     counts the writes, so that other control planes see that the holder is alive
     data.releases     JSON: NAMESPACE/NAME -> digest of what is installed, and the last error
-    data.attempts     JSON: NAMESPACE/NAME -> Attempt. Nodebake 0.2 drops this key, and refuses new keys in an Outcome
+    data.attempts     JSON: NAMESPACE/NAME -> Attempt
 
 Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
 the ConfigMap.
@@ -88,7 +88,7 @@ def get(api: Api) -> Ledger:
         return Ledger()
     data = config_map["data"]
     releases = {title: Outcome(**entry) for title, entry in json.loads(data["releases"]).items()}
-    attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data.get("attempts", "{}")).items()}
+    attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data["attempts"]).items()}
     version = config_map["metadata"]["resourceVersion"]
     return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version, attempts)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,7 +20,6 @@ from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client
 from ...etcd import backups
-from ...etcd.client import EtcdError
 from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.system import System
@@ -280,10 +278,7 @@ def _propose(
             begun = transitions.start(require_offer(stored, offer), keys_begun)
             return transitions.confirm(begun, objects.announced, objects.revision)
 
-        started = control.modify(config_map, begin)  # this write moves the target
-    with suppress(EtcdError):  # control planes repeat this, unless they go back to Nodebake 0.2 first
-        target_record.synchronize(system, cluster_head.ask_etcd(system)[0], started.target)
-    return started
+        return control.modify(config_map, begin)  # this write moves the target
 
 
 def _ask(prompt: str) -> str:

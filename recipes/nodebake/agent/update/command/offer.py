@@ -114,8 +114,7 @@ def require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:
         raise _replaced()
     if stored.state != RolloutState.OFFERED:
         raise UpdateError(f"cannot start the update: {stored.message}")
-    # A leader with Nodebake 0.2 drops these fields, which would turn a rollback into an update.
-    return replace(stored, target=offer.target, is_rollback=offer.is_rollback, absent=offer.absent)
+    return stored
 
 
 def wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:

@@ -61,8 +61,9 @@ def describe_target(target: ClusterTarget, withdrawn: _Files, wanted: _Files) ->
         if not target.keeps_objects:
             lines.append("unready pods that keep a StatefulSet from rolling back are deleted")
     if target.keeps_objects:
-        cause = "no control plane has" if target.build.generation.digest else "Nodebake 0.2 has not kept"
-        lines.append(f"WARNING: only machines change, because {cause} the objects and Helm releases of the target")
+        lines.append(
+            "WARNING: only machines change, because no control plane has the objects and Helm releases of the target"
+        )
     return lines
 
 

@@ -66,8 +66,6 @@ def keep(content: Client, target: ClusterTarget, *, has_peers: bool) -> None:
         if build and build.bundle in intact:
             blobs = parse(content.send("GET", f"/blobs/{build.bundle}")).digests  # OFFERED may be another bundle by now
             _put(content, name, [build.bundle, *sorted(blobs & intact)], has_peers=has_peers)
-    if not target.build.generation.digest and (withdrawn := target.confirmed.bundle):  # Nodebake 0.2 needs this marker
-        _put(content, f"update/rolled-back/{withdrawn}", [withdrawn], has_peers=has_peers)
 
 
 def thin_media_warnings(manifest: UpdateRound, content: Client) -> Iterator[str]:

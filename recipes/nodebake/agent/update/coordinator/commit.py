@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 
 from nodebake.protocol import consent
 from nodebake.protocol.rollout import Rollout
-from nodebake.protocol.target import Build
 from nodebake.protocol.update_round import UpdateRound
 
 from ...controller import inventory_configmap, stored_consent
@@ -36,15 +35,14 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
         OSError: The API server does not answer.
     """
     target = rollout.target
-    build = Build(manifest.generation)
     record = inventory_configmap.get(api) or InventoryRecord(None)
     # Other rollbacks must not depend on a control plane that has the files of the withdrawn update.
     needs_credentials = not rollout.is_rollback or (rollout.rotates_keys and not rollout.restores_objects)
-    if needs_credentials and (record.generation, record.applied) < (build.number, True):
+    if needs_credentials and (record.generation, record.applied) < (manifest.generation.number, True):
         return NOT_TRIED
-    if target.keeps_objects if target else rollout.is_rollback:
+    if target is None or target.keeps_objects:
         return ""
-    if not (record.has_deployed(target) if target else record.deployed and record.deployed.is_of(build)):
+    if not record.has_deployed(target):
         return NOT_TRIED
     reasons = list(_unapplied(api, record).values())
     if rollout.restores_objects and record.deployed and not releases.has_helm(record.deployed.document):

@@ -73,24 +73,24 @@ class WorkloadCheck:
 
         In a rollback, also delete the pods that keep a StatefulSet from returning.
         """
-        moves_only_machines = rollout.is_rollback and (rollout.target is None or rollout.target.keeps_objects)
-        if moves_only_machines or rollout.round < len(rollout.rounds):
+        target = rollout.target
+        if target is None or (rollout.is_rollback and target.keeps_objects) or rollout.round < len(rollout.rounds):
             return Readiness()
         started = time.monotonic()
         if started >= self._due:
             try:
                 with masters.connect(self._system) as api:
-                    self._result = self._check(api, rollout.target)
+                    self._result = self._check(api, target)
             except (AgentError, OSError) as error:
                 self._result = Readiness(unready=[f"cannot read the workloads: {printable(error, 300)}"])
             self._due = time.monotonic() + _IDLE_FACTOR * (time.monotonic() - started)
         return self._result
 
-    def _check(self, api: Api, target: ClusterTarget | None) -> Readiness:
+    def _check(self, api: Api, target: ClusterTarget) -> Readiness:
         record = inventory_configmap.get(api)
         awaited = releases.awaited(record.deployed.document) if record and record.deployed else ledger.get(api).releases
-        baseline = {}  # Nodebake 0.2 records none
-        if target and target.last_finished:
+        baseline = {}
+        if target.last_finished:
             baseline = json.loads(get_object(api, _PATH).get("data", {}).get(str(target.last_finished.number), "{}"))
         own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
         unready = []
@@ -100,7 +100,7 @@ class WorkloadCheck:
             name = title(workload)
             count = workloads.count_pods(workload)
             ready_pods += count.ready
-            if count.missing and target and target.is_rollback and workload["kind"] == "StatefulSet":
+            if count.missing and target.is_rollback and workload["kind"] == "StatefulSet":
                 _delete_stuck_pods(api, workload)
             if count.missing > baseline.get(name, 0):
                 pods, offline = _pods(api, workload)

@@ -121,7 +121,7 @@ class RolloutConfigMap:
 def _parse(text: str | None) -> Rollout | None:
     try:
         return Rollout.parse(json.loads(text)) if text else None
-    except (ValueError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
         log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
         return None
 

@@ -119,7 +119,7 @@ class Activation:
         target_versions: The update's versions.
         previous_versions: The versions before the update.
         previous_os_version: The operating system that ran when the other slot was last written, or "".
-        way_back_os_version: The operating system under the previous target. Nodebake 0.2 leaves it out.
+        way_back_os_version: The operating system under the previous target, to which a rollback returns, or "".
         renewed_keys: Keys.number of the last round in which this node has begun to renew its credentials.
         initial_emulated_version: emulated_version() when this activation began.
         initial_node_files_digest: installed_digest() when this activation began.
@@ -148,11 +148,6 @@ class Activation:
     renewed_keys: int = 0
     initial_emulated_version: str = ""
     initial_node_files_digest: str = ""
-
-    @property
-    def os_at_previous_target(self) -> str:
-        """The operating system to which a rollback returns, or "" if no update has changed the system."""
-        return self.way_back_os_version or self.previous_os_version
 
     @property
     def is_running(self) -> bool:
@@ -199,7 +194,8 @@ def begin(system: System, activation: Activation) -> None:
 
 def record_new_slot(system: System, generation: int) -> None:
     """Record that a new machine leaves its slot for a generation's system, so that a rollback can return."""
-    last = replace(load(system), target_generation=generation, previous_os_version=os_trial.running_version(system))
+    version = os_trial.running_version(system)
+    last = replace(load(system), target_generation=generation, previous_os_version=version, way_back_os_version=version)
     files.write_atomic(system.path(paths.ACTIVATION_STATE), json.dumps(asdict(last)))
 
 

@@ -109,7 +109,7 @@ def plan_step(
     """Return the activation that installs a prepared step."""
     last = local.last
     has_left_way_back = target.way_back is not None and last.target_generation > target.way_back.number
-    way_back_os = last.os_at_previous_target if has_left_way_back else ""
+    way_back_os = last.way_back_os_version if has_left_way_back else ""
     return replace(
         _new_activation(Action.ROLLBACK if step.goes_back else Action.UPDATE, rollout, local),
         restarts_nothing=report.restarts_nothing,

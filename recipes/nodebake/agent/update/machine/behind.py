@@ -79,9 +79,7 @@ def refusal(system: System, cluster: Head | None) -> str:
 
 def too_far_ahead(system: System, target: ClusterTarget, cluster: Finished | None) -> str:
     """Return why a new control plane would upgrade the cluster's data without a plan, with the remedy, or ""."""
-    # The marker alone is not enough: Nodebake 0.2's daemon removes it if catching up fails after the files are written.
-    is_new = system.exists(paths.NEW_MACHINE) or not system.path(paths.HEALTHY_ARTIFACT).is_symlink()
-    if not is_new or target.is_restored or not target.build.kubernetes:
+    if not system.exists(paths.NEW_MACHINE) or target.is_restored or not target.build.kubernetes:
         return ""
     version = versions.installed(system.path(paths.VERSIONS))["kubernetes"]
     accepted = target.build
@@ -89,12 +87,10 @@ def too_far_ahead(system: System, target: ClusterTarget, cluster: Finished | Non
         accepted = Build(cluster.generation, kubernetes=cluster.versions["kubernetes"])
     if versions.distance(accepted.kubernetes, version) <= 0:
         return ""
-    remedy = f"or reinstall this machine from an ISO of generation {accepted.number} or earlier"
-    if not accepted.generation.digest and cluster and accepted.number < cluster.generation.number:
-        remedy = "and reinstall this machine from that update's ISO"  # one of Nodebake 0.2 would catch up again
     return (
         f"the API server is out of service: this machine's ISO has Kubernetes {version}, and the cluster has"
-        f" {accepted.kubernetes}. Update the cluster from another control plane, {remedy}"
+        f" {accepted.kubernetes}. Update the cluster from another control plane,"
+        f" or reinstall this machine from an ISO of generation {accepted.number} or earlier"
     )
 
 

@@ -179,7 +179,7 @@ def _compare_software(local: LocalState, target: ClusterTarget, bundles: Bundles
     if step is None or bundles.missing:
         lacking = bundles.missing or "its files"
         remedy = "Reinstall it from its ISO of that generation"
-        if number > 1 and target.build.generation.digest and not target.build.bundle:
+        if number > 1 and not target.build.bundle:
             remedy = f"Run `sudo nodebake update BUNDLE` with that generation's bundle. {remedy} only if there is none"
         return Decision(Verdict.RUN, position, f"the cluster lacks {lacking} of generation {number}. {remedy}")
     if target.is_rollback and step.os_version == local.last.previous_os_version:
@@ -211,7 +211,7 @@ def _from_disk(local: LocalState, target: ClusterTarget) -> Step | None:
     if software is None:
         return None
     last = local.last
-    os_version = last.os_at_previous_target if local.os_version and last.target_generation > number else ""
+    os_version = last.way_back_os_version if local.os_version and last.target_generation > number else ""
     if os_version in ("", local.os_version):
         return Step(software, local.credentials)
     return Step(software, local.credentials, os_version) if os_version == last.previous_os_version else None
@@ -224,7 +224,7 @@ def without_a_turn(target: ClusterTarget | None, finished: UpdateRound) -> Clust
     if target is None or target.last_finished is None or not target.sequence or number > target.confirmed.number:
         return plain
     builds = [build for build in (target.build, target.previous) if build]
-    if any(build.generation.digest == finished.generation.digest or build.number == number for build in builds):
+    if any(build.generation.digest == finished.generation.digest for build in builds):
         return plain
     # Later targets without a bundle hide whether the round was withdrawn. The machine then keeps its own software.
     earlier = (build for build in (target.last_finished, target.previous) if build and build.number < number)

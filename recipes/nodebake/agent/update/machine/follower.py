@@ -54,7 +54,7 @@ class _Answer(NamedTuple):
 
     Attributes:
         interval: Seconds until the next report.
-        generation: Number of the cluster's newest generation, or 0 if the control plane has Nodebake 0.2.
+        generation: Number of the cluster's newest generation, or 0 if the control plane has not sent it.
     """
 
     source: Client
@@ -102,7 +102,7 @@ class Follower:
         self._keeper.reconcile(partial(local_client, 10))  # before an activation replaces the node files
         rollout = None
         if answers:
-            newest = max(answers, key=_freshness)
+            newest = max(answers, key=lambda answer: answer.rollout.sequence if answer.rollout else -1)
             self._interval = newest.interval
             rollout = newest.rollout
         delay = self._follow(rollout, control_planes)
@@ -148,7 +148,7 @@ class Follower:
             AgentError: The machine refuses the update.
             OSError: The machine's disk fails.
         """
-        target = self._target_of(rollout, manifest)
+        target = self._target_of(rollout)
         if activation.load(self._system).is_running:  # the machine's files are being replaced
             return MachineReport(phase=Phase.ACTIVATING)
         if self._catch_up.problem:  # the machine installs the update without an assignment
@@ -172,23 +172,18 @@ class Follower:
         activation.begin(self._system, assessment.plan_reboot(rollout, local))
         return MachineReport(phase=Phase.ACTIVATING)
 
-    def _target_of(self, rollout: Rollout, manifest: UpdateRound | None) -> ClusterTarget | None:
+    def _target_of(self, rollout: Rollout) -> ClusterTarget | None:
         """Return the rollout's target, unless this machine knows a later plan. Store the target if it is confirmed."""
-        target = target_record.of_rollout(rollout, manifest)
+        target = target_record.of_rollout(rollout)
         if target is None or rollout.state == RolloutState.OFFERED:
             return target
         stored = generations.target(self._system) or target
-        is_withdrawn = stored.is_rollback and stored.confirmed.number == target.confirmed.number
-        if is_withdrawn and rollout.target is None and rollout.state == RolloutState.ABORTED:
-            return stored  # Nodebake 0.2 records an aborted rollback like an aborted update
         is_alike = (stored.confirmed.number, stored.is_rollback) == (target.confirmed.number, target.is_rollback)
-        if is_alike and stored.sequence and rollout.target is None:
-            target = replace(stored, is_finished=target.is_finished)
         self._remember(target)
         if is_alike and stored.sequence >= target.sequence:
             return replace(target, is_restored=stored.is_restored or target.is_restored)
         is_replaced = stored.sequence > target.sequence and stored.confirmed.number >= target.confirmed.number
-        return None if is_replaced and rollout.target else target  # Nodebake 0.2 does not know the last sequence
+        return None if is_replaced else target
 
     def _remember(self, target: ClusterTarget | None) -> None:
         if target:
@@ -295,7 +290,7 @@ class Follower:
             rollout = Rollout.parse(answer["rollout"]) if answer["rollout"] else None
             target = ClusterTarget.parse(answer.get("target"))
             return _Answer(control_plane, answer["interval"], rollout, target, answer.get("generation", 0))
-        except (ContentError, ValueError, TypeError) as error:
+        except (ContentError, ValueError, KeyError, TypeError) as error:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)
             return None
 
@@ -341,11 +336,6 @@ class Follower:
                 self._preparation = None
             raise error.with_traceback(None)
         return future.result()
-
-
-def _freshness(answer: _Answer) -> tuple[int, bool]:
-    """Order answers by their rollouts. A control plane with Nodebake 0.2 passes a rollout on without its target."""
-    return (answer.rollout.sequence, answer.rollout.target is not None) if answer.rollout else (-1, False)
 
 
 def _remember_followed(system: System, local: LocalState, manifest: UpdateRound) -> None:

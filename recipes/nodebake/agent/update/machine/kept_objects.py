@@ -109,7 +109,7 @@ def _maintain(system: System, content: Client, target: ClusterTarget) -> bool:
 
 
 def _builds(target: ClusterTarget) -> set[Build]:
-    return {build for build in (target.build, target.previous, target.confirmed) if build and build.generation.digest}
+    return {build for build in (target.build, target.previous, target.confirmed) if build}
 
 
 def _installed(system: System, build: Build) -> dict[str, bytes] | None:
