@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from nodebake.builder.clusterfile.fields import Malformed
+from nodebake.builder.util import links
 
 _SUFFIXES: Final = (".yaml", ".yml", ".json")
 # File -> command that renders its folder. The other files in such a folder are patches or templates.
@@ -27,7 +28,7 @@ def manifests_in(folder: Path, cluster_file: Path) -> list[Path]:
     try:
         if cluster_file.resolve().is_relative_to(folder.resolve()):  # the secret store and build/ may be there too
             raise Malformed("it contains the cluster file", "Move the manifests into a directory of their own.")
-        files = list(_walk(folder))
+        files = list(_walk(folder, folder))
     except OSError as error:
         raise Malformed(f"{error.filename}: {error.strerror}", "Make the directory readable.") from error
     if not files:
@@ -35,7 +36,7 @@ def manifests_in(folder: Path, cluster_file: Path) -> list[Path]:
     return files
 
 
-def _walk(folder: Path) -> Iterator[Path]:
+def _walk(folder: Path, top: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
         if path.name.startswith("."):
             continue
@@ -45,6 +46,8 @@ def _walk(folder: Path) -> Iterator[Path]:
         if path.is_dir() and path.is_symlink():  # it could form a loop
             raise Malformed(f"{path} is a link to a directory", "Remove the link, and add its target to extraObjects.")
         if path.is_dir():
-            yield from _walk(path)
+            yield from _walk(path, top)
         elif path.suffix in _SUFFIXES:
+            if reason := links.refusal(path, top):
+                raise Malformed(f"{path} {reason}", links.remedy(path))
             yield path

@@ -68,6 +68,7 @@ from nodebake.builder.model.cluster import (
 )
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
+from nodebake.builder.util import links
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.image_names import server_of
@@ -813,6 +814,7 @@ class _Rules:
     def _manifests(self) -> Iterator[ManifestFile]:
         for at, entry in enumerate(self.spec.extra_objects):
             loc = ("extraObjects", at, "path")
+            self._check_links(entry.path, *loc)
             names = [entry.path]
             folder = self._resolve(entry.path)
             if os.path.isdir(folder):  # noqa: PTH112 (Path.is_dir() raises errors that _file() reports)
@@ -840,6 +842,7 @@ class _Rules:
             )
 
     def _local_chart(self, text: str, *loc: str | int) -> Path | None:
+        self._check_links(text, *loc)
         if text.endswith((".tgz", ".tar.gz")):
             return self._file(text, *loc)
         folder = self._resolve(text)
@@ -852,12 +855,19 @@ class _Rules:
 
     def _values_files(self, names: Sequence[str], *loc: str | int) -> Iterator[Path]:
         for at, name in enumerate(names):
+            self._check_links(name, *loc, at)
             try:
                 if path := self._file(name, *loc, at):
                     path.read_text(encoding="utf-8")
                     yield path
             except UnicodeDecodeError:
                 self.error(f"cannot read {name} as text", "Save the file as UTF-8.", *loc, at)
+
+    def _check_links(self, text: str, *loc: str | int) -> None:
+        """Refuse a path that a supplier may have redirected, such as sample values that link to another release's."""
+        if link := links.first_leaving(self._resolve(text), self._resolve(".")):
+            problem = f"cannot use {text}: {link} is a link that is broken or leaves its directory"
+            self.error(problem, "If you mean the link's target, write the target's path here.", *loc)
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""

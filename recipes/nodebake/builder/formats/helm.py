@@ -12,6 +12,7 @@ from typing import NamedTuple
 from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.files import File
+from nodebake.builder.util import links
 from nodebake.builder.util.errors import BakeError
 
 
@@ -31,30 +32,53 @@ def archive(chart: Path) -> bytes:
     """Return the content of a packaged chart, or pack a chart directory.
 
     Raises:
-        BakeError: A file is unreadable.
+        BakeError: A file is unreadable, or a link leaves the chart.
     """
     try:
         if not chart.is_dir():
             return chart.read_bytes()
         ignore_file = chart / ".helmignore"
-        lines = ignore_file.read_text("utf-8-sig", "replace").splitlines() if ignore_file.exists() else []
+        lines = []
+        if ignore_file.exists():
+            _check_entry(chart, ignore_file, ())
+            lines = ignore_file.read_text("utf-8-sig", "replace").splitlines()
         rules = [rule for rule in map(str.strip, lines) if PurePosixPath(rule).name and not rule.startswith("#")]
         rules += ["templates/.?*", "/.git"]  # .git differs between clones, and may contain a login
-        return targz.pack(_files(chart, PurePosixPath("/"), rules), mtime=0)[0]
+        return targz.pack(_files(chart, chart, rules), mtime=0)[0]
     except OSError as error:
         remedy = "make the file readable, or add it to .helmignore"
         raise BakeError(f"cannot read the chart: {error.strerror}", where=error.filename, remedy=remedy) from error
 
 
-def _files(folder: Path, parent: PurePosixPath, rules: Sequence[str]) -> Iterator[File]:
+def _files(chart: Path, folder: Path, rules: Sequence[str]) -> Iterator[File]:
     for path in folder.iterdir():
-        name = parent / path.name
-        if any(_excludes(rule, name, is_folder=path.is_dir()) for rule in rules):
+        name = path.relative_to(chart)
+        if _is_ignored(chart, name, rules):
             continue
+        _check_entry(chart, path, rules)
         if path.is_dir():
-            yield from _files(path, name, rules)
+            yield from _files(chart, path, rules)
         else:
-            yield File(f"/chart{name}", data=path.read_bytes())
+            yield File(f"/chart/{name}", data=path.read_bytes())
+
+
+def _check_entry(chart: Path, path: Path, rules: Sequence[str]) -> None:
+    """Raise BakeError unless a file or directory is the chart's own. Templates can read every packed file."""
+    reason = links.refusal(path, chart)
+    if not reason:
+        name = path.relative_to(chart)
+        target = path.resolve().relative_to(chart.resolve())
+        if target != name and any(_is_ignored(chart, step, rules) for step in (target, *target.parents) if step.name):
+            reason = "leads through a link to a file that the chart leaves out"
+        elif path.is_symlink() and path.is_dir() and any((chart / step).is_symlink() for step in name.parents[:-1]):
+            reason = "is a link to a directory behind another such link, which could form a loop"
+    if reason:
+        raise BakeError(f"cannot pack the chart: {path.name} {reason}", where=path, remedy=links.remedy(path))
+
+
+def _is_ignored(chart: Path, name: Path, rules: Sequence[str]) -> bool:
+    is_folder = (chart / name).is_dir()
+    return any(_excludes(rule, PurePosixPath("/", name), is_folder=is_folder) for rule in rules)
 
 
 def _excludes(rule: str, name: PurePosixPath, *, is_folder: bool) -> bool:

@@ -58,13 +58,40 @@ def test_mistakes_have_their_place(entries: str, file: str, column: int, message
 
 
 @pytest.mark.parametrize(
-    ("target", "message"), [(".", "is a link to a directory"), ("gone", "cannot read shop/b.yaml")]
+    ("target", "message"),
+    [(".", "is a link to a directory"), ("gone", "is broken"), ("../c.yaml", "leaves the directory")],
 )
 def test_no_link_is_left_out_silently(target: str, message: str, tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/b.yaml").symlink_to(target)
     with pytest.raises(BakeErrors, match=message):
         load(tmp_path, "[shop]", "shop/a.yaml")
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        "[vendor/link.tgz]",
+        "[vendor/folder]",
+        "[vendor/folder/a.tgz]",
+        "[]\nhelmCharts: [{name: a, chart: vendor/link.tgz}]",
+        "[]\nhelmCharts: [{name: a, chart: private/a.tgz, valuesFile: vendor/link.tgz}]",
+    ],
+)
+def test_a_supplier_cannot_redirect_a_path_of_the_cluster_file(entries: str, tmp_path: Path) -> None:
+    (tmp_path / "vendor").mkdir()
+    (tmp_path / "vendor/link.tgz").symlink_to("../private/a.tgz")
+    (tmp_path / "vendor/folder").symlink_to("../private")
+    with pytest.raises(BakeErrors, match=r"c.yaml:\d:\d+: .* leaves its directory"):
+        load(tmp_path, entries, "private/a.tgz", "private/a.yaml")
+
+
+def test_the_operators_link_and_a_link_within_the_folder_are_followed(tmp_path: Path) -> None:
+    (tmp_path / "shared/more").mkdir(parents=True)
+    (tmp_path / "shared/more/b.yaml").symlink_to("../a.yaml")
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/shop").symlink_to("../shared")
+    assert load(tmp_path / "site", "[shop]", "shop/a.yaml") == [("shop/a.yaml", None), ("shop/more/b.yaml", None)]
 
 
 def test_editors_accept_both_forms() -> None:
