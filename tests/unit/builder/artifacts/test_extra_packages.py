@@ -62,6 +62,22 @@ def test_links_are_followed_only_within_the_image(tmp_path: Path, path: str) -> 
     assert not (tmp_path / "file").exists()
 
 
+def test_a_packages_link_packs_no_file_of_the_build_host(tmp_path: Path) -> None:
+    key = tmp_path / "key"
+    key.write_text("secret")
+    root = tmp_path / "root"
+    root.mkdir()
+    folder = "usr/share/ca-certificates/vendor"
+    targets = {"a": key, "b": Path("../../../../../key"), "c": Path("a.crt"), "d": Path("own")}
+    links = {f"{folder}/{name}.crt": target for name, target in targets.items()}
+    with tree.extra_packages([debs.build(tmp_path / "first.deb", {f"{folder}/own": "public", **links})], root):
+        assert tree._certificate_bundle(root)[1].data == b"public"
+    assert {name: (root / name).readlink() for name in links} == links
+    second = debs.build(tmp_path / "second.deb", {f"{folder}/own": key})
+    with pytest.raises(tree.UnusablePackage, match="replaces the file"), tree.extra_packages([second], root):
+        pass
+
+
 def test_lvm_activates_only_listed_volume_groups(tmp_path: Path) -> None:
     [warning] = ExtraPackage(debs.build(tmp_path / "lvm2.deb", {})).warnings()
     assert warning.name == "lvm-activation"

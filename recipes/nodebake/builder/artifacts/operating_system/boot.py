@@ -14,6 +14,7 @@ from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.links import stays_in
 
 # Lines of modules.dep. The last pattern finds a vendor's storage driver from extraPackages.
 _DRIVERS = re.compile(
@@ -67,7 +68,7 @@ def write_initrd(root: Path, boot_packages: Path, image: Path, target: Path, too
     files += [File(f"/etc/systemd/system-generators/{name}", link="/dev/null") for name in _MASKED_GENERATORS]
     for path in (*_drivers(root), *(path for pattern in _COPIED for path in root.glob(pattern))):
         # Debian lacks some firmware. Behind an absolute link are the build host's own files.
-        if path.is_file() and path.resolve().is_relative_to(root):
+        if path.is_file() and stays_in(path, root):
             files.append(File(f"/{path.relative_to(root)}", source=path, mode=0o755))
     target.write_bytes(cpio.pack(files, _FOLDERS))
     tools.run(f"usr/bin/{runtime.PYTHON}", "-BIc", _GZIP, target)

@@ -204,11 +204,6 @@ def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tool
     root = folder / "root"
     boot_packages = folder / "boot"
     tree.unpack(debs.base, definition, root, folder / os_image.KERNEL, folder / "left-out")
-    added = {path: deb.name for deb in debs.extra for path in tree.add_package(deb, root)}
-    added_modules = {path: package for path, package in added.items() if modules.FILE.search(str(path))}
-    modules.complete(root, folder / "left-out", debs.modules, added_modules, tools)
-    tree.check_profiles(root, added, tools)
-    units = [unit for deb in debs.extra for unit in ExtraPackage(deb).enabled_units()]
     for deb in debs.boot:
         packages.unpack(deb, boot_packages)
     advance(1)
@@ -219,7 +214,12 @@ def _build(definition: Definition, debs: _Packages, key: str, folder: Path, tool
     files += [
         File(f"{os_image.ESP_TEMPLATE}/{name}", source=path) for name, path in boot.loaders(boot_packages).items()
     ]
-    tree.configure(root, definition, files, units, tools)
+    with tree.extra_packages(debs.extra, root) as added:
+        added_modules = {path: package for path, package in added.items() if modules.FILE.search(str(path))}
+        modules.complete(root, folder / "left-out", debs.modules, added_modules, tools)
+        tree.check_profiles(root, added, tools)
+        units = [unit for deb in debs.extra for unit in ExtraPackage(deb).enabled_units()]
+        tree.configure(root, definition, files, units, tools)
     advance(2)
     options = ["-all-root", "-root-mode", "0755", "-no-xattrs", "-no-progress", *squashfs.OPTIONS]
     tools.run("usr/bin/mksquashfs", root, folder / os_image.IMAGE, *options)

@@ -6,8 +6,9 @@ import os
 import re
 import shutil
 import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian import packages, runtime
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.links import stays_in
 
 _UNITS = "usr/lib/systemd/system"
 
@@ -75,6 +77,44 @@ def unpack(debs: Sequence[Fetched], definition: Definition, root: Path, kernel: 
     _remove(root, [path for path in profiles if path.name not in definition.profiles])
 
 
+@contextmanager
+def extra_packages(debs: Sequence[Fetched], root: Path) -> Iterator[dict[Path, str]]:
+    """Unpack extra packages, and yield regular file -> package.
+
+    An absolute link is correct on a machine, but here it leads to the build host's own files. So links that may leave
+    the image are missing until the block ends, and no program that configures the image can read or write through them.
+
+    Raises:
+        UnusablePackage: The image cannot hold a file, or such a link replaces a file of the image.
+    """
+    own_files = {path for path in root.rglob("*") if not path.is_symlink()}
+    own_links = _links(root)
+    added = {path: deb.name for deb in debs for path in add_package(deb, root)}
+    withheld = {
+        path: target
+        for path, target in sorted(_links(root) - own_links)
+        if not stays_in(path, root) or str(target) != os.path.normpath(target)  # "a/.." changes with the link "a"
+    }
+    for path in withheld:
+        if path in own_files or path in added:
+            reason = f"a package replaces the file /{path.relative_to(root)} with a link that may leave the image"
+            raise UnusablePackage("extraPackages", reason, "remove that package. `dpkg-deb --contents` lists links")
+        path.unlink()
+    yield added
+    for path, target in withheld.items():
+        if stays_in(path.parent, root) and not os.path.lexists(path):
+            path.symlink_to(target)
+    _remove_documentation(root)
+
+
+def _remove_documentation(root: Path) -> None:
+    _remove(root, [path for path in root.glob("usr/share/doc/*/*") if path.name != "copyright"])
+
+
+def _links(root: Path) -> set[tuple[Path, Path]]:
+    return {(path, path.readlink()) for path in root.rglob("*") if path.is_symlink()}
+
+
 def add_package(deb: Fetched, root: Path) -> list[Path]:
     """Unpack an extra package, and return its regular files. Raise UnusablePackage if the image cannot hold a file."""
     # tar would replace the link /lib by a folder, or follow another package's link to the build host's own files.
@@ -87,7 +127,7 @@ def add_package(deb: Fetched, root: Path) -> list[Path]:
         is_folder = source.is_dir() and not source.is_symlink()
         is_blocked = os.path.lexists(target) and target.is_dir() != is_folder and not source.is_symlink()
         is_hidden = target.is_relative_to(root / "usr/local") and not is_folder
-        if is_blocked or is_hidden or not target.is_relative_to(root):
+        if is_blocked or is_hidden or not stays_in(root / name.parent, root):
             remedy = "repack it with that file in /usr/bin or /usr/lib, or remove it"
             raise UnusablePackage(deb.name, f"the image cannot hold /{name}", remedy)
         if target.is_dir():
@@ -122,7 +162,7 @@ def configure(root: Path, definition: Definition, files: Iterable[File], units: 
         files: Files to add or replace.
         units: Units to enable, besides those of the definition.
     """
-    _remove(root, [path for path in root.glob("usr/share/doc/*/*") if path.name != "copyright"])
+    _remove_documentation(root)
     for folder in definition.folders:
         _create_folder(root / folder)
     copies = [File(path, source=root / source) for path, source in definition.copies.items()]
@@ -190,7 +230,7 @@ def _create_folder(path: Path) -> None:
 
 def _remove(root: Path, paths: Iterable[Path]) -> None:
     for path in paths:
-        if not path.parent.resolve().is_relative_to(root):
+        if not stays_in(path.parent, root):
             continue  # behind an absolute link of a package are the build host's own files
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
