@@ -13,6 +13,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.credentials import store
 from nodebake.builder.site import history, lock_file
 from nodebake.builder.site.context import Build
+from nodebake.builder.sources import known_hosts
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian.apt import Deb
 from nodebake.builder.tasks.prepare import prepare_build
@@ -49,6 +50,7 @@ class Host:
         progress = Lines(cluster.acknowledged_warnings)
         build_host = BuildHost(build=self.root / "build", progress=progress, choices=choices, accepted=accepted)
         build_host.hosts = cluster.download_hosts
+        build_host.named_hosts = known_hosts.named_in(cluster)
         return Build(cluster, build_host, store_dir, NOW, **fields)
 
     def record(self, file: Path, secrets: Path | None = None, **arguments: Any) -> Build:

@@ -22,6 +22,7 @@ from nodebake.builder.site import lock_file, ownership, site_version
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.site.shared_cache import DOWNLOADS, link_shared_cache
+from nodebake.builder.sources import known_hosts
 from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
@@ -80,6 +81,7 @@ def read_build(*, default: Path) -> Build:
         build=BUILD.absolute(),
         mirror=argument("mirror"),
         hosts=cluster.download_hosts,
+        named_hosts=known_hosts.named_in(cluster),
         source=cast(Source | None, argument("source")),
         progress=for_this_terminal(cluster.acknowledged_warnings),
         choices=lock_file.beside(file),

@@ -27,6 +27,7 @@ class BuildHost:
     choices: StateFile  # the cluster's lock file
     mirror: str | None = None  # URL or directory that replaces upstream: https://HOST/PATH -> MIRROR/HOST/PATH
     hosts: tuple[DownloadHost, ...] = ()  # `downloads.hosts`
+    named_hosts: frozenset[str] = frozenset()  # the result of known_hosts.named_in()
     source: Source | None = None  # set by `doit source=`
     accepted: frozenset[str] = frozenset()  # set by `doit accept=`: the keys of refusals that the operator overrides
     silent_hosts: dict[str, BakeError] = field(default_factory=dict)  # failed in this run; not contacted again

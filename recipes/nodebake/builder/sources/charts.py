@@ -16,6 +16,7 @@ import yaml
 
 from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import OCI_SCHEME, HelmChart
+from nodebake.builder.sources import known_hosts
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.http_client import NotServed
@@ -107,6 +108,7 @@ def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> tup
     if not is_reference and not url.startswith(("https://", "http://")):
         problem = f"cannot download the chart {chart.source}: the repository refers to {url}"
         raise BakeError(problem, where=chart.where, remedy=_WITHOUT_INDEX)
+    known_hosts.require(url.split("/")[2], build_host, chart.where)
     return url, str(entry.get("digest", "")).removeprefix("sha256:")
 
 

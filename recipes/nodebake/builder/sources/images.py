@@ -12,7 +12,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, Image, NamedImage, Origin
-from nodebake.builder.sources import releases
+from nodebake.builder.sources import known_hosts, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, components_of
 from nodebake.builder.sources.debian import packages
@@ -196,6 +196,7 @@ def _images_of_charts(
     errors = []
     for (name, place, is_guess, _), chart in charts.items():
         try:
+            known_hosts.require(parse(name).registry, build_host, chart.where)
             if image := _operators_reference(name, arch, build_host, () if is_guess else usable):
                 images.append(image)
             if is_guess and (digest := parse(name).digest):

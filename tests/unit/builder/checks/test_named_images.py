@@ -92,6 +92,7 @@ def test_a_guess_that_cannot_be_pulled_is_a_warning_until_it_was_pulled_once(by_
     mirror = tmp_path / "mirror"
     mirror.mkdir()
     host = replace(Host(tmp_path).create_build(Host(tmp_path).file("c.yaml")).host, mirror=str(mirror))
+    host.named_hosts = frozenset(["a.example"])
     chart = HelmChart("app", "app", "app.tgz", Location(tmp_path))
     guess = NamedImage("a.example/b:1", "A a: spec", is_guess=True)
     with pytest.raises(BakeError, match="ignoreImages"):

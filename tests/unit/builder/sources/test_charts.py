@@ -20,12 +20,13 @@ from tests.support.sources import plant
 
 IN_REPO = "{name: a, chart: app, repo: 'https://charts.example/stable/', version: 1.0.0+b}"
 IN_REGISTRY = "{name: a, chart: 'oci://r.example/team/app', version: 1.0.0+b}"
+HOSTS = "downloads: {hosts: [{host: r.example}]}"
 
 
 def create_build(folder: Path, entry: str) -> Build:
     host = Host(folder)
     (folder / "mirror").mkdir(exist_ok=True)
-    build = host.create_build(host.file("ha.yaml", f"{FILE}helmCharts: [{entry}]\n"))
+    build = host.create_build(host.file("ha.yaml", f"{FILE}helmCharts: [{entry}]\n{HOSTS}\n"))
     return replace(build, host=replace(build.host, mirror=str(folder / "mirror")))
 
 
@@ -171,3 +172,10 @@ def test_a_wrong_digest_or_url_in_an_index_locks_nothing(tmp_path: Path, url: st
     with pytest.raises(BakeError, match=r"(?s)ha.yaml:7:14: .*remove repo"):
         obtain(tmp_path, IN_REPO)
     assert not (tmp_path / "ha.lock").exists()
+
+
+@pytest.mark.parametrize("url", ["oci://s.example/a:1", "http://127.0.0.1:1/a.tgz", "https://r.example@s.example/a"])
+def test_an_index_cannot_choose_another_host(tmp_path: Path, url: str) -> None:
+    publish_link(tmp_path, url)
+    with pytest.raises(BakeError, match=r"ha.yaml:7:14: cannot contact"):
+        obtain(tmp_path, IN_REPO)

@@ -92,6 +92,7 @@ class Images(ArchitectureStep):
             "images": listed,
             "pause": versions_of(self.build.cluster)["pause"],
             "versions": [request.entry(self.build.host).claimed() for request in requests],
+            "hosts": sorted(self.build.host.named_hosts) if self.build.cluster.helm_charts else [],
             "pools": self.build.cluster.image_pools,
             "public": self.build.cluster.public_images,
             "keys": self.build.cluster.image_keys,

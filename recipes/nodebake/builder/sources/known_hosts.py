@@ -1,0 +1,52 @@
+"""Decide whether the build may contact a host that a supplier has chosen.
+
+A chart can encode its values in an image's name. The request, or only the DNS query, would deliver them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import urlsplit
+
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.errors import BakeError, Location
+from nodebake.protocol.image_names import parse, server_of
+
+# Exact names only: the owner of a subdomain, such as NAME.azurecr.io, can read its requests.
+PUBLIC: Final = (
+    "docker.io",
+    "gcr.io",
+    "ghcr.io",
+    "github.com",  # the indexes of most chart repositories refer to its release files
+    "k8s.gcr.io",
+    "mcr.microsoft.com",
+    "nvcr.io",
+    "public.ecr.aws",
+    "quay.io",
+    "registry.gitlab.com",
+    "registry.k8s.io",
+)
+
+
+def named_in(cluster: Cluster) -> frozenset[str]:
+    """Return the registries and chart repositories that the operator has written into the cluster file."""
+    hosts = {entry.host for entry in cluster.download_hosts}
+    hosts |= {registry.host for registry in cluster.registries}
+    hosts |= {parse(image).registry for image in cluster.images if not image.startswith("/")}
+    hosts |= {urlsplit(chart.repo or chart.chart).netloc for chart in cluster.helm_charts if not chart.file}
+    return frozenset(hosts)
+
+
+def require(host: str, build_host: BuildHost, where: Location) -> None:
+    """Raise BakeError unless HOST[:PORT] is public or named by the operator, or the site downloads nothing."""
+    if not build_host.imported and _server(host) not in map(_server, (*PUBLIC, *build_host.named_hosts)):
+        raise BakeError(
+            f"cannot contact {host}: only the chart's supplier names this host",
+            where=where,
+            remedy=f'add the line `- host: "{host}"` to downloads.hosts if you trust the host with the chart\'s values',
+        )
+
+
+def _server(host: str) -> str:
+    return server_of(host.lower().removesuffix(":443"))
