@@ -85,8 +85,8 @@ def task__netplan() -> Tasks:
 
 
 def task__objects() -> Tasks:
-    """check the images of extraObjects"""
-    return tasks(ObjectsCheck(build), needs=[images])
+    """check the images of extraObjects and helmCharts"""
+    return tasks(ObjectsCheck(build), needs=[charts, images])
 
 
 def task__system() -> Tasks:

@@ -203,6 +203,8 @@ A signed image is replaced:
   - integration/test_oci_artifacts.py::test_an_attestation_is_not_a_signature
 
 An image archive is malicious:
+  - unit/protocol/test_image_archive.py::test_a_false_digest_is_refused
+  - integration/test_oci_artifacts.py::test_an_archive_cannot_replace_a_pinned_image
   - unit/builder/sources/test_images.py::test_an_unsuitable_archive_is_refused
   - unit/builder/sources/test_images.py::test_two_images_with_the_same_name_are_refused
   - integration/test_served_images.py::test_the_same_archives_are_baked_and_added

@@ -33,6 +33,7 @@ from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import image_catalog, paths
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.image_archive import read_archive
 from nodebake.protocol.image_names import NAME, REF_NAME, containerd_name
 from tests.support import content as service
 from tests.support import samples
@@ -556,7 +557,8 @@ def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, plane
 
 
 def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Parts) -> None:
-    digest = f"sha256:{'0' * 64}"
+    [by_tag] = read_archive(image(parts.folder, "digest", ["registry.example/by/digest:1.0"]).archive.path)
+    digest = f"sha256:{by_tag.digest}"
     reference = f"registry.example/by/digest:1.0@{digest}"
     by_digest = image(
         parts.folder, "digest", [f"registry.example/by/digest@{digest}", "registry.example/by/digest:1.0"]

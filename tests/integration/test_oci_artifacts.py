@@ -299,12 +299,23 @@ def test_a_bundle_is_found_on_a_later_page_of_referrers(publisher: Publisher, tm
 
 
 def test_an_archive_cannot_replace_a_signed_image(publisher: Publisher, tmp_path: Path) -> None:
-    name = f"registry.example/app@{resolve_tag(APP, site(tmp_path, publisher, '').host)}"
-    write_image(tmp_path / "vendor.tar", name, {})
-    for entry in (name, APP):
-        build = site(tmp_path, publisher, f"images: [{{image: {entry}, signedBy: cosign.pub}}, vendor.tar]")
-        with pytest.raises(BakeError, match=f"ha.yaml:7:10: cannot verify {entry}: an archive"):
-            obtain(build, "amd64")
+    write_image(tmp_path / "vendor.tar", APP, {})
+    build = site(tmp_path, publisher, f"images: [{{image: {APP}, signedBy: cosign.pub}}, vendor.tar]")
+    with pytest.raises(BakeError, match=f"ha.yaml:7:10: cannot verify {APP}: an archive"):
+        obtain(build, "amd64")
+
+
+def test_an_archive_cannot_replace_a_pinned_image(publisher: Publisher, tmp_path: Path) -> None:
+    digest = resolve_tag(APP, site(tmp_path, publisher, "").host)
+    name = f"registry.example/app@{digest}"
+    archive = write_image(tmp_path / "vendor.tar", name, {})
+    build = site(tmp_path, publisher, f"images: [{name}, vendor.tar]")
+    with pytest.raises(BakeError, match=f"vendor.tar: .* {name} has the digest") as refusal:
+        obtain(build, "amd64")
+    command = str(refusal.value.remedy).partition(": ")[2].replace("skopeo", "skopeo --insecure-policy")
+    command = command.replace("//NAME@DIGEST", f"//{publisher.registry}/app@{digest}")
+    publisher.run(command.replace("FILE:NAME@DIGEST", f"{archive}:{name}"))
+    assert list(contents(build)) == [name]
 
 
 @pytest.mark.parametrize("bundle", [False, True])
@@ -326,13 +337,21 @@ def test_entries_with_one_digest_need_the_same_key(publisher: Publisher, tmp_pat
     contents(site(tmp_path, publisher, entries(f"{repository}-copy:1", "rsa")))
 
 
-def test_a_container_cannot_run_a_chart(publisher: Publisher, tmp_path: Path) -> None:
-    spec = {"containers": [{"name": "app", "image": f"{CHART}:1.0.0"}]}
+@pytest.mark.parametrize(
+    "spec",
+    [{"containers": [{"image": f"{CHART}:1.0.0"}]}, {"volumes": [{"image": {"reference": f"{CHART}:1.0.0"}}]}],
+    ids=["container", "volume"],
+)
+def test_a_pod_can_neither_run_nor_mount_a_chart(publisher: Publisher, tmp_path: Path, spec: object) -> None:
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app", "namespace": "default"}, "spec": spec}
     (tmp_path / "pod.yaml").write_text(json.dumps(pod))
     build = site(tmp_path, publisher, f"{ENTRIES}extraObjects: [pod.yaml]")
+    images = obtain(build, "amd64")
     with pytest.raises(BakeError, match=r"pod\.yaml:1.*it is an OCI artifact"):
-        named_images.check(build.cluster, obtain(build, "amd64"))
+        named_images.check(build.cluster, images)
+    cluster = site(tmp_path, publisher, f"helmCharts: [{{name: a, chart: 'oci://{CHART}', version: 1.0.0}}]").cluster
+    with pytest.raises(BakeError, match=r"ha\.yaml:7:14.*it is an OCI artifact"):
+        named_images.check(cluster, images, of_charts={"default/a": named_images.find([pod], cluster)})
 
 
 def test_the_remedy_for_a_mirror_mentions_the_tag(publisher: Publisher, tmp_path: Path) -> None:

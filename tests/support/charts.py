@@ -16,7 +16,7 @@ from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
 from tests.conftest import Project
 from tests.support import upstream
-from tests.support.image_archives import INDEX, MANIFEST, tar_of
+from tests.support.image_archives import INDEX, MANIFEST, config_of, tar_of
 
 REMOTE_SCHEMA = {"values.schema.json": '{"properties": {"resources": {"$ref": "http://schemas.test/resources.json"}}}'}
 
@@ -52,7 +52,7 @@ def publish_image(mirror: Path, reference: str, content: bytes = b"layer") -> st
     """Point a tag to an image for amd64 whose layer has this content. Return the image's digest."""
     name = parse(reference)
     repository = mirror / server_of(name.registry) / "v2" / name.repository
-    platform = b'{"architecture": "amd64", "os": "linux"}'
+    platform = json.dumps(config_of("amd64")).encode()
     config = upload(repository / "blobs", platform, "application/vnd.oci.image.config.v1+json")
     layer = upload(repository / "blobs", content, "application/vnd.oci.image.layer.v1.tar")
     manifest = json.dumps({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]}).encode()

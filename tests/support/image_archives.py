@@ -11,6 +11,13 @@ from typing import Any
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 INDEX = "application/vnd.oci.image.index.v1+json"
+LAYER = "application/vnd.oci.image.layer.v1.tar"
+
+
+def config_of(arch: str, layers: int = 1) -> dict[str, Any]:
+    """Return the configuration of an image that no test unpacks."""
+    rootfs = {"type": "layers", "diff_ids": [f"sha256:{'0' * 64}"] * layers}
+    return {"architecture": arch, "os": "linux", "rootfs": rootfs}
 
 
 def tar_of(path: Path, members: dict[str, bytes], *extra: tarfile.TarInfo) -> Path:
@@ -43,8 +50,8 @@ def oci(name: str, arch: str = "amd64", *, nested: bool = False) -> dict[str, by
         members[f"blobs/sha256/{digest}"] = data
         return {"mediaType": media_type, "digest": f"sha256:{digest}", "size": len(data)}
 
-    config = blob("config", json.dumps({"architecture": arch}).encode())
-    top = blob(MANIFEST, json.dumps({"config": config, "layers": [blob("layer", b"layer")]}).encode())
+    config = blob("config", json.dumps(config_of(arch)).encode())
+    top = blob(MANIFEST, json.dumps({"config": config, "layers": [blob(LAYER, b"layer")]}).encode())
     if nested:
         absent = {"mediaType": MANIFEST, "digest": "sha256:" + "0" * 64, "size": 1}
         top = blob(INDEX, json.dumps({"manifests": [absent, top]}).encode())

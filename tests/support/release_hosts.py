@@ -31,6 +31,7 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.golang import find_go
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
+from tests.support.image_archives import config_of
 from tests.support.servers import Answer, Request, answering, body, status
 
 Content = bytes | Path  # in the bytes of a program, "{arch}" becomes the architecture
@@ -191,7 +192,7 @@ class ReleaseHosts:
                 self._archive(files if arch in architectures else {}, arch),
             ]
             layers = [upload("blobs", "layer.v1.tar+gzip", archive) for archive in archives]
-            config = upload("blobs", "config.v1+json", json.dumps(platform).encode())
+            config = upload("blobs", "config.v1+json", json.dumps(config_of(arch, len(layers))).encode())
             manifest = _document("manifest.v1+json", config=config, layers=layers)
             manifests.append(upload("manifests", "manifest.v1+json", manifest) | {"platform": platform})
         index = _document("index.v1+json", manifests=manifests)

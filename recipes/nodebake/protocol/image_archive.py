@@ -28,7 +28,12 @@ SAVE_AGAIN = "docker save NAME:TAG -o FILE, or skopeo copy SOURCE oci-archive:FI
 _MAX_DOCUMENTS = 2000  # visits per archive; nested indices could cause billions
 _MAX_DOCUMENT_BYTES = 64 << 20  # of all documents together, which stay in memory
 _MAX_DEPTH = 3  # of nested indices, and of links to links
+_LAYER_TYPES = (f"{OCI}.layer.", "application/vnd.docker.image.rootfs.", "application/vnd.erofs.layer.")
 _COMPRESSION_SUFFIXES = {b"\x1f\x8b": "+gzip", b"\x28\xb5": "+zstd"}  # first bytes of a layer -> end of its media type
+
+
+class FalseDigest(InvalidArchive):
+    """An image's name has a digest that the archive's content does not prove."""
 
 
 class Span(NamedTuple):
@@ -67,14 +72,18 @@ def read_archive(path: Path) -> list[ArchivedImage]:
     Raises:
         InvalidArchive: The archive is damaged or unsafe, a part of an image is missing, no image has a name, or pods
             could not use an image by its name.
+        FalseDigest: The digest in a name is not that of the image.
         OSError: The file cannot be read.
     """
     images: dict[str, ArchivedImage] = {}
     with untrusted.opened(path) as tar:
-        for image in _Contents(tar).images():
+        contents = _Contents(tar)
+        for image in contents.images():
             _check_name(image.name)
             if not image.platforms:
-                raise InvalidArchive(f"it contains {image.name} for no architecture")
+                raise InvalidArchive(f"it contains {image.name} for no architecture, or as an OCI artifact")
+            if not contents.proves_digest(image):
+                raise FalseDigest(f"the image with the name {image.name} has the digest sha256:{image.digest}")
             if images.setdefault(image.name, image).manifest != image.manifest:
                 raise InvalidArchive(f"two different images have the name {image.name}")
     if not images:
@@ -87,6 +96,29 @@ def architecture_of(config: Json) -> str:
     system = config.get("os") or "linux"
     architecture = str(config.get("architecture") or "")
     return architecture if system == "linux" else f"{system}/{architecture}"
+
+
+def is_container_image(manifest: Json, config: Json) -> bool:
+    """Return whether containerd can unpack a manifest's layers, for a container or for an image volume.
+
+    Some OCI artifacts have an image's configuration. containerd skips layers of other media types, and needs a diff ID
+    for each remaining layer (v2.3, core/unpack/unpacker.go).
+    """
+    layers = [layer for layer in manifest["layers"] if layer["mediaType"].startswith(_LAYER_TYPES)]
+    diff_ids = (config.get("rootfs") or {}).get("diff_ids") or ()
+    has_only_other_data = bool(manifest["layers"]) and not layers
+    return bool(config.get("architecture")) and len(layers) == len(diff_ids) and not has_only_other_data
+
+
+def manifest_for(index: Json, architecture: str) -> str | None:
+    """Return the digest of the manifest that a Linux node chooses from an index, or None."""
+    platforms = [(entry.get("platform", {}), entry["digest"]) for entry in index["manifests"]]
+    # containerd takes the baseline variant even if amd64/v3 comes first.
+    platforms.sort(key=lambda entry: entry[0].get("variant", "") not in ("", "v1", "v8"))
+    for platform, digest in platforms:
+        if (platform.get("os"), platform.get("architecture")) == ("linux", architecture):
+            return str(digest)
+    return None
 
 
 def media_type_of(document: Json) -> str:
@@ -181,6 +213,19 @@ class _Contents:
         else:
             raise InvalidArchive("it has neither index.json nor manifest.json")
 
+    def proves_digest(self, image: ArchivedImage) -> bool:
+        """Return whether a node that pulled the digest in an image's name, if it has one, would get that image.
+
+        containerd imports any name, and reports the name's digest as the image's.
+        """
+        digest = image.name.partition("@sha256:")[2]
+        if digest in ("", image.digest):
+            return True
+        index = self._document(_blob_path(f"sha256:{digest}")) if digest in image.blobs else {}
+        if "manifests" not in index or "layers" in index:  # clients disagree about a document with both fields
+            return False
+        return all(manifest_for(index, arch) == f"sha256:{image.digest}" for arch in image.platforms)
+
     def _add(self, name: str, member: tarfile.TarInfo, content: IO[bytes]) -> None:
         head = content.read(untrusted.LARGEST_DOCUMENT)
         sha256 = hashlib.sha256(head)
@@ -239,8 +284,9 @@ class _Contents:
             return
         yield from (self._file(_blob_path(part["digest"])) for part in (document["config"], *document["layers"]))
         if "attestation-manifest" not in json.dumps(entry.get("annotations", {})):
-            architecture = architecture_of(self._document(_blob_path(document["config"]["digest"])))
-            platforms.setdefault(architecture, self._file(path).descriptor(media_type_of(document)))
+            config = self._document(_blob_path(document["config"]["digest"]))
+            if is_container_image(document, config):
+                platforms.setdefault(architecture_of(config), self._file(path).descriptor(media_type_of(document)))
 
     def _from_docker(self, entry: Json) -> Iterator[ArchivedImage]:
         config = self._file(entry["Config"])

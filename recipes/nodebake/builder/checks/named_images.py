@@ -5,13 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from types import MappingProxyType
 from typing import Any
 
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import Image, NamedImage
 from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.sources.oci.pull import USE_AN_IMAGE
 from nodebake.builder.util.compact_json import Object
-from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.image_names import containerd_name, containerd_names, is_valid, parse
 
@@ -27,23 +29,40 @@ _REFERENCE = re.compile(
     re.VERBOSE,
 )
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
-_VOLUME = "volumes.image"  # the only place where a pod may name an OCI artifact
+_VOLUME = "volumes.image"
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 
 
-def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = ()) -> list[BakeWarning]:
-    """Return a warning for each guess in extraObjects that the images lack. Raise BakeErrors for required images."""
+def check(
+    cluster: Cluster,
+    images: Sequence[Image],
+    ignored: tuple[str, ...] = (),
+    of_charts: Mapping[str, Sequence[NamedImage]] = MappingProxyType({}),
+) -> list[BakeWarning]:
+    """Return a warning for each guess in extraObjects that the images lack.
+
+    Args:
+        ignored: Patterns in addition to each entry's ignoreImages.
+        of_charts: NAMESPACE/NAME of a release -> its images.
+
+    Raises:
+        BakeErrors: extraObjects need a missing image, or a pod names an OCI artifact.
+    """
     provided = provided_by(images)
     artifacts = provided_by([image for image in images if image.is_artifact])
     remedy = "Add it to images, or to ignoreImages of this entry of extraObjects"
     errors: dict[str, BakeError] = {}
     warnings: dict[str, BakeWarning] = {}
+    for chart in cluster.helm_charts:
+        for image in of_charts.get(chart.title, ()):
+            if image.name in artifacts and _is_unpacked(image):
+                errors.setdefault(image.name, _not_an_image(image, chart.where))
     for file in cluster.extra_objects:
         for manifest in operator_objects.read([file])[0]:
-            for name, place, is_guess, exemption in find([manifest.content], cluster, file.ignored_images + ignored):
-                if name in artifacts and not is_guess and not place.endswith(_VOLUME):
-                    problem = f"cannot run {name}: it is an OCI artifact, such as a chart ({place})"
-                    errors.setdefault(name, BakeError(problem, where=manifest.where, remedy="Use a container image"))
+            for image in find([manifest.content], cluster, file.ignored_images + ignored):
+                name, place, is_guess, exemption = image
+                if name in artifacts and _is_unpacked(image):
+                    errors.setdefault(name, _not_an_image(image, manifest.where))
                 if exemption or name in provided:
                     continue
                 if is_guess:
@@ -55,6 +74,16 @@ def check(cluster: Cluster, images: Sequence[Image], ignored: tuple[str, ...] = 
     if errors:
         raise BakeErrors(list(errors.values()))
     return list(warnings.values())
+
+
+def _is_unpacked(image: NamedImage) -> bool:
+    """Return whether containerd must unpack an image. Other fields of a custom resource may name any artifact."""
+    return not image.is_guess or image.place.endswith(_VOLUME)
+
+
+def _not_an_image(image: NamedImage, where: Location | str) -> BakeError:
+    problem = f"cannot run or mount {image.name}: it is an OCI artifact, not a container image ({image.place})"
+    return BakeError(problem, where=where, remedy=USE_AN_IMAGE)
 
 
 def provided_by(images: Sequence[Image]) -> set[str]:
@@ -78,7 +107,7 @@ def find(objects: Iterable[Object], cluster: Cluster, ignored: Sequence[str] = (
             if any(fnmatchcase(text, pattern) for text in (name, reference) for pattern in ignored):
                 exemption = "ignoreImages"
             field = ".".join(path).rpartition("template.spec.")[2]
-            if name not in images or images[name].is_guess or images[name].place.endswith(_VOLUME):
+            if name not in images or images[name].is_guess:
                 images[name] = NamedImage(name, f"{kinds.title(item)}: {field}", is_guess, exemption)
     return sorted(images.values())
 

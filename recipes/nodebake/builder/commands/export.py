@@ -122,7 +122,7 @@ def _downloads(build: Build) -> Iterator[Path]:
                 with tarfile.open(image.archive.path) as tar:
                     yield from (host.cache.path(Path(name).name) for name in tar.getnames() if "blobs/" in name)
     # Inside the air gap, a missing image would cost another trip.
-    for warning in named_images.check(cluster, obtained, ignored=(f"{images.OURS}/*",)):
+    for warning in named_images.check(cluster, obtained, ignored=(f"{images.OURS}/*",), of_charts=chart_images):
         host.progress.warn(warning)
     yield from (file.path for file in files)
 

@@ -33,7 +33,7 @@ from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import untrusted
-from nodebake.protocol.image_archive import SAVE_AGAIN, check_architectures, read_archive
+from nodebake.protocol.image_archive import SAVE_AGAIN, FalseDigest, check_architectures, read_archive
 from nodebake.protocol.image_names import containerd_name, containerd_names, parse
 from nodebake.protocol.untrusted import InvalidArchive
 
@@ -84,13 +84,13 @@ def obtain(
         images += [replace(image, pools=pools, is_public=is_public) for image in listed.values() if image]
         if arch in cluster.architectures_of(pools):
             expected.update(map(containerd_name, listed))
-    _check_signed_names(images, cluster, build_host)
+    _check_signed_names(images, cluster)
     by_name: dict[str, Image] = {}
     for image in images:
         for name in containerd_names(image.reference):
             first = by_name.setdefault(name, image)
             is_same = (first.digest or first.archive.sha256) == (image.digest or image.archive.sha256)
-            if "@" not in name and not is_same:
+            if "@" not in name and not is_same:  # read_archive() has verified the names with a digest
                 raise BakeError(
                     f"two different images have the name {name}",
                     where=cluster.file,
@@ -252,12 +252,11 @@ def _listed_reference(
         raise BakeError(f"{error.problem} ({error.where})", where=where, remedy=remedy) from error
 
 
-def _check_signed_names(images: Sequence[Image], cluster: Cluster, build_host: BuildHost) -> None:
-    """Refuse an archive with the tag or digest of a signed entry. An archive can give any name to any content."""
+def _check_signed_names(images: Sequence[Image], cluster: Cluster) -> None:
+    """Refuse an archive with the tag of a signed entry, also for an architecture that the entry lacks."""
     unverified = {name for image in images if not image.digest for name in containerd_names(image.reference)}
     for reference, _ in cluster.image_keys:
-        signed = parse(reference)._replace(digest=_digest_of(reference, build_host))
-        if names := unverified.intersection(containerd_names(str(signed))):
+        if names := [name for name in containerd_names(reference) if "@" not in name and name in unverified]:
             raise BakeError(
                 f"cannot verify {reference}: an archive in images also has the name {min(names)}",
                 where=locations.parse(cluster.file).place("images", cluster.images.index(reference)),
@@ -322,6 +321,10 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
             if not names:
                 return listed
             archive = cache.find(sha256) or cache.add(copy, sha256)
+    except FalseDigest as error:
+        remedy = "list the image by its reference, or save it unchanged: "
+        remedy += "skopeo copy --all --preserve-digests docker://NAME@DIGEST oci-archive:FILE:NAME@DIGEST"
+        raise BakeError(f"cannot use this image archive: {error}", where=path, remedy=remedy) from error
     except (InvalidArchive, OSError) as error:
         raise BakeError(
             f"cannot use this image archive: {error}", where=path, remedy=f"save the image again: {SAVE_AGAIN}"

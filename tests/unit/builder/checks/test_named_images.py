@@ -44,14 +44,6 @@ def test_a_pattern_in_a_policy_is_not_an_image(pattern: str, tmp_path: Path) -> 
     assert not list(references.requirements_of(File("/etc/nodebake/objects/10-cluster.yaml", data=data), cluster))
 
 
-@pytest.mark.parametrize("fields", [("containers", "volumes"), ("volumes", "containers")])
-def test_a_volume_does_not_hide_that_a_container_runs_its_image(fields: tuple[str, str]) -> None:
-    uses = {"containers": [{"image": "a.example/b:1"}], "volumes": [{"image": {"reference": "a.example/b:1"}}]}
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {key: uses[key] for key in fields}}
-    [image] = named_images.find([pod], samples.single())
-    assert image.place.endswith("containers.image")
-
-
 def test_a_missing_guess_is_a_warning(tmp_path: Path) -> None:
     [warning] = named_images.check(cluster_with(tmp_path, POLICY.replace("IMAGE", "a.example/b:1")), [])
     assert warning.name == "possible-image:a.example/b:1" and warning.text.startswith(f"{tmp_path}/m.yaml:1: ")

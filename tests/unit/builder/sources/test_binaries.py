@@ -32,6 +32,7 @@ from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.workers import CORES
+from tests.support.image_archives import config_of
 from tests.support.needs import unavailable
 from tests.support.servers import serving
 from tests.support.sources import RecordedProgress, messages, new_run, plant, sha256, tar_gz
@@ -195,7 +196,7 @@ def test_a_release_image_is_unpacked(tmp_path: Path) -> None:
         {"mediaType": "application/vnd.oci.image.layer.v1.tar+gzip", "digest": put("blobs", layer), "size": len(layer)}
         for layer in layers
     ]
-    config = put("blobs", json.dumps({"architecture": "amd64"}).encode())
+    config = put("blobs", json.dumps(config_of("amd64", len(layers))).encode())
     manifest = {
         "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": config, "size": 1},
         "layers": descriptors,

@@ -25,6 +25,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
 from tests.support.certificates import private_ca
+from tests.support.image_archives import LAYER, config_of
 from tests.support.servers import Answer, Request, Server, body, serving, status
 
 DATA = bytes(range(256)) * 8192  # 2 MiB
@@ -366,7 +367,7 @@ def publish(server: Server, registry: str, repository: str) -> str:
 
     for arch in ("amd64", "arm64"):
         layer = f"layer for {arch}".encode()
-        config, config_digest = blob_of({"architecture": arch, "os": "linux"})
+        config, config_digest = blob_of(config_of(arch))
         layer_digest = f"sha256:{hashlib.sha256(layer).hexdigest()}"
         manifest, manifest_digest = blob_of(
             {
@@ -377,7 +378,7 @@ def publish(server: Server, registry: str, repository: str) -> str:
                     "digest": config_digest,
                     "size": len(config),
                 },
-                "layers": [{"mediaType": "l", "digest": layer_digest, "size": len(layer)}],
+                "layers": [{"mediaType": LAYER, "digest": layer_digest, "size": len(layer)}],
             }
         )
         platform = {"os": "linux", "architecture": arch}

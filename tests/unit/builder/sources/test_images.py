@@ -37,10 +37,27 @@ from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.image_archive import read_archive
 from tests.support import artifacts, samples
-from tests.support.image_archives import MANIFEST, docker, oci, tar_of
+from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, oci, tar_of
 
 NAME = "io.containerd.image.name"
-INDEX = b'{"manifests": []}'
+PULLED_LAYER = gzip.compress(b"layer", mtime=0)
+PULLED_CONFIG = json.dumps(config_of("amd64", 2)).encode()
+PULLED_MANIFEST = json.dumps(
+    {
+        "config": {"digest": f"sha256:{hashlib.sha256(PULLED_CONFIG).hexdigest()}"},
+        "layers": [{"mediaType": LAYER, "digest": f"sha256:{hashlib.sha256(PULLED_LAYER).hexdigest()}"}] * 2,
+    }
+).encode()
+INDEX = json.dumps(
+    {
+        "manifests": [
+            {
+                "digest": f"sha256:{hashlib.sha256(PULLED_MANIFEST).hexdigest()}",
+                "platform": {"os": "linux", "architecture": "amd64"},
+            }
+        ]
+    }
+).encode()
 DIGEST = f"sha256:{hashlib.sha256(INDEX).hexdigest()}"
 
 
@@ -107,10 +124,9 @@ class Sources:
                 sha256 = hash_file(temp)
                 return Blob(media_type, f"sha256:{sha256}", len(data), build_host.cache.add(temp, sha256))
 
-        layer = blob("application/vnd.oci.image.layer.v1.tar+gzip", gzip.compress(digest.encode(), mtime=0))
-        config = blob("config", b'{"architecture":"amd64"}')
-        manifest = {"config": {"digest": config.digest}, "layers": [{"digest": layer.digest}] * 2}
-        top = blob(MANIFEST, json.dumps(manifest).encode())
+        layer = blob(LAYER, PULLED_LAYER)
+        config = blob("config", PULLED_CONFIG)
+        top = blob(MANIFEST, PULLED_MANIFEST)
         return ImageParts(top, config, (layer, layer), (blob("index", INDEX),) if digest == DIGEST else ())
 
 

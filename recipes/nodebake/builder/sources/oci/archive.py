@@ -22,12 +22,13 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.oci.pull import Blob, ImageParts
+from nodebake.builder.sources.oci.pull import Blob, ImageParts, violation
 from nodebake.builder.sources.oci.registry import MANIFEST
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.hashing import hash_file, sha256_of
 from nodebake.protocol.image_archive import ArchivedImage, Span, read_archive
 from nodebake.protocol.image_names import NAME, REF_NAME, containerd_names, parse
+from nodebake.protocol.untrusted import InvalidArchive
 
 _CONFIG = "application/vnd.oci.image.config.v1+json"
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
@@ -101,8 +102,15 @@ def _blob(media_type: str, path: Path) -> Blob:
 
 
 def pack_image(name: str, reference: str, parts: ImageParts, build_host: BuildHost, origin: Origin) -> Image:
-    """Write an image into an archive in the cache. The manifest is unchanged, so its digest stays valid."""
-    return _image(name, reference, _pack(reference, parts.blobs, build_host), build_host, origin)
+    """Write an image into an archive in the cache. The manifest is unchanged, so its digest stays valid.
+
+    Raises:
+        BakeError: The parts contradict each other.
+    """
+    try:
+        return _image(name, reference, _pack(reference, parts.blobs, build_host), build_host, origin)
+    except InvalidArchive as error:
+        raise violation(reference, error) from error
 
 
 def pack_artifact(reference: str, blobs: Sequence[Blob], build_host: BuildHost) -> Image:

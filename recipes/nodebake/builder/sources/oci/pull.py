@@ -16,10 +16,12 @@ from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.oci.registry import MANIFEST, Registry
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
+from nodebake.protocol.image_archive import is_container_image, manifest_for
 from nodebake.protocol.image_names import parse, server_of
 
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError)  # raised by reading JSON of an unexpected shape
 MAX_MANIFESTS = 1000  # of one artifact; nested indices could have any number
+USE_AN_IMAGE = "use a container image. For an image volume, copy the files into an image that begins with FROM scratch"
 _IMAGE_CONFIGS = (
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
@@ -74,6 +76,7 @@ class NotAnImage(OtherPlatform):
 
     def __init__(self, reference: str) -> None:
         super().__init__("cannot use this OCI artifact: it is not a container image", (), where=reference)
+        self.remedy = USE_AN_IMAGE
 
 
 def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -> ImageParts:
@@ -99,16 +102,17 @@ def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -
         if document["config"]["mediaType"] not in _IMAGE_CONFIGS:
             raise NotAnImage(reference)
         config = _blob(registry, document["config"], untrusted.LARGEST_DOCUMENT)
-        architecture = untrusted.document(config.path.read_bytes()).get("architecture")
-        if not architecture:
+        settings = untrusted.document(config.path.read_bytes())
+        if not is_container_image(document, settings):
             raise NotAnImage(reference)
+        architecture = settings["architecture"]
         if architecture != arch:
             problem = f"cannot use this image: it is for {architecture}, not for {arch}"
             available = [] if indices else [f"linux/{architecture}"]  # nodes would follow an index that is wrong
             raise OtherPlatform(problem, available, where=f"{reference}@{digest}")
         layers = tuple(_blob(registry, layer, int(layer["size"])) for layer in document["layers"])
     except MALFORMED as error:
-        raise _violation(f"{reference}@{digest}", error) from error
+        raise violation(f"{reference}@{digest}", error) from error
     return ImageParts(top, config, layers, indices)
 
 
@@ -129,14 +133,15 @@ def pull_artifact(reference: str, digest: str, build_host: BuildHost, limit: int
             if len(manifests) > MAX_MANIFESTS:
                 raise ValueError(f"it has more than {MAX_MANIFESTS} manifests")
     except MALFORMED as error:
-        raise _violation(f"{reference}@{digest}", error) from error
+        raise violation(f"{reference}@{digest}", error) from error
     if not all(blob.digest.startswith("sha256:") for blob in blobs):  # payloads name their parts by SHA-256
         problem = "cannot use this OCI artifact: one of its digests is not SHA-256"
         raise BakeError(problem, where=f"{reference}@{digest}", remedy="push it again with SHA-256 digests")
     return blobs
 
 
-def _violation(where: str, error: Exception) -> BakeError:
+def violation(where: str, error: Exception) -> BakeError:
+    """Return the error for a malformed image."""
     problem = f"cannot use this image: it violates the OCI specification: {error}"
     return BakeError(problem, where=where, remedy="build and push the image again, or use another one")
 
@@ -214,15 +219,12 @@ def _for_arch(index: dict[str, Any], arch: Arch, reference: str) -> str:
     Raises:
         BakeError: If the index has none.
     """
-    platforms = [(entry.get("platform", {}), entry["digest"]) for entry in index["manifests"]]
-    if platforms and not any(platform for platform, _ in platforms):
+    if digest := manifest_for(index, arch):
+        return digest
+    platforms = [entry.get("platform", {}) for entry in index["manifests"]]
+    if platforms and not any(platforms):
         raise NotAnImage(reference)
-    # Nodes choose from the same index, and containerd takes the baseline variant even if amd64/v3 comes first.
-    platforms.sort(key=lambda entry: entry[0].get("variant", "") not in ("", "v1", "v8"))
-    for platform, digest in platforms:
-        if (platform.get("os"), platform.get("architecture")) == ("linux", arch):
-            return str(digest)
-    available = sorted({f"{platform.get('os')}/{platform.get('architecture')}" for platform, _ in platforms})
+    available = sorted({f"{platform.get('os')}/{platform.get('architecture')}" for platform in platforms})
     raise OtherPlatform(
         f"cannot use this image: it is for {', '.join(available)}, not for linux/{arch}", available, where=reference
     )

@@ -13,7 +13,7 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.tasks.steps.charts import Charts
+from nodebake.builder.tasks.steps.charts import Charts, images_of_charts
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.tasks.steps.step import ArchitectureStep, ClusterStep
 from nodebake.builder.util.warnings import BakeWarning
@@ -21,10 +21,10 @@ from nodebake.protocol import os_image
 
 
 class ObjectsCheck(ClusterStep):
-    """Checks the images of extraObjects."""
+    """Checks the images of extraObjects and helmCharts."""
 
     def keys(self) -> Sequence[None]:
-        return [None] if self.build.cluster.extra_objects else []
+        return [None] if self.build.cluster.extra_objects or self.build.cluster.helm_charts else []
 
     def inputs(self, key: None) -> Mapping[str, object]:
         return Charts(self.build).inputs(key)
@@ -33,8 +33,8 @@ class ObjectsCheck(ClusterStep):
         build = self.build
         cluster = build.cluster
         paths = [build.record("images", arch) for arch in cluster.node_architectures]
-        warnings = named_images.check(cluster, [image for path in paths for image in records.read_images(path)])
-        for warning in warnings:
+        images = [image for path in paths for image in records.read_images(path)]
+        for warning in named_images.check(cluster, images, of_charts=images_of_charts(build)):
             build.host.progress.warn(warning)
 
 
