@@ -196,7 +196,9 @@ A mirror or registry is malicious:
   - integration/test_debian.py::test_an_expired_index_stops_only_a_request_for_fixes
   - integration/test_debian.py::test_an_index_signed_with_an_unknown_key_is_refused
 
-A signed image is replaced:
+A signed image or chart is replaced:
+  - integration/test_oci_artifacts.py::test_a_release_needs_the_signature_of_its_chart
+  - integration/test_oci_artifacts.py::test_a_registry_cannot_serve_another_signed_chart
   - integration/test_oci_artifacts.py::test_a_wrong_or_missing_signature_stops_the_build
   - integration/test_oci_artifacts.py::test_the_signature_of_another_digest_is_refused
   - integration/test_oci_artifacts.py::test_an_archive_cannot_replace_a_signed_image

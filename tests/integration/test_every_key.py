@@ -208,6 +208,7 @@ EXEMPT = {
         f"kubernetes.apiServer.publicCertificate.{key}": "changes with the other files: see test_public_certificate.py"
         for key in ("certFile", "keyFile", "ca")
     },
+    "helmCharts.signedBy": "needs cosign: see tests/integration/test_oci_artifacts.py",
     "images.signedBy": "needs cosign: see tests/integration/test_oci_artifacts.py",
     **dict.fromkeys(
         (

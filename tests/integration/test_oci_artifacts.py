@@ -24,7 +24,7 @@ from nodebake.builder.model.files import Image
 from nodebake.builder.report import components
 from nodebake.builder.site import facts
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import wheels
+from nodebake.builder.sources import charts, wheels
 from nodebake.builder.sources.oci.pull import registry_of, resolve_tag
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
@@ -195,6 +195,42 @@ def test_a_wrong_or_missing_signature_stops_the_build(
     with pytest.raises(BakeError, match=f"ha.yaml:7:10: cannot verify {name}: {reason}"):
         obtain(build, "amd64")
     assert build.host.choices.read() == {}
+
+
+def obtain_chart(folder: Path, publisher: Publisher, settings: str, chart: str = CHART) -> bytes:
+    build = site(folder, publisher, f"helmCharts: [{{name: a, chart: 'oci://{chart}', {settings}}}]")
+    return charts.obtain(build.cluster.helm_charts[0], build.host).read_bytes()
+
+
+@pytest.mark.parametrize(("version", "reason"), [("1.0.0", "no signature matches"), ("1.1.0", "it has no signature")])
+def test_a_release_needs_the_signature_of_its_chart(
+    publisher: Publisher, tmp_path: Path, version: str, reason: str
+) -> None:
+    """The chart is already locked and cached when the operator adds the key."""
+    obtain_chart(tmp_path, publisher, f"version: {version}")
+    with pytest.raises(BakeError, match=f"ha.yaml:7:14: cannot verify {CHART}:{version}: {reason}"):
+        obtain_chart(tmp_path, publisher, f"version: {version}, signedBy: rsa.pub")
+
+
+def test_a_verified_chart_needs_no_registry(
+    publisher: Publisher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = "version: 1.0.0, signedBy: cosign.pub"
+    archive = (publisher.folder / "1.0.0.tgz").read_bytes()
+    assert obtain_chart(tmp_path, publisher, settings) == archive
+    monkeypatch.delattr(charts, "registry_of")
+    assert obtain_chart(tmp_path, publisher, settings) == archive
+
+
+@pytest.mark.parametrize(("repository", "version"), [("moved/app", "2.0.0"), ("moved/bank", "1.0.0")])
+def test_a_registry_cannot_serve_another_signed_chart(
+    publisher: Publisher, tmp_path: Path, repository: str, version: str
+) -> None:
+    publisher.push_image(f"docker://{publisher.registry}/charts/app:1.0.0", f"{repository}:{version}")
+    publisher.sign(f"{repository}:{version}", bundle=False)
+    with pytest.raises(BakeError, match=r"serves the signed chart 'app 1\.0\.0' instead"):
+        obtain_chart(tmp_path, publisher, f"version: {version}, signedBy: cosign.pub", f"registry.example/{repository}")
+    assert not (tmp_path / "ha.lock").exists()
 
 
 def push_new_image(publisher: Publisher, folder: Path, name: str) -> str:

@@ -427,6 +427,7 @@ class ChartEntry(Section):
     version: Annotated[Text, _AS_WRITTEN] | None = Field(
         None, description="Exact version of a chart that is downloaded"
     )
+    signed_by: Text | None = Field(None, description="PEM file with the public key whose cosign signature it must have")
     values_file: Annotated[list[Text], BeforeValidator(_as_list, json_schema_input_type=Text | list[Text])] = Field(
         [], description="YAML file with the values of the release, or a list in which later files take precedence"
     )

@@ -803,13 +803,19 @@ class _Rules:
                 continue
             if image.startswith("/"):
                 self.error("cannot verify the signature of an archive", "List the image by its reference.", *loc)
-            elif not entry.signed_by:  # a template's empty variable must not turn the check off
-                self.error("signedBy is empty", "Specify the file with the public key.", *loc)
-            elif path := self._file(entry.signed_by, *loc):
-                try:
-                    yield image, signing_keys.read(path)
-                except fields.Malformed as error:
-                    self.error(f"cannot use {entry.signed_by}: {error.problem}", error.remedy, *loc)
+            elif key := self._public_key(entry.signed_by, *loc):
+                yield image, key
+
+    def _public_key(self, name: str | None, *loc: str | int) -> bytes | None:
+        """Return the key (DER) that signedBy names, or report an error."""
+        if not name:  # a template's empty variable must not turn the check off
+            self.error("signedBy is empty", "Specify the file with the public key.", *loc)
+        elif path := self._file(name, *loc):
+            try:
+                return signing_keys.read(path)
+            except fields.Malformed as error:
+                self.error(f"cannot use {name}: {error.problem}", error.remedy, *loc)
+        return None
 
     def _manifests(self) -> Iterator[ManifestFile]:
         for at, entry in enumerate(self.spec.extra_objects):
@@ -837,8 +843,18 @@ class _Rules:
             values = tuple(self._values_files(entry.values_file, *loc, "valuesFile"))
             where = self.document.place(*loc)
             source = (file, entry.repo, entry.version)
+            is_signed = "signed_by" in entry.model_fields_set
+            signer = self._public_key(entry.signed_by, *loc, "signedBy") if is_signed else None
             yield HelmChart(
-                entry.name, entry.namespace, entry.chart, where, *source, values, tuple(entry.ignore_images), entry.wait
+                entry.name,
+                entry.namespace,
+                entry.chart,
+                where,
+                *source,
+                values,
+                tuple(entry.ignore_images),
+                entry.wait,
+                signer=signer,
             )
 
     def _local_chart(self, text: str, *loc: str | int) -> Path | None:

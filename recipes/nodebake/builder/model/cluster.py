@@ -315,6 +315,7 @@ class HelmChart:
     values_files: tuple[Path, ...] = ()
     ignored_images: tuple[str, ...] = ()  # patterns with * and ?
     is_awaited: bool = True  # updates wait for its workloads
+    signer: bytes | None = None  # the public key (DER) whose cosign signature a chart in a registry must have
 
     @property
     def title(self) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urljoin
@@ -21,7 +22,9 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import fetch, fetch_unpinned
 from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci.pull import registry_of
+from nodebake.builder.sources.oci import signatures
+from nodebake.builder.sources.oci.pull import MALFORMED, registry_of, violation
+from nodebake.builder.sources.oci.registry import Registry
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_names import containerd_name, is_valid, parse
@@ -49,8 +52,8 @@ def find(chart: HelmChart, build_host: BuildHost) -> Path | None:
     """Return a chart's archive or directory if no download is needed, otherwise None."""
     if chart.file:
         return chart.file
-    sha256 = LockEntry(build_host, _SECTION, chart.source).verified()
-    return build_host.cache.find(sha256) if sha256 else None
+    sha256, *others = {entry.verified() for entry in _lock_entries(chart, build_host)}
+    return build_host.cache.find(sha256) if sha256 and not others else None
 
 
 def obtain(chart: HelmChart, build_host: BuildHost) -> Path:
@@ -58,12 +61,13 @@ def obtain(chart: HelmChart, build_host: BuildHost) -> Path:
 
     Raises:
         BakeError: The download fails or does not match the lock file, or the source lacks this chart or version.
+            Also if the chart lacks the signature that signedBy requires.
     """
     if archive := find(chart, build_host):
         return archive
     try:
         return _download(chart, build_host)
-    except NotServed as error:
+    except (NotServed, signatures.NotSigned) as error:
         remedy = error.remedy or "check this entry's chart, repo and version. If you use a mirror, add the chart there"
         raise BakeError(f"{error.problem} ({error.where})", where=chart.where, remedy=remedy) from error
 
@@ -78,8 +82,16 @@ def _download(chart: HelmChart, build_host: BuildHost) -> Path:
     else:
         sha256 = sha256 or hashlib.sha256(fetch_unpinned(url, build_host, limit=_LARGEST_CHART)).hexdigest()
         archive = fetch(url, f"sha256:{sha256}", build_host, limit=_LARGEST_CHART)
-    LockEntry(build_host, _SECTION, chart.source).confirm(archive.name, "the chart's repository")
+    for entry in _lock_entries(chart, build_host):
+        entry.confirm(archive.name, "the chart's repository")
     return archive
+
+
+def _lock_entries(chart: HelmChart, build_host: BuildHost) -> Iterator[LockEntry]:
+    """Yield the entry that pins a chart, and the one that records its signer. A new key must not release the pin."""
+    yield LockEntry(build_host, _SECTION, chart.source)
+    if chart.signer:
+        yield LockEntry(build_host, _SECTION, f"{chart.source} by {hashlib.sha256(chart.signer).hexdigest()}")
 
 
 def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> tuple[str, str]:
@@ -132,4 +144,23 @@ def _pull(chart: HelmChart, url: str, sha256: str, build_host: BuildHost) -> Pat
     if sha256 not in ("", str(digest).removeprefix("sha256:"), hashlib.sha256(content).hexdigest()):
         problem = f"cannot use {chart.source}: {url} does not match the digest in the repository's index"
         raise BakeError(problem, where=chart.where, remedy=f"if you trust the registry, {_WITHOUT_INDEX}")
+    if chart.signer:
+        signatures.verify(str(name), f"sha256:{hashlib.sha256(content).hexdigest()}", chart.signer, build_host)
+        _check_identity(chart, content, registry)
     return registry.fetch("blobs", str(digest), _LARGEST_CHART)
+
+
+def _check_identity(chart: HelmChart, manifest: bytes, registry: Registry) -> None:
+    """Refuse another chart or version. A signature covers no tag, so a registry could serve any chart of the signer."""
+    try:
+        config = registry.fetch("blobs", untrusted.document(manifest)["config"]["digest"], untrusted.LARGEST_DOCUMENT)
+        metadata = untrusted.document(config.read_bytes())
+        signed = f"{metadata['name']} {metadata['version'].removeprefix('v')}"
+    except MALFORMED as error:
+        raise violation(chart.source, error) from error
+    if signed != f"{chart.chart.rpartition('/')[2]} {str(chart.version).removeprefix('v')}":
+        raise BakeError(
+            f"cannot verify {chart.source}: the registry serves the signed chart {signed!r} instead",
+            where=chart.where,
+            remedy="ask the registry's owner. The repository and tag must be those that `helm push` chooses",
+        )

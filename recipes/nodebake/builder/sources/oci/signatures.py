@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import cast
 
@@ -56,17 +56,9 @@ def obtain(reference: str, digest: str, key: bytes, build_host: BuildHost) -> li
     locked = str(entry.claimed() or "").split()
     if not entry.verified() and not all(has_manifest(reference, manifest, build_host) for manifest in locked):
         raise entry.refusal("names a signature that this repository does not serve")
-    candidates = locked or sorted(set(_candidates(registry, digest)))
-    valid = {kind: manifest for manifest in candidates for kind in _valid_formats(registry, manifest, digest, key)}
+    valid = _valid_among(locked, registry, digest, key) if locked else verify(reference, digest, key, build_host)
     if not valid:
-        if locked:
-            raise entry.refusal("names no valid signature")
-        reason = "no signature matches this digest and the key in signedBy" if candidates else "it has no signature"
-        raise NotSigned(
-            f"cannot verify {reference}: {reason}",
-            where=digest,
-            remedy=f"check the key with the publisher. To sign your own image: cosign sign --key KEY {name}",
-        )
+        raise entry.refusal("names no valid signature")
     tag = name._replace(tag=digest.replace(":", "-"), digest="")
     artifacts = []
     for kind, manifest in sorted(valid.items()):
@@ -77,6 +69,26 @@ def obtain(reference: str, digest: str, key: bytes, build_host: BuildHost) -> li
             artifacts.append(pack_artifact(str(tag), [_index_of(blobs[0], build_host), *blobs], build_host))
     entry.replace(" ".join(sorted(valid.values())))
     return artifacts
+
+
+def verify(reference: str, digest: str, key: bytes, build_host: BuildHost) -> dict[str, str]:
+    """Return the registry's signatures of a digest by a public key (DER), as media type -> digest of the manifest.
+
+    Raises:
+        NotSigned: There is no such signature.
+        BakeError: A download fails.
+    """
+    registry = registry_of(reference, build_host)
+    candidates = sorted(set(_candidates(registry, digest)))
+    if valid := _valid_among(candidates, registry, digest, key):
+        return valid
+    reason = "no signature matches this digest and the key in signedBy" if candidates else "it has no signature"
+    name = parse(reference)._replace(tag="", digest=digest)
+    raise NotSigned(
+        f"cannot verify {reference}: {reason}",
+        where=digest,
+        remedy=f"check the key with the publisher. To sign your own image or chart: cosign sign --key KEY {name}",
+    )
 
 
 def key_id(key: bytes) -> str:
@@ -108,6 +120,10 @@ def _find(registry: Registry, tag: str) -> bytes:
         if refusal.status != 404:
             raise
         return b""
+
+
+def _valid_among(manifests: Sequence[str], registry: Registry, digest: str, key: bytes) -> dict[str, str]:
+    return {kind: manifest for manifest in manifests for kind in _valid_formats(registry, manifest, digest, key)}
 
 
 def _valid_formats(registry: Registry, manifest: str, digest: str, key: bytes) -> Iterator[str]:
