@@ -1,0 +1,98 @@
+"""The working tree continues a site that the code of the previous release has created."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from nodebake.builder.credentials import encryption
+from nodebake.builder.site import history, site_version
+from nodebake.protocol import descent, facts
+from nodebake.protocol.facts import Topic
+from tests.lab import previous_release
+from tests.support.build_host import FILE, Host
+
+pytestmark = pytest.mark.slow
+
+WITH_WORKER = f"{FILE}  - {{name: worker-1, role: worker, address: 192.168.10.21}}\n"
+RECORDS = ("cluster.json", "last-build.id", "last-build.json")  # the store's files that a build may change
+# Runs in the previous release's source. The site gets three generations, and the last one rotates all shared keys.
+PROGRAM = """\
+import json, shutil, sys
+from pathlib import Path
+from nodebake.builder.commands import main
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.site import history
+from nodebake.protocol.descent import Head
+from tests.support.build_host import Host
+
+folder = Path(sys.argv[1])
+host = Host(folder / "plain")
+file = host.root / "ha.yaml"
+host.record(file)
+for names in (["worker-1", "admin.conf"], ["ca", "service-account", "encryption"]):
+    main.rekey(host.create_build(file), names)
+    build = host.record(file)
+recorded = history.recorded(build)
+summary = {
+    "cluster": build.secrets.cluster_id,
+    "administrator": build.secrets.admin_user("admin"),
+    "generations": [record.generation for record in recorded.records],
+    "head": Head(recorded.lineage, recorded.facts).to_json(),
+}
+(folder / "summary.json").write_text(json.dumps(summary))
+host = Host(shutil.copytree(host.root, folder / "encrypted", ignore=shutil.ignore_patterns("build")))
+main.encrypt(host.create_build(host.root / "ha.yaml", key=Key(folder / "identity")), [])
+"""
+
+
+@pytest.fixture(scope="module")
+def previous(module_path: Path) -> Path:
+    """A directory with the sites `plain` and `encrypted`, and the summary that the previous release has written."""
+    source = module_path / "source"
+    previous_release.extract(source)
+    (module_path / "plain").mkdir()
+    (module_path / "plain/ha.yaml").write_text(WITH_WORKER)
+    (module_path / "identity").touch(mode=0o600)
+    (module_path / "identity").write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    environment = {**os.environ, "PYTHONPATH": str(source / "recipes")}
+    subprocess.run([sys.executable, "-c", PROGRAM, module_path], cwd=source, env=environment, check=True)
+    return module_path
+
+
+def secrets_in(store: Path) -> dict[Path, bytes]:
+    files = [path for path in store.rglob("[!.]*") if path.is_file() and path.name not in RECORDS]
+    return {path.relative_to(store): path.read_bytes() for path in files}
+
+
+@pytest.mark.parametrize("site", ["plain", "encrypted"])
+def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: Path, site: str, tmp_path: Path) -> None:
+    summary = json.loads((previous / "summary.json").read_text())
+    running = descent.Head.parse(summary["head"])
+    assert running and facts.built_with(running.facts) == previous_release.VERSION
+    host = Host(shutil.copytree(previous / site, tmp_path / site, ignore=shutil.ignore_patterns("build")))
+    file = host.file("ha.yaml", f"{WITH_WORKER}kubelet: {{maxPods: 90}}\n")
+    key = encryption.Key(previous / "identity")
+
+    site_version.check(file, set())
+    build = host.record(file, key=key)
+
+    recorded = history.recorded(build)
+    assert build.secrets.cluster_id == summary["cluster"]
+    assert build.secrets.admin_user("admin") == summary["administrator"]
+    assert [list(record.generation) for record in recorded.records[:-1]] == summary["generations"]
+    assert descent.relation(recorded.lineage, running.lineage) == descent.Relation.DESCENDANT
+    for topic in (Topic.KEYS, Topic.CREDENTIALS, facts.REVOKED):
+        assert recorded.facts[topic] == running.facts[topic]
+    if site == "encrypted":
+        encryption.decrypt(build.store_dir, key)
+    old_secrets = secrets_in(previous / "plain/ha.yaml.secrets")
+    assert Path("backup.key") in old_secrets
+    assert old_secrets.items() <= secrets_in(build.store_dir).items()
