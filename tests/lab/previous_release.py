@@ -1,4 +1,4 @@
-"""Build a site with the previous release of Nodebake, so that a test can upgrade it to the working tree."""
+"""Run the previous release of Nodebake, to compare it with the working tree or to take over its site."""
 
 from __future__ import annotations
 
@@ -29,11 +29,6 @@ _COMPONENTS = (
     "recipes/nodebake/builder/sources/go-licenses.yaml",
     "recipes/nodebake/builder/sources/modules",
 )
-
-
-def read(path: str) -> str:
-    """Return a file of the previous release."""
-    return _git("show", f"{COMMIT}:{path}").decode()
 
 
 def extract(folder: Path) -> None:

@@ -1,8 +1,4 @@
-"""One cluster's whole life, under a write load.
-
-The previous release builds and installs the cluster. All later builds come from the working tree. Each update comes
-with all ISOs and tarballs, because its base is from another release.
-"""
+"""One cluster's whole life, under a write load."""
 
 from __future__ import annotations
 
@@ -16,13 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.sources.components import load_components
 from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.target import Position
 from nodebake.protocol.versions import NODEBAKE_VERSION
 from tests.conftest import Project
-from tests.lab import checks, previous_release, workload
+from tests.lab import checks, workload
 from tests.lab.lab import Lab
 from tests.lab.ledger import Ledger
 from tests.lab.operators import Operator
@@ -40,8 +35,6 @@ from tests.lab.updates import (
     releases,
     restarted_since,
 )
-from tests.lab.virtual import access
-from tests.support.cluster_files import merged
 from tests.support.doit_runs import last_bundle
 
 CONTROL_PLANES = ("control-1", "control-2", "control-3")
@@ -51,22 +44,32 @@ BROKEN_KUBELET = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfig
 
 @dataclass(frozen=True)
 class Site:
-    """A running cluster, the project that has built it, and the client that writes to it."""
+    """A running cluster, the project that has built it, and the client that writes to it.
+
+    Attributes:
+        first_version: The version of Nodebake that has built the first generation.
+    """
 
     lab: Lab
     project: Project
     ledger: Ledger
+    first_version: str
 
 
 @pytest.mark.timeout(5400)  # seconds; three times its usual time, so that a slow host does not fail the test
 def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
-    bake_previous_release(bake)
+    bake("lifecycle")
+    live(bake, NODEBAKE_VERSION)
+
+
+def live(bake: Baker, first_version: str) -> None:
+    """Run all stages on a cluster that this version of Nodebake has built. The working tree builds the updates."""
     with switched_on(bake, "lifecycle") as lab:
-        site = Site(lab, bake("lifecycle"), Ledger(lab))
+        site = Site(lab, bake.project, Ledger(lab), first_version)
         for stage in (
             install,
             update,
-            restore_the_previous_releases_backup,
+            restore_the_updates_backup,
             roll_back,
             update_again,
             refuse_a_fork,
@@ -83,26 +86,16 @@ def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
         checks.check_nothing_was_sent_outside(lab)
 
 
-def bake_previous_release(bake: Baker) -> None:
-    """Build that release's own cluster file, so that renaming a key in today's copy cannot hide an incompatibility."""
-    text = previous_release.read("tests/lab/clusters/lifecycle.yaml")
-    # Release 0.2 does not know `released`, so with release hosts the first update would also bring a new containerd.
-    text = merged(text, f"versions: {{containerd: {load_components()['containerd'].version}}}")
-    bake.write("lifecycle").write_text(merged(text, access()))
-    with previous_release.installed(bake.project):
-        bake.run("lifecycle", "accept=securityIndex")  # 0.2.0 refuses a lagging mirror
-
-
 def install(site: Site) -> None:
     """Switch all machines on. Pods, Services, DNS and a volume must work."""
     shutil.copyfile(site.lab.build / "seeds/control-1.iso", site.lab.folder / "first.iso")
     copy_site(site.lab, site.lab.cluster.file.parent, site.lab.folder / "stale")
     wait_settled(site.lab, power_on(site.lab))
-    assert agent_versions(site.lab) == {previous_release.VERSION}
+    assert agent_versions(site.lab) == {site.first_version}
 
 
 def update(site: Site) -> None:
-    """Bring the new Nodebake and a new setting to all machines. All daemons restart, but no container may."""
+    """Bring new payloads and a new setting to all machines. All daemons restart, but no container may."""
     lab = site.lab
     old_releases = releases(lab)
     containers = web_containers(lab)
@@ -123,8 +116,8 @@ def update(site: Site) -> None:
     assert web_containers(lab) == containers
 
 
-def restore_the_previous_releases_backup(site: Site) -> None:
-    """Restore the backup that the previous release has taken before the update, and reapply, as the runbook says."""
+def restore_the_updates_backup(site: Site) -> None:
+    """Restore the backup that the update has taken at its start, and reapply, as the runbook says."""
     lab = site.lab
     plane = lab.machine("control-1")
     containers = web_containers(lab)
@@ -153,21 +146,22 @@ def restore_the_previous_releases_backup(site: Site) -> None:
 
 
 def roll_back(site: Site) -> None:
-    """Return to the previous release, which has not kept its objects. Its coordinator has to end the rollback."""
+    """Return to the first generation, which no bundle has."""
     lab = site.lab
     containers = web_containers(lab)
 
     result = lab.machine("control-1").run("nodebake update rollback --yes --canary=10", check=False, timeout=WHOLE)
 
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "only machines" in result.stdout, result.stdout
-    assert agent_versions(lab) == {previous_release.VERSION}, result.stdout
+    assert "only machines" not in result.stdout, result.stdout
+    assert set(releases(lab).values()).isdisjoint(built_releases(lab).values())
+    assert agent_versions(lab) == {site.first_version}, result.stdout
     lab.wait(lambda: max_pods(lab) == {str(lab.cluster.max_pods)}, 60, "every Node reports the old setting")
     assert web_containers(lab) == containers
 
 
 def update_again(site: Site) -> None:
-    """The previous release takes the same bundle. The new agents must not follow the rollback that they find."""
+    """Bring the withdrawn bundle again, this time with the plug-in."""
     lab = site.lab
     command = lab.workstation(f"kubectl nodebake update {last_bundle(lab.build)} --yes --canary=10")
 
@@ -185,7 +179,7 @@ def refuse_a_fork(site: Site) -> None:
     folder = lab.cluster.file.parent
     copy_site(lab, folder, lab.folder / "current")
     copy_site(lab, lab.folder / "stale", folder)
-    bundle = build(lab, site.project, "kubelet: {maxPods: 80}")
+    bundle = build(lab, site.project, "kubelet: {maxPods: 80}", isos=[WORKER])
     plane = lab.machine("control-3")
 
     assert_refused(plane, f"{carry(plane, bundle)} --yes", "it is a fork")
@@ -220,7 +214,7 @@ def fail_an_update(site: Site) -> None:
     broken.parent.mkdir(parents=True)
     broken.write_text(BROKEN_KUBELET)
     plane = lab.machine("control-2")
-    bundle = carry(plane, build(lab, site.project))
+    bundle = carry(plane, build(lab, site.project, isos=CONTROL_PLANES))  # restore_a_backup() installs these ISOs
     broken.unlink()
 
     result = plane.run(f"nodebake update {bundle} --yes --timeout=45", check=False, timeout=WHOLE)
@@ -235,7 +229,7 @@ def fail_an_update(site: Site) -> None:
 
 
 def replace_a_disk(site: Site) -> None:
-    """Give a control plane an empty disk. With the previous release's ISO alone, it must catch up and vote."""
+    """Give a control plane an empty disk. With its first ISO alone, it must catch up and vote."""
     lab = site.lab
     old_members = voting_members(lab)
     lab.machine("control-1").crash()

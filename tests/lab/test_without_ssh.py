@@ -1,32 +1,29 @@
-"""Operate a cluster of the previous release with `kubectl nodebake`. Its only machine also has the only API server."""
+"""Operate a cluster with `kubectl nodebake`. Its only machine also has the only API server."""
 
 from __future__ import annotations
 
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 
-from nodebake.builder.sources.components import load_components
-from nodebake.protocol.versions import NODEBAKE_VERSION
-from tests.lab import previous_release, workload
+from tests.lab import workload
 from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
-from tests.lab.updates import WHOLE
+from tests.lab.updates import WHOLE, built_releases, change_payloads, releases
 from tests.support.cluster_files import edit
 
 MACHINE = "only"
 
 
 def test_a_cluster_is_operated_with_only_a_kubeconfig(bake: Baker) -> None:
-    containerd = f"versions: {{containerd: {load_components()['containerd'].version}}}"
-    bake.write("single", containerd, "addons: {metricsServer: false}")
-    with previous_release.installed(bake.project):
-        bake.run("single", "accept=securityIndex")
+    bake.write("single", "addons: {metricsServer: false}")
+    bake.run("single")
     with switched_on(bake, "single") as lab:
         install(lab)
         run_steps(
             Operator(lab, bake.project, has_plugin=True),
-            update_the_previous_release,
+            update_from_pieces,
             kill_the_plugin_at_the_prompt,
             name_a_damaged_piece,
             transfer_files,
@@ -34,7 +31,7 @@ def test_a_cluster_is_operated_with_only_a_kubeconfig(bake: Baker) -> None:
             reboot,
             find_nothing_left,
             use_kubectl_after_a_login,
-            roll_back_to_the_previous_release,
+            roll_back,
         )
 
 
@@ -45,18 +42,20 @@ def run(lab: Lab, script: str, exit_code: int = 0) -> str:
     return result.stdout
 
 
-def update_the_previous_release(operator: Operator) -> None:
+def update_from_pieces(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine(MACHINE)
+    change_payloads(operator.project, os.urandom(3_000_000).hex())  # restarts the API server, and fills a piece
     edit(lab.cluster.file, "kubelet: {maxPods: 90}", "media: {maxFileSize: 2M}")
     operator.project.doit(f"cluster={lab.cluster.file}", "update")
     run(lab, f"cp {lab.build}/{{update-*.tar.*,SHA256SUMS,kubectl-nodebake}} {lab.admin_conf} .")
-    run(lab, "cat update-*.tar.[0-9]* >joined.tar")  # the previous release reads no pieces
+    first, *others = sorted(lab.folder.glob("update-*.tar.*"))
+    assert others
     machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
-    assert previous_release.VERSION in machine.run("nodebake --version").stdout
-    output = operator.follow("../how-to/operate-without-ssh", FILE="joined.tar")
+    assert releases(lab) != built_releases(lab)
+    output = operator.follow("../how-to/operate-without-ssh", FILE=first.name)
     assert "uploading: 100%" in output and "doit update since=" in output, output
-    assert NODEBAKE_VERSION in machine.run("nodebake --version").stdout
+    assert releases(lab) == built_releases(lab)
     wait_healthy(machine)
 
 
@@ -115,14 +114,14 @@ def use_kubectl_after_a_login(operator: Operator) -> None:
     assert MACHINE in operator.lab.machine(MACHINE).run("bash", "-lc", "kubectl get nodes").stdout
 
 
-def roll_back_to_the_previous_release(operator: Operator) -> None:
+def roll_back(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine(MACHINE)
     wait_healthy(machine)
     assert "not confirmed" in run(lab, "echo n | kubectl nodebake update rollback", 1)
     output = run(lab, "echo y | kubectl nodebake update rollback")
     assert "finished rolling back" in output and "since=" not in output, output
-    assert previous_release.VERSION in machine.run("nodebake --version").stdout
+    assert releases(lab) != built_releases(lab)
     wait_healthy(machine)
     assert "finished rolling back" in run(lab, "kubectl nodebake update")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,11 +23,15 @@ WHOLE = 5 * BOOT  # timeout in seconds for an update of all machines
 BUNDLE = "/root/bundle.iso"  # where carry() puts the ISO of an update
 
 
-def build(lab: Lab, project: Project, *lines: str) -> Path:
-    """Merge keys into the cluster file, and run `doit update`. Return the ISO."""
+def build(lab: Lab, project: Project, *lines: str, isos: Sequence[str] = ()) -> Path:
+    """Merge keys into the cluster file, and run `doit update`. Return the bundle's ISO.
+
+    Args:
+        isos: Machines that get a new ISO and tarball, even if the update does not require that.
+    """
     file = lab.cluster.file
     edit(file, *lines)
-    project.doit(f"cluster={file}", "update")
+    project.doit(f"cluster={file}", *(f"node:{name}" for name in isos), "update")
     return last_bundle(lab.build)
 
 
