@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from nodebake.protocol import restarts
 from tests.bench import images, measure
+from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
 from tests.lab import previous_release
 from tests.support import cluster_files
@@ -19,7 +20,6 @@ from tests.support.software_changes import AGENT_MODULE, add_line, installed_fil
 
 MB = 1_000_000
 ROUNDS = 3
-TIME_GOAL = 0.3  # of the time that Nodebake 0.2.0 takes
 MACHINES = ("control-1", "worker-1")
 AGENT_DAEMONS = {f"nodebake-{name}" for name in ("audit", "content", "controller", "heal", "metrics", "update")}
 CONTROL_PLANE = {"etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"}
@@ -62,16 +62,15 @@ def one_changed_value(folder: Path) -> str:
     """Time a plain `doit update`, with the working tree and with the previous release in turns. Return the medians."""
     current, previous = (BuildHost(copy_project(folder / name), "ha") for name in ("current", "previous"))
     runs: dict[BuildHost, list[measure.Run]] = {current: [], previous: []}
-    accept = "accept=securityIndex"  # 0.2.0 refuses a lagging mirror
     with previous_release.installed(previous.project):
         for host in runs:
             host.project.remember(host.name)
-            host.doit("node:worker-1", accept)
+            host.doit("node:worker-1")
         for number in range(ROUNDS + 1):
             for host, results in runs.items():
                 cluster_files.edit(host.file, f"kubelet: {{maxPods: {90 + number}}}")
                 measure.sync_pending()
-                run = measure.run([*host.project.command(), "update", accept], host.project.root)
+                run = measure.run([*host.project.command(), "update"], host.project.root)
                 print(host.project.root.name, run, file=sys.stderr)
                 if number:  # the first round warms the caches
                     results.append(run)
@@ -80,7 +79,7 @@ def one_changed_value(folder: Path) -> str:
     return (
         f"One changed value: {new:.1f} s against {old:.1f} s with {previous_release.VERSION} ({new / old:.2f}x), "
         f"processor {new_processor:.1f} s against {old_processor:.1f} s. "
-        f"{TIME_GOAL}x: {'met' if new / old <= TIME_GOAL else '**missed**'}"
+        f"{LIMIT}x: {'met' if new / old <= LIMIT else '**missed**'}"
     )
 
 

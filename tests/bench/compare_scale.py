@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from tests.bench import comparison, measure, scale
-from tests.bench.comparison import ACCEPT, CURRENT, TOTAL, Seconds
+from tests.bench.comparison import CURRENT, TOTAL, Seconds
 from tests.conftest import PINS, Project
 
 START = "start and keys"
@@ -35,7 +35,7 @@ def main(build_host: str, rounds: int = 3) -> None:
 def build(project: Project, *tasks: str) -> Seconds:
     """Measure one `doit` of a new cluster. Then remove the cluster, and keep only its locked versions."""
     command = ["env", "PYTHONDONTWRITEBYTECODE=", "PYTHONUNBUFFERED=1"]
-    command += project.command("cluster=recipes/clusters/large.yaml", ACCEPT, *tasks)
+    command += project.command("cluster=recipes/clusters/large.yaml", *tasks)
     lines = []
     earlier_work = sum(os.times()[2:4])
     started = time.monotonic()

@@ -18,9 +18,8 @@ from tests.lab import previous_release
 RESULTS = ROOT / "build" / "bench"
 CURRENT = "working tree"
 PREVIOUS = previous_release.VERSION
-ACCEPT = "accept=securityIndex"  # 0.2.0 refuses a lagging mirror
 TOTAL = "total"
-LIMIT = 1.05
+LIMIT = 1.05  # of the previous release's time
 
 Seconds = dict[str, float]  # TOTAL, and other figures of one run
 

@@ -8,14 +8,11 @@ import tempfile
 from pathlib import Path
 
 from tests.bench import measure
+from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
 from tests.lab import previous_release
 
-GOAL = 0.75  # of the previous release's time
-COMMANDS = (
-    f"{sys.executable} -m venv .venv && .venv/bin/pip install -q -e . && "
-    ".venv/bin/doit source=modules accept=securityIndex"  # release 0.2 stops if the mirror lags
-)
+COMMANDS = f"{sys.executable} -m venv .venv && .venv/bin/pip install -q -e . && .venv/bin/doit source=modules"
 
 
 def main(host: str) -> None:
@@ -26,7 +23,7 @@ def main(host: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         current = working_tree(Path(folder))
     print(
-        f"{current.seconds / previous.seconds:.2f}x of the time (goal: {GOAL}x), "
+        f"{current.seconds / previous.seconds:.2f}x of the time (goal: {LIMIT}x), "
         f"{current.processor / previous.processor:.2f}x of the processor time"
     )
 

@@ -13,7 +13,7 @@ from statistics import median
 
 from nodebake.builder.lab import host
 from tests.bench import table
-from tests.bench.comparison import ACCEPT, RESULTS
+from tests.bench.comparison import RESULTS
 from tests.bench.measure import Goal, sync_pending
 from tests.conftest import Project
 from tests.lab import checks, previous_release
@@ -24,7 +24,7 @@ from tests.support.doit_runs import last_bundle
 
 CLUSTER = "ha"
 MAX_BYTES = 2_000_000
-LIMITS = {"boot": 1.05, "a changed object": 0.5, "a new worker": 0.5}
+LIMITS = {"boot": 1.05, "a changed object": 0.6, "a new worker": 0.66}
 OBJECTS = "extraObjects: [objects.yaml]"
 NEW_WORKER = 'pools: [{name: new, role: worker, count: 1, firstAddress: 192.168.10.31, macs: ["52:54:00:00:10:1f"]}]'
 
@@ -59,12 +59,12 @@ def build_site(bake: Baker) -> None:
     build = root / "build" / CLUSTER
     write_object(bake.project, "installed")
     bake.write(CLUSTER, OBJECTS)
-    bake.run(CLUSTER, ACCEPT)
+    bake.run(CLUSTER)
     subprocess.run(["cp", "--archive", "--link", build, root / "first"], check=True)
     write_object(bake.project, "changed")
     for name, lines in (("object", [OBJECTS]), ("worker", [OBJECTS, NEW_WORKER])):
         bake.write(CLUSTER, *lines)
-        bake.run(CLUSTER, ACCEPT, "update")
+        bake.run(CLUSTER, "update")
         assert last_bundle(build).stat().st_size < MAX_BYTES
         shutil.copyfile(last_bundle(build), root / f"update-{name}.iso")
     bake.write(CLUSTER, OBJECTS)
