@@ -176,7 +176,7 @@ def test_each_procedure_of_the_runbook_is_listed_and_has_a_test() -> None:
     assert [page for page in pages if steps(page) and f'"{page}"' not in tests] == []
 
 
-def test_the_changelog_the_readme_and_the_life_test_follow_the_version() -> None:
+def test_the_changelog_the_readme_and_the_previous_release_follow_the_version() -> None:
     """If this fails, a step of .github/RELEASING.md is missing."""
     sections = dict(re.findall(r"^## (\S+) \((.+)\)$", CHANGELOG.read_text(), re.MULTILINE))
     current, previous, *_ = sections

@@ -749,7 +749,7 @@ def test_permissions_of_discarded_runs_failed_runs_and_hooks_are_named_and_remov
         install(helm, "left", grant("deployed", "bob"), grant("failed", "bob"), FAILING_HOOK)
     with pytest.raises(HelmError, match="post-upgrade"):
         install(helm, "left", grant("deployed", "bob"), FAILING_HOOK)
-    for extra in ([grant("manual", "bob")], []):  # no record of leftovers has these runs, as with Nodebake 0.2
+    for extra in ([grant("manual", "bob")], []):  # no record of leftovers has these runs
         archive = package(stand.folder / "manual.tgz", grant("deployed", "bob"), *extra, FAILING_HOOK)
         assert subprocess.run(helm_as(stand, ADMINISTRATOR, "left", "upgrade", "app", str(archive))).returncode
     ledger.put(stand.control_plane, ledger.Ledger(releases={"left/app": ledger.Outcome()}))
@@ -892,9 +892,9 @@ def test_an_uninstalled_release_is_reported_until_its_entry_changes(stand: Stand
 
 
 def test_without_a_plan_helm_runs_only_for_the_first_installation(stand: Stand, helm: Helm, tmp_path: Path) -> None:
-    """The ledger has an upgrade that failed under Nodebake 0.2."""
+    """Somebody else has installed one release, so the ledger has no attempt for it."""
     install(helm, "legacy")
-    ledger.put(stand.control_plane, ledger.Ledger(releases={"legacy/app": ledger.Outcome(error="failed")}))
+    ledger.put(stand.control_plane, ledger.Ledger())
     stand.control_plane.call("DELETE", f"{CONFIG_MAPS}/nodebake-inventory")
     archive = package(tmp_path / "a.tgz", SECRET)
     with controller(stand, build(stand, chart(stand, "legacy", archive), chart(stand, "founded", archive))) as running:

@@ -111,7 +111,6 @@ def test_only_serving_certificates_change_and_renewed_ones_verify_too(tmp_path: 
         old = files(before, node.name)
         new = files(after, node.name)
         serving = {f"{spec.path}.crt" for spec in PROFILES if spec.server and spec.name != "metrics"} & old.keys()
-        assert not [path for path in new.keys() - old.keys() if path.endswith(".crt")], "0.2 checks these files"
         assert {path for path in old if old[path] != new[path]} == serving
         assert all(new[path].startswith(old[path]) and site.verifies(new[path]) for path in serving)
     after.rekey(["p1"])

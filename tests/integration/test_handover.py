@@ -204,7 +204,6 @@ def test_verify_refuses_every_changed_or_unlisted_file(build: Build, tmp_path: P
 
 
 def test_verify_knows_the_files_of_every_build(build: Build, tmp_path: Path) -> None:
-    shutil.rmtree(build.paths.kept_checksums)  # as after Nodebake 0.2.0
     shutil.copy(build.paths.folder / SEED, tmp_path / "oldest")
     for names in (["first", "repeated"], ["second"]):
         build.ownership.change_history(lambda history: history.extended({}), build.secrets)

@@ -1,6 +1,6 @@
 """doit's help, version and usage errors speak of Nodebake, in a site whose own cluster file is invalid.
 
-The site has the dodo.py and the doit.cfg that Nodebake 0.2.0 wrote, which must keep working.
+The site has the dodo.py and the doit.cfg that operators have in their repositories, which must keep working.
 """
 
 from __future__ import annotations

@@ -520,7 +520,7 @@ def plane(containerd: Layout) -> Layout:
 
 
 def test_containerd_pulls_by_tag_and_locked_digest_across_an_update(real: Machine, plane: Layout, parts: Parts) -> None:
-    """Nodebake 0.2 served the tag without upstream's index, and does so again after a rollback."""
+    """An archive has the tag without upstream's index. An update pulls the image instead, and is rolled back."""
     digest = publish_index(parts.folder, "registry.example/app:1", "s390x", "amd64/v3", "amd64", "386", "unknown")
     pulled = _operators_reference("registry.example/app:1", "amd64", new_run(parts.folder, mirror=str(parts.folder)))
     assert pulled

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.host import identity
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import rollback
@@ -62,10 +61,3 @@ def test_a_rollback_restores_the_operators_time_servers(tmp_path: Path) -> None:
     previous, newest = (generation(tmp_path / name, samples.ha(ntp=(name,)), "worker-1") for name in ("good", "wrong"))
     staged = rollback.stage(previous, newest, tmp_path / "staged")
     assert "NTP=good" in staged.node_files.path("/etc/systemd/timesyncd.conf.d/10-nodebake.conf").read_text()
-
-
-def test_a_kept_generation_still_names_its_etcd_members(tmp_path: Path) -> None:
-    """The command `nodebake rollback` of Nodebake 0.2 installs this line as it is."""
-    kept = generation(tmp_path / "kept", samples.single(), "only")
-    rollback.remove_credentials(kept)
-    assert identity.environment(kept.node_files)["APISERVER_ETCD_SERVERS"]

@@ -88,7 +88,7 @@ def rights(plane: Stand, config: Path) -> str:
 
 
 def test_apply_on_one_control_plane_revokes_a_stolen_kubeconfig(plane: Stand) -> None:
-    """The administrator has new keys or was removed, or the kubeconfig has the group of earlier versions."""
+    """The administrator has new keys or was removed, or somebody has added a group to the binding."""
     group = {
         "apiVersion": "rbac.authorization.k8s.io/v1",
         "kind": "ClusterRoleBinding",
@@ -98,10 +98,10 @@ def test_apply_on_one_control_plane_revokes_a_stolen_kubeconfig(plane: Stand) ->
     }
     path = f"{RBAC}/clusterrolebindings/nodebake:cluster-admins"
     plane.admin.call("PATCH", path, group, query={"fieldManager": "nodebake", "force": "true"}, kind=APPLY)
-    earlier = certificate_of(plane, "kubernetes-admin", "nodebake:cluster-admins")
+    member = certificate_of(plane, "kubernetes-admin", "nodebake:cluster-admins")
     nobody = rights(plane, certificate_of(plane, "stranger", None))
     alice, bob = (kubeconfig(plane, plane.secrets, name) for name in ("alice", "bob"))
-    assert rights(plane, earlier) != nobody
+    assert rights(plane, member) != nobody
     assert rights(plane, alice) == rights(plane, bob) == nobody
 
     def apply(generation: int, cluster: Cluster, secrets: store.Secrets) -> None:
@@ -112,7 +112,7 @@ def test_apply_on_one_control_plane_revokes_a_stolen_kubeconfig(plane: Stand) ->
     secrets = (f"--server={plane.server}", "get", "secrets", "-A")
     assert kubectl(plane, alice, *secrets).returncode == 0
     assert rights(plane, alice) == rights(plane, bob) != nobody
-    assert rights(plane, earlier) == nobody
+    assert rights(plane, member) == nobody
 
     folder = plane.folder / "secrets"
     now = datetime.now(UTC)

@@ -95,7 +95,7 @@ def test_uploads_and_rollouts_show_the_time_left(
 
 
 def test_a_command_at_its_prompt_gets_the_signal_before_the_end_of_input(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The end of input starts the withdrawal of a plan, which a signal would interrupt in Nodebake 0.2."""
+    """The end of input starts the withdrawal of a plan, which a signal would interrupt."""
     process = Mock(returncode=1, **{"stdout.read1.return_value": b""})
     monkeypatch.setattr(plugin, "subprocess", Mock(Popen=lambda *_, **__: process))
     monkeypatch.setattr(plugin, "threading", Mock(Thread=lambda target: Mock(start=target)))

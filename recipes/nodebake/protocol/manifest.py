@@ -30,7 +30,7 @@ from .exit_codes import ExitCode
 
 FILE_NAME = "manifest"
 FORMAT = 1
-FORMAT_SINCE = "0.1.0"
+FORMAT_SINCE = "0.3.0"
 MAX_BYTES = 16 << 20
 COPY_AGAIN = "Copy the file from the build host again. To check a copy there: doit verify FILE"
 

@@ -7,7 +7,7 @@ from nodebake.protocol.facts import REQUESTED, Facts, Topic, between, describe
 
 
 def test_dependencies_do_not_hide_the_requested_packages() -> None:
-    old: Facts = {Topic.PACKAGES: {"amd64/tree": "2"}}  # as Nodebake 0.2 records an extra package
+    old: Facts = {Topic.PACKAGES: {"amd64/tree": "2"}, REQUESTED: {"tree": ""}}
     dependencies = {f"amd64/lib{number}": f"1.{number}" for number in range(20)}
     new: Facts = {
         Topic.PACKAGES: {**dependencies, "amd64/snmpd": "5.9", "amd64/tree": "2"},

@@ -96,7 +96,6 @@ def update(build: Build, first: Path, *others: Path) -> str:
     if is_piece(first):
         bundle = first.with_suffix("")
         form = f"({split.describe(bundle)}).\nCopy all pieces and SHA256SUMS into one directory. BUNDLE is {first.name}"
-        form += ".\nIf the cluster runs Nodebake 0.2, join the pieces with cat, and pass that file"
     else:
         bundle = first
         form = f"({_size(first)}), and the same as {others[0].name}"

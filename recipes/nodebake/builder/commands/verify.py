@@ -66,7 +66,7 @@ class Verifier:
             return
         self._lists.add(path)
         if manifest := handover.read(self._build, path):
-            number, _, generation_id = manifest.fields.get("generation", "0").partition("-")  # 0.2.0 names none
+            number, _, generation_id = manifest.fields["generation"].partition("-")  # no ID before the first build
             if generation_id and not self._history.knows(Generation(int(number), generation_id)):
                 self._forked.update(digest for _, digest, _ in manifest.parts)
                 return

@@ -48,7 +48,7 @@ def declared(build: Build) -> Facts:
     conceal = partial(_conceal, build)
     before = build.ownership.history().facts
     return {
-        Topic.MACHINES: _machines(cluster, cache(conceal), before),
+        Topic.MACHINES: _machines(cluster, cache(conceal)),
         Topic.ADDRESSES: {node.name: _addresses(node) for node in cluster.nodes},
         Topic.ADMINISTRATORS: dict.fromkeys(cluster.admins, ""),
         Topic.USERS: {user.name: conceal(user) for user in cluster.users},
@@ -152,17 +152,15 @@ def _addresses(node: Node) -> str:
     return " ".join(str(address) for address in (*node.network.addresses, node.ipv6) if address)
 
 
-def _machines(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, str]:
-    """Describe each machine. Taints have no topic of their own, because older agents would leave it out of the plan."""
+def _machines(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
+    """Describe each machine with its role, its taints and a digest of its other settings."""
     machines = {}
     for node in cluster.nodes:
         # The machines of a pool differ only in name and addresses, so they share one digest and one line.
         rest = node._replace(name="", network=node.network._replace(addresses=()))
-        # Topic.ADDRESSES has the IPv6 settings. Even an empty field would change the digests of earlier releases.
+        # Topic.ADDRESSES has the IPv6 settings.
         digest = conceal(tuple(value for name, value in rest._asdict().items() if name != "ipv6"))
-        old = before.get(Topic.MACHINES, {}).get(node.name, "")
-        new = f"{node.role_and_taints}{DENIED if node.denied else ''}{digest}"
-        machines[node.name] = old if old.endswith(digest) else new  # another release's wording is not a change
+        machines[node.name] = f"{node.role_and_taints}{DENIED if node.denied else ''}{digest}"
     return machines
 
 

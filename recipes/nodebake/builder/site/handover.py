@@ -104,8 +104,7 @@ def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:
     fields = {"generation": build.ownership.history().newest.argument}
     manifest = Manifest(ManifestKind.HANDOVER, build.secrets.cluster_id, fields, sorted(listed.values()))
     text = store.sign_manifest(build.secrets, manifest)
-    # The last list may be from Nodebake 0.2.0, which kept no copies.
-    files = {build.paths.kept_checksums / hashlib.sha256(data).hexdigest(): data for data in (last, text) if data}
+    files = {build.paths.kept_checksums / hashlib.sha256(text).hexdigest(): text}
     files |= zip(build.paths.checksums, (text, build.secrets.signing.public_pem), strict=True)
     for path, content in files.items():
         if _content(path) != content:

@@ -71,7 +71,7 @@ def _common(build: Build) -> str:
     cluster = inputs.portable_cluster(build)
     packages = debian_versions(build.host.choices)
     parts = {
-        "nodebake": NODEBAKE_VERSION,  # only the previous release's ISOs are promised to work
+        "nodebake": NODEBAKE_VERSION,  # another version's agent may be unable to catch up
         # `nodebake apply` skips no minor version, and an older etcd cannot join.
         "versions": [minor(versions_of(cluster)[name]) for name in ("kubernetes", "etcd")],
         # A new shim can revoke older boot loaders (SBAT).

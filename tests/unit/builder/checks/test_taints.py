@@ -9,7 +9,6 @@ import pytest
 
 from nodebake.builder.clusterfile.validation import CONTROL_PLANE_TAINT
 from nodebake.builder.commands import diff
-from nodebake.builder.model.cluster import Node
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import descent
@@ -65,16 +64,6 @@ def test_the_first_and_the_last_worker_need_a_choice(
 def test_a_default_that_equals_the_last_choice_is_accepted(host: Host) -> None:
     host.build(host.file("ha.yaml", choose(WITH_WORKER, "taints: []")))
     assert changed_machines(host, ALONE) == []
-
-
-def test_a_history_that_names_no_taints_shows_only_real_changes(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(Node, "role_and_taints", property(lambda node: node.role))  # as in 0.2.0
-        host.build(host.file("ha.yaml", WITH_WORKER))
-    assert changed_machines(host, WITH_WORKER + "kubelet: {maxPods: 90}") == []
-    with pytest.raises(BakeError, match="cannot remove the last worker"):
-        host.build(host.file("ha.yaml", ALONE))
-    assert changed_machines(host, choose(ALONE, "taints: []")) == [f"{CHANGED} (control-plane -> {OPEN})"]
 
 
 def test_diff_names_the_taints_of_a_worker(host: Host) -> None:

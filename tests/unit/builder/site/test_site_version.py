@@ -25,12 +25,12 @@ def build_with(version: str, folder: Path) -> Build:
 @pytest.mark.parametrize(
     ("built", "running", "is_refused"),
     [
-        ("0.2.0", "0.2.0", False),
-        ("0.2.0.dev0", "0.2.0", False),
+        ("1.2.0", "1.2.0", False),
+        ("1.2.0.dev0", "1.2.0", False),
         ("0.9.0", "0.10.0", False),
-        ("0.2.0", "0.2.0.dev0", True),
-        ("0.2.1", "0.2.0", True),
-        ("another scheme", "0.2.0", True),
+        ("1.2.0", "1.2.0.dev0", True),
+        ("1.2.1", "1.2.0", True),
+        ("another scheme", "1.2.0", True),
     ],
 )
 def test_only_an_older_nodebake_refuses_a_site(built: str, running: str, is_refused: bool, tmp_path: Path) -> None:
@@ -53,8 +53,8 @@ def test_the_refusal_precedes_changes_of_the_site_and_errors_about_new_keys(tmp_
 
 
 def test_the_plan_names_the_version(tmp_path: Path) -> None:
-    histories = [history.recorded(build_with(version, tmp_path)) for version in ("0.2.0", "0.3.0")]
+    histories = [history.recorded(build_with(version, tmp_path)) for version in ("1.2.0", "1.3.0")]
     old, new = (descent.Head(recorded.lineage, recorded.facts) for recorded in histories)
     plan = descent.describe(new, old)
-    assert plan[0] == "built with Nodebake 0.3.0"
-    assert "changed programs: nodebake (0.2.0 -> 0.3.0)" in plan
+    assert plan[0] == "built with Nodebake 1.3.0"
+    assert "changed programs: nodebake (1.2.0 -> 1.3.0)" in plan
