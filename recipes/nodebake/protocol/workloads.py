@@ -6,7 +6,7 @@ has to complete, and nothing is expected of a paused Deployment or a suspended J
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from .types import Json
@@ -84,7 +84,7 @@ def is_held_by(offline: Collection[str], workload: Json, pods: Sequence[Json]) -
     return count_pods(workload).missing <= len(stranded) - len(evicted) + len(failing)
 
 
-def waits_for_node(workload: Json, pods: Sequence[Json], expects_node: Callable[[], bool]) -> bool:
+def waits_for_node(workload: Json, pods: Sequence[Json], *, expects_node: bool) -> bool:
     """Return whether all failing pods of a workload wait for a cordoned Node, or for a machine that has yet to join.
 
     The scheduler counts each Node under its first objection, and checks the cordon before taints and affinities. A lack
@@ -97,7 +97,7 @@ def waits_for_node(workload: Json, pods: Sequence[Json], expects_node: Callable[
         return False
     if all("node(s) were unschedulable" in message for message in messages):
         return True
-    return any(map(is_serving, pods)) and expects_node()  # a spare machine must not hide an outage
+    return any(map(is_serving, pods)) and expects_node  # a spare machine must not hide an outage
 
 
 def stuck_pods(workload: Json, pods: Sequence[Json]) -> list[Json]:

@@ -14,7 +14,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.status.target import pause_warnings
 from nodebake.agent.update import progress
-from nodebake.agent.update.coordinator import readiness, transitions
+from nodebake.agent.update.coordinator import listing, readiness, transitions
 from nodebake.agent.update.coordinator.scheduler import Observation, Readiness, advance
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
@@ -131,8 +131,9 @@ def test_a_cordon_or_a_machine_that_has_not_joined_excuses_only_add_ons(
     record = object_record.ObjectRecord({"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
     monkeypatch.setattr(object_record, "get", lambda api: record)
     monkeypatch.setattr(inventory_configmap, "get", lambda api: Mock(deployed=Mock(kubelets=kubelets, document=b"{}")))
-    monkeypatch.setattr(readiness, "_pods", lambda *_: (pods, set()))
-    api = Mock(call=Mock(return_value=workload), items=Mock(return_value=nodes))
+    monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
+    monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
+    api = Mock(items=Mock(return_value=nodes))
     result = readiness.WorkloadCheck(System())._check(api, TARGET)
     assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)
 
@@ -157,7 +158,8 @@ def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch:
     monkeypatch.setattr(ledger, "get", Mock())
     monkeypatch.setattr(object_record, "get", lambda api: Mock(entries={}))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
-    monkeypatch.setattr(readiness, "_pods", lambda *_: (pods, {"offline"}))
+    monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
+    monkeypatch.setattr(listing, "node_names", lambda api: (set(), {"offline"}))
     api = Mock()
     assert readiness.WorkloadCheck(System())._check(api, Mock(is_rollback=case != "update", last_finished=None)).unready
     deletion = ("DELETE", "/api/v1/namespaces/shop/pods/db-2", {"preconditions": {"uid": "stuck"}})

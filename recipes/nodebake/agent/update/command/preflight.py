@@ -17,7 +17,7 @@ from nodebake.protocol.update_round import UpdateRound
 from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.as_node import is_ready
-from ...kube.client import Api
+from ...kube.client import METADATA_LIST, Api
 from ...kube.resources import NODES, ROLE
 from ...status import certificates
 from ..coordinator.scheduler import is_drained
@@ -194,7 +194,7 @@ def _drain_warnings(api: Api) -> Iterator[str]:
     ]
     if exhausted_budgets:
         yield f"drains will wait for PodDisruptionBudgets that allow no disruptions: {abbreviate(exhausted_budgets)}"
-    pods = api.items("/api/v1/pods", fieldSelector="status.phase=Running")
+    pods = api.items("/api/v1/pods", accept=METADATA_LIST, fieldSelector="status.phase=Running")
     unmanaged_pods = [_qualified_name(pod) for pod in pods if not pod["metadata"].get("ownerReferences")]
     if unmanaged_pods:
         yield f"drains will delete pods that no controller will recreate: {abbreviate(unmanaged_pods)}"

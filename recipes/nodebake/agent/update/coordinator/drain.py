@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 _STATE_ANNOTATION = "nodebake.local/update"
 _CORDONED_ANNOTATION = "nodebake.local/cordoned"  # the rollout has cordoned the Node, and not an administrator
 _ZONE_LABEL = "topology.kubernetes.io/zone"
+_TEMPLATE_LABEL = "pod-template-hash"
 _NO_PODS = "/api/v1/namespaces/kube-node-lease/pods"  # a cheap list; all lists of pods have the same version
 _UNFINISHED = "status.phase!=Succeeded,status.phase!=Failed"
 _WORKLOAD_RESOURCES = {("apps/v1", "ReplicaSet"): "replicasets", ("apps/v1", "StatefulSet"): "statefulsets"}
@@ -102,7 +103,13 @@ class NodeDrain:
         """Return whether a pod of Nodebake's has to stay, because its budget would block the drain or DNS would end."""
         if not _is_nodebakes(pod) or "deletionTimestamp" in pod["metadata"]:
             return False
-        pods = self._api.items(f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods", fieldSelector=_UNFINISHED)
+        # Without the label of the ReplicaSet, the list would have a pod of each DaemonSet for each Node.
+        template = pod["metadata"].get("labels", {}).get(_TEMPLATE_LABEL)
+        pods = self._api.items(
+            f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods",
+            fieldSelector=_UNFINISHED,
+            labelSelector=f"{_TEMPLATE_LABEL}={template}" if template else "",
+        )
         nodes = {
             other["spec"].get("nodeName", "")
             for other in pods

@@ -39,10 +39,9 @@ def blocker(api: Api, keys: Keys, reports: Mapping[str, MachineReport]) -> str:
     unfinished = {name for name, report in reports.items() if report.phase != Phase.DONE}
     if not unfinished:
         return ""
-    nodes = {node["metadata"]["name"] for node in api.items(NODES, accept=METADATA_LIST)}
-    names = sorted(unfinished & nodes)
-    if CA not in keys.kinds:  # pods get new tokens when their machine starts again
-        names = [name for name in names if is_ready(api.call("GET", f"{NODES}/{name}"))]
+    # Unless the CA changes, a Node that is not Ready may stay behind: pods get new tokens when their machine starts.
+    nodes = api.items(NODES, accept=METADATA_LIST) if CA in keys.kinds else filter(is_ready, api.items(NODES))
+    names = sorted(unfinished & {node["metadata"]["name"] for node in nodes})
     if not names:
         return ""
     report = reports[names[0]]

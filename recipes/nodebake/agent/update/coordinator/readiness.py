@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 
 from nodebake.protocol import workloads
@@ -29,7 +29,8 @@ from ...host.log import printable
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api, ApiError, get_object
-from ...kube.resources import CONFIG_MAPS, NODES
+from ...kube.resources import CONFIG_MAPS
+from . import listing
 from .scheduler import Readiness
 
 log = logging.getLogger(__name__)
@@ -38,7 +39,6 @@ _NAME = "nodebake-workloads"
 _PATH = f"{CONFIG_MAPS}/{_NAME}"
 _MAX_BASELINE = 1000  # workloads, so that two baselines fit into the ConfigMap
 _IDLE_FACTOR = 4  # the pause after a check, as a multiple of its duration, limits the load in a large cluster
-_TITLES = tuple(f"{kind}.{version.partition('/')[0]} " for kind, version in workloads.API_VERSIONS.items())
 
 
 def record_baseline(system: System, current: ClusterTarget, proposed: ClusterTarget) -> None:
@@ -93,25 +93,31 @@ class WorkloadCheck:
         if target.last_finished:
             baseline = json.loads(get_object(api, _PATH).get("data", {}).get(str(target.last_finished.number), "{}"))
         own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
+        deployed = list(_deployed(api, awaited, self._release_titles))
+        ready_pods = sum(workloads.count_pods(workload).ready for workload in deployed)
+        incomplete = [workload for workload in deployed if workloads.count_pods(workload).missing]
+        if not incomplete:
+            return Readiness(ready_pods=ready_pods)
+        joined, offline = listing.node_names(api)
+        # A new worker joins after the update that adds replicas for it.
+        kubelets = record.deployed.kubelets if record and record.deployed else {}
+        expects_node = any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
         unready = []
         excused = []
-        ready_pods = 0
-        for workload in _deployed(api, awaited, self._release_titles):
+        for workload, pods in listing.with_pods(api, incomplete):
             name = title(workload)
-            count = workloads.count_pods(workload)
-            ready_pods += count.ready
-            if count.missing and target.is_rollback and workload["kind"] == "StatefulSet":
-                _delete_stuck_pods(api, workload)
-            if count.missing > baseline.get(name, 0):
-                pods, offline = _pods(api, workload)
-                line = f"{name} ({printable(workloads.explain(workload, pods, offline), 300)})"
-                lacks_node = name in own and workloads.waits_for_node(workload, pods, lambda: _expects_node(api))
-                if lacks_node or workloads.is_held_by(offline, workload, pods):
-                    excused.append(line)
-                else:
-                    unready.append(line)
-            elif count.missing:
+            if target.is_rollback and workload["kind"] == "StatefulSet":
+                _delete_stuck_pods(api, workload, [pod for pod in pods if pod["spec"].get("nodeName") not in offline])
+            # A pod that still counts as ready is not among the missing pods, so its Node excuses nothing.
+            blocking = offline & {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
+            line = f"{name} ({printable(workloads.explain(workload, pods, blocking), 300)})"
+            lacks_node = name in own and workloads.waits_for_node(workload, pods, expects_node=expects_node)
+            if workloads.count_pods(workload).missing <= baseline.get(name, 0):
                 excused.append(f"{name} (already before the update)")
+            elif lacks_node or workloads.is_held_by(blocking, workload, pods):
+                excused.append(line)
+            else:
+                unready.append(line)
         return Readiness(unready, excused, ready_pods)
 
 
@@ -122,9 +128,8 @@ def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Coll
         release_titles: A cache: release -> titles of its objects.
     """
     record = object_record.get(api)
-    for name, entry in record.entries.items():
-        if name.startswith(_TITLES) and name not in record.removed and (workload := get_object(api, entry.path)):
-            yield workload
+    paths = [entry.path for name, entry in record.entries.items() if name not in record.removed]
+    yield from listing.workloads_at(api, paths)
     if not awaited:
         return
     for kind, version in workloads.API_VERSIONS.items():
@@ -143,9 +148,8 @@ def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Coll
                 yield workload
 
 
-def _delete_stuck_pods(api: Api, workload: Json) -> None:
-    pods, offline = _pods(api, workload)
-    for pod in workloads.stuck_pods(workload, [pod for pod in pods if pod["spec"].get("nodeName") not in offline]):
+def _delete_stuck_pods(api: Api, workload: Json, pods: Sequence[Json]) -> None:
+    for pod in workloads.stuck_pods(workload, pods):
         metadata = pod["metadata"]
         path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
         log.info("deleting the pod %s, which blocks the rollback of %s", metadata["name"], title(workload))
@@ -153,21 +157,3 @@ def _delete_stuck_pods(api: Api, workload: Json) -> None:
             api.call("DELETE", path, {"preconditions": {"uid": metadata["uid"]}})
         except ApiError as error:
             log.warning("cannot delete the pod %s: %s", metadata["name"], printable(error, 300))
-
-
-def _expects_node(api: Api) -> bool:
-    """Return whether a machine has not joined. A new worker joins after the update that adds replicas for it."""
-    record = inventory_configmap.get(api)
-    kubelets = record.deployed.kubelets if record and record.deployed else {}
-    joined = {node["metadata"]["name"] for node in api.items(NODES)}
-    return any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
-
-
-def _pods(api: Api, workload: Json) -> tuple[list[Json], set[str]]:
-    """Return a workload's pods, and the names of their Nodes that are offline."""
-    labels = workload["spec"]["selector"].get("matchLabels", {})
-    selector = ",".join(f"{key}={value}" for key, value in labels.items())
-    selected = api.items(f"/api/v1/namespaces/{workload['metadata']['namespace']}/pods", labelSelector=selector)
-    pods = [pod for pod in selected if workloads.owns(workload, pod)]
-    nodes = {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
-    return pods, {name for name in nodes if name and workloads.is_offline(get_object(api, f"{NODES}/{name}"))}
