@@ -11,7 +11,8 @@ import json
 import logging
 import socket
 import ssl
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextvars import ContextVar
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -35,6 +36,9 @@ _WATCH_S = 80  # seconds after which the API server ends a watch
 # then. Bookmarks cannot show that: the API server need not send any, and sends none for Events.
 _WATCH_SILENCE_S = 100.0
 _MAX_BODY = 16 << 20  # bytes; the API server stores no single object of this size
+
+# Every Api in a thread calls this function before each request. The function raises to prevent the request.
+before_request: ContextVar[Callable[[], None]] = ContextVar("before_request", default=lambda: None)
 
 
 class ApiError(AgentError):
@@ -291,6 +295,7 @@ class Api:
             self._certificate_version = version
 
     def _exchange(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Response:
+        before_request.get()()
         if self._connection is None:
             self._connection = Connection(self._server, self._context, self._timeout)
         return self._connection.exchange(method, target, data, headers, limit=None)  # lists grow with the cluster

@@ -53,7 +53,7 @@ def test_another_control_plane_takes_over_only_after_a_while(
     before = cluster.rollout
     reconcile(cluster, 3)
     assert cluster.rollout == before
-    monkeypatch.setattr("nodebake.agent.update.coordinator.main._TAKEOVER_S", -1)
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main.TAKEOVER_S", -1)
     reconcile(cluster, 1)
     assert cluster.rollout.leader == "control-1"
 

@@ -332,7 +332,8 @@ def test_a_worker_that_was_off_gets_its_turn_after_two_reboots(
     site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_rollback: bool, end: str
 ) -> None:
     clock = Mock(monotonic=Mock(return_value=0), time=Mock(return_value=0))
-    monkeypatch.setattr("nodebake.agent.update.coordinator.main.time", clock)
+    for module in ("main", "lease"):
+        monkeypatch.setattr(f"nodebake.agent.update.coordinator.{module}.time", clock)
     site.finish(REKEYED, NEWEST, REKEYED if is_rollback else NEWEST)
     before = cluster.rollout
     cluster.reports["worker-1"] = OFFLINE

@@ -11,11 +11,13 @@ import logging
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState, WaitingFor, poll_interval
+from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound, parse
 
 from ...content.client import Client
@@ -25,16 +27,17 @@ from ...host.log import printable
 from ...host.system import System
 from ...kube import events
 from . import commit, drain, key_rotation, scheduler, transitions
+from .lease import TAKEOVER_S, Lease, LeaseLost
 from .readiness import WorkloadCheck
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
 from .scheduler import Observation
 
 log = logging.getLogger(__name__)
 
-_TAKEOVER_S = 30
 _SHOW_RESULT_S = 60  # `nodebake reboot` has to see its result before the target's rollout returns
-_STEP_S = 8  # the leader writes at least this often while a rollout is active, so that nobody takes over
-_MAX_ELAPSED_S = 60  # a longer gap between two steps is an outage of the API server, and uses up no deadline
+_STEP_S = 8  # while a rollout is active, the leader stores its progress after this time
+_HUNG_S = 600  # a longer step is given up, once the wait's deadline has passed too
+_MAX_ELAPSED_S = 60  # a longer gap between two writes is an outage of the API server, and uses up no deadline
 _SLOW_POLL_S = 2.0  # for waits that need requests to the API server, and for control planes that do not lead
 _FAST_POLL_S = 0.25
 _REPORTS_READ_PER_S = 2500
@@ -46,7 +49,11 @@ def publish(content: Client, rollout: Rollout) -> None:
     Raises:
         OSError: The content service does not answer, or lacks the update bundle.
     """
-    content.poll("/update/rollout", replace(rollout, consent={}).document(), "PUT")  # only control planes need consent
+    content.poll("/update/rollout", _for_machines(rollout), "PUT")
+
+
+def _for_machines(rollout: Rollout) -> Json:
+    return replace(rollout, consent={}).document()  # only control planes need consent
 
 
 def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]:
@@ -79,7 +86,8 @@ class Coordinator:
         self._content = content
         self._config_map = RolloutConfigMap(system, system.path(paths.UPDATE_RUNTIME))
         self._api = self._config_map.api
-        self._sequence = -1  # of the last rollout that was read or written
+        self._lease = Lease(self._renew)
+        self._stored = Rollout("", 0, 0, 0, 0, sequence=-1)  # the last rollout that was read or written
         self._changed_at = 0.0  # monotonic time at which the sequence last changed
         self._step_end = 0.0  # monotonic time at which the current step has to be stored
         self._manifest: tuple[str, UpdateRound] | None = None  # with its digest
@@ -104,8 +112,8 @@ class Coordinator:
             OSError: The API server or the content service does not answer.
         """
         rollout = self._config_map.read()
-        if rollout and rollout.sequence != self._sequence:
-            self._note_change(rollout)
+        if rollout:
+            self._note(rollout)
         if time.monotonic() - self._changed_at > _SHOW_RESULT_S:
             standing = transitions.for_late_machines(rollout, generations.target(self._system))
             if standing and standing.manifest in self._content.stored_blobs():
@@ -116,16 +124,20 @@ class Coordinator:
         if rollout.leader == self._name:
             return self._lead(rollout)
         self._attempt_id = ""
-        if time.monotonic() - self._changed_at > _TAKEOVER_S and self._needs_leader(rollout):
+        if time.monotonic() - self._changed_at > TAKEOVER_S and self._needs_leader(rollout):
             if self._config_map.write(replace(rollout, leader=self._name)):
                 log.info("this control plane now coordinates the rollout, in place of %s", rollout.leader)
             return 0
         publish(self._content, rollout)
         return _SLOW_POLL_S if rollout.is_active else poll_interval(0)
 
-    def _note_change(self, rollout: Rollout) -> None:
-        self._sequence = rollout.sequence
-        self._changed_at = time.monotonic()
+    def _note(self, rollout: Rollout) -> None:
+        if rollout.sequence != self._stored.sequence:
+            self._changed_at = time.monotonic()
+        self._stored = rollout
+
+    def _elapsed(self) -> float:
+        return min(time.monotonic() - self._changed_at, _MAX_ELAPSED_S)
 
     def _needs_leader(self, rollout: Rollout) -> bool:
         if rollout.is_active:
@@ -134,22 +146,55 @@ class Coordinator:
         return self._name in reports and scheduler.advance(rollout, Observation(self._roles, reports)) != rollout
 
     def _lead(self, rollout: Rollout) -> float:
-        seen = self._observe(rollout)
-        elapsed = min(time.monotonic() - self._changed_at, _MAX_ELAPSED_S)
-        desired = scheduler.advance(rollout, replace(seen, elapsed=elapsed, now=time.time()))
-        if (rollout.state, desired.state) == (RolloutState.OFFERED, RolloutState.ABORTED):
-            desired = self._config_map.confirmed or desired
+        self._step_end = time.monotonic() + _STEP_S
+        try:
+            with self._lease.held() if rollout.is_active else nullcontext():
+                seen = self._observe(rollout)
+        except LeaseLost:
+            log.info("the rollout has changed during a step of this control plane, so that step has ended")
+            return 0
+        rollout = self._stored
+        desired = self._advance(seen)
         has_changed = replace(desired, waited=rollout.waited) != rollout
-        is_due = has_changed or (rollout.is_active and elapsed > _STEP_S)
-        if is_due and (stored := self._config_map.write(desired)):
-            self._note_change(stored)
-            self._announce(rollout, stored)
-            if (stored.state, stored.assignments) != (rollout.state, rollout.assignments):
+        is_due = has_changed or (rollout.is_active and self._elapsed() > _STEP_S)
+        has_moved = (desired.state, desired.assignments) != (rollout.state, rollout.assignments)
+        if is_due and self._store(desired):
+            self._announce(rollout, desired)
+            if has_moved:
                 return 0
         if not desired.is_active:
             return poll_interval(0)
         is_slow = desired.waiting_for in (WaitingFor.DRAIN, WaitingFor.WORKLOADS) or seen.error
         return max(_SLOW_POLL_S if is_slow else _FAST_POLL_S, len(self._roles) / _REPORTS_READ_PER_S)
+
+    def _advance(self, seen: Observation) -> Rollout:
+        desired = scheduler.advance(self._stored, replace(seen, elapsed=self._elapsed(), now=time.time()))
+        if (self._stored.state, desired.state) == (RolloutState.OFFERED, RolloutState.ABORTED):
+            return self._config_map.confirmed or desired
+        return desired
+
+    def _store(self, rollout: Rollout) -> bool:
+        """Write the rollout. Return False if another writer was faster."""
+        sent_at = time.monotonic()
+        stored = self._config_map.write(rollout)
+        if stored:
+            self._lease.extend(sent_at)
+            self._note(stored)
+        return stored is not None
+
+    def _renew(self) -> bool:
+        """Store the time that has passed, and return whether the step may continue in its own thread."""
+        renewed = replace(self._stored, waited=round(self._stored.waited + self._elapsed(), 1))
+        is_hung = time.monotonic() - self._step_end > _HUNG_S and renewed.waited > renewed.deadline
+        if is_hung:
+            problem = f"the coordinator on {self._name} hangs. Run there: sudo systemctl restart nodebake-update"
+            log.warning("%s", problem)
+            renewed = self._advance(Observation(error=problem))
+        if not self._store(renewed):
+            return False
+        with suppress(OSError):  # the service withholds a rollout that is not repeated. poll() is not thread-safe
+            self._content.call("PUT", "/update/rollout", _for_machines(self._stored))
+        return not is_hung
 
     def _announce(self, before: Rollout, after: Rollout) -> None:
         if after.message == before.message:
@@ -162,7 +207,6 @@ class Coordinator:
 
     def _observe(self, rollout: Rollout) -> Observation:
         """Do the work of one step. An error becomes a wait with a deadline, like everything else."""
-        self._step_end = time.monotonic() + _STEP_S
         if rollout.attempt_id != self._attempt_id:
             self._attempt_id = rollout.attempt_id
             self._zones = None
@@ -281,6 +325,12 @@ class Coordinator:
     def _continue(self, name: str, begin: Callable[[], Iterator[str]]) -> str:
         """Work until the step's time is used up. Return what is left, or ""."""
         work = self._work.pop(name, None) or begin()  # after an error, the work has to begin again
-        remaining = next((message for message in work if time.monotonic() > self._step_end), "")
+        remaining = ""
+        self._lease.check()  # some parts of the work change etcd or the content store, without the API server
+        for message in work:
+            if time.monotonic() > self._step_end:
+                remaining = message
+                break
+            self._lease.check()
         self._work[name] = work
         return remaining

@@ -12,6 +12,7 @@ import json
 import logging
 import re
 from dataclasses import replace
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
@@ -44,13 +45,14 @@ OBJECT_REFERENCE = {
 
 
 class RolloutConfigMap:
-    """The ConfigMap, for one thread. Methods raise ApiError or OSError.
+    """The ConfigMap, for one thread at a time. Methods raise ApiError or OSError.
 
     Args:
         folder: A folder in memory, for a short-lived client certificate.
 
     Attributes:
-        api: Client for this control plane's API server, with the rights that a rollout needs.
+        api: Client for this control plane's API server, with the rights that a rollout needs. Another thread may
+            use the client during write().
         confirmed: The last rollout that was not a mere offer, at the time of read().
     """
 
@@ -58,8 +60,10 @@ class RolloutConfigMap:
         self._system = system
         authority = kubernetes_ca(system)
         identity = Identity(authority, folder / "client.pem", "nodebake:update")
-        self.api = Api(f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)
-        self._metadata: Json = {}  # of the last read, with the resourceVersion
+        connect = partial(Api, f"https://127.0.0.1:{API_PORT}", authority.certificate, identity, timeout=15)
+        self.api = connect()
+        self._writer = connect()
+        self._metadata: Json = {}  # of the last read or write, with the resourceVersion
         self._highest_sequence = 0
         self.confirmed: Rollout | None = None
 
@@ -80,7 +84,7 @@ class RolloutConfigMap:
                 log.warning("the ConfigMap %s had an old state of the rollout; that rollout is aborted", CONFIG_MAP)
 
     def write(self, rollout: Rollout) -> Rollout | None:
-        """Store a rollout, and return it with its sequence. Return None if the ConfigMap has changed since read()."""
+        """Store a rollout, and return it with its sequence. Return None if anybody else has written since read()."""
         # The generation keeps the order if all control planes have lost their disks, but the workers have not.
         # Within a generation, the start time does. The current time would make a restored rollout's orders look new.
         lowest = rollout.generation * _SEQUENCES_PER_GENERATION + int(rollout.started)
@@ -92,9 +96,9 @@ class RolloutConfigMap:
         config_map = {"metadata": {**self._metadata, "name": CONFIG_MAP}, "data": data}
         try:
             if self._metadata:
-                self.api.call("PUT", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map)
+                written = self._writer.call("PUT", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map)
             else:
-                self.api.call("POST", CONFIG_MAPS, config_map)
+                written = self._writer.call("POST", CONFIG_MAPS, config_map)
         except ApiError as error:
             if _ADMISSION.search(error.message):
                 raise ApiError(error.status, f"{error.message}. {_ADMISSION_REMEDY}") from error
@@ -102,6 +106,7 @@ class RolloutConfigMap:
                 raise
             log.debug("cannot write the ConfigMap %s: another writer has changed it since the last read", CONFIG_MAP)
             return None
+        self._metadata = written["metadata"]
         self._highest_sequence = sequence
         return rollout
 
