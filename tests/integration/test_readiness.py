@@ -95,7 +95,7 @@ class Site:
         eventually(step, pattern)
 
     def pass_deadline(self) -> None:
-        self.config_map.write(replace(self.rollout, waited=601, most_ready_pods=100))
+        self.config_map.write(replace(self.rollout, waited=601, most_completed={"workloads": 100}))
         self.run_until("^paused")
 
     def _run_pod(self, pod: Json) -> None:

@@ -47,6 +47,7 @@ class Cluster:
         }
         self.commit = Mock(unapplied_objects=Mock(return_value=""), run=Mock(side_effect=lambda *_: iter(())))
         self.commit.configure_mock(NOT_TRIED="not tried", revoke=Mock(side_effect=lambda *_: iter(())))
+        self.commit.finished_releases.return_value = 0
         self.content = Mock(poll=lambda *_, **__: {name: asdict(report) for name, report in self.reports.items()})
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:

@@ -22,7 +22,7 @@ _MAX_TEXT = 500  # characters of each text in a report
 _REPORTS_PER_S = 100
 _RESTART_S = 900  # from a request to restart until the kernel runs. The firmware of a server may need ten minutes
 _OBJECTS_FIRST_S = 120  # a hook may be unable to run until the machines have gone back
-_TRANSFER_S = 3600  # additional time for work that grows with the size of the update or of the cluster
+_TRANSFER_S = 3600  # additional time for work that shows no progress, such as the import of an image
 
 
 class RolloutState(StrEnum):
@@ -168,7 +168,8 @@ class Rollout:
         has_blocked_objects: Whether the wait for refused objects or unfinished Helm releases has passed its deadline.
         has_unready_workloads: Whether the wait for the target's workloads has passed its deadline.
         is_forced: Whether the operator has allowed deleting these machines' pods, or skipping these two waits.
-        most_ready_pods: The highest number of ready pods in the wait for the target's workloads, or -1 before it.
+        most_completed: Kind of wait -> the most machines, releases, pods or parts of work that were complete in this
+            state. Only a higher number is progress, so that nothing extends a deadline by flapping.
         waiting_for: The kind of the current wait.
         waited: Seconds since the last progress, measured with the leaders' monotonic clocks.
         pause_reason: Why the rollout is paused, or "".
@@ -211,7 +212,7 @@ class Rollout:
     has_blocked_objects: bool = False
     has_unready_workloads: bool = False
     is_forced: bool = False
-    most_ready_pods: int = -1
+    most_completed: Mapping[str, int] = field(default_factory=dict)
     waiting_for: WaitingFor = WaitingFor.NOTHING
     waited: float = 0
     pause_reason: str = ""
@@ -371,6 +372,7 @@ class MachineReport:
         restarts_nothing: Whether the activation only replaces files, and none with settings of the host.
         needs_reboot: Whether the activation restarts the whole machine.
         is_optional: Whether the activation only brings the credentials of a withdrawn update.
+        is_downloading: Whether the machine has recently received a new part of the update.
     """
 
     attempt_id: str = ""
@@ -382,6 +384,7 @@ class MachineReport:
     restarts_nothing: bool = False
     needs_reboot: bool = False
     is_optional: bool = False
+    is_downloading: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
@@ -406,6 +409,7 @@ class MachineReport:
             restarts_nothing=bool(fields["restarts_nothing"]),
             needs_reboot=bool(fields["needs_reboot"]),
             is_optional=bool(fields["is_optional"]),
+            is_downloading=bool(fields.get("is_downloading")),
         )
 
 

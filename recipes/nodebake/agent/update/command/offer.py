@@ -136,7 +136,7 @@ def wait_until_prepared(config_map: RolloutConfigMap, content: Client, offer: Ro
 
 
 def _fetch_reports(config_map: RolloutConfigMap, content: Client, offer: Rollout) -> dict[str, MachineReport]:
-    """Try again for a while: the downloads keep this control plane busy, and an error would discard them all."""
+    """Try again for a while: the downloads keep this control plane busy, and an error would withdraw the offer."""
     retries = RetryLoop("read the machines' reports", maximum=3)
     deadline = time.monotonic() + _RETRY_S
     while True:
@@ -150,6 +150,7 @@ def _fetch_reports(config_map: RolloutConfigMap, content: Client, offer: Rollout
 
 def _replaced() -> UpdateError:
     return UpdateError(
-        "cannot start the update: another administrator has submitted a plan or changed the rollout in the meantime",
+        "cannot start the update: another administrator has submitted a plan or changed the rollout in the meantime,"
+        " or this plan has expired without progress",
         "To see the state, run `nodebake update`. Then run this command again",
     )

@@ -53,6 +53,13 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
     return reasons[0] if reasons else ""
 
 
+def finished_releases(api: Api) -> int:
+    """Return how many of the deployed Helm releases are installed. Raise like unapplied_objects()."""
+    record = inventory_configmap.get(api)
+    digests = releases.digests(record.deployed.document) if record and record.deployed else {}
+    return len(digests) - len(ledger.get(api).differing(digests))
+
+
 def _unapplied(api: Api, record: InventoryRecord) -> dict[str, str]:
     """Return title -> progress message for the refused objects and the unfinished Helm releases."""
     messages = {

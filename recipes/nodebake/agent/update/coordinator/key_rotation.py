@@ -23,6 +23,7 @@ from ...kube.resources import CONFIG_MAPS, NODES
 
 log = logging.getLogger(__name__)
 
+RETRYING = "; trying again"  # ends each message that does not count as progress
 _TOKEN_RELOAD_S = 65  # Kubernetes' client libraries read a pod's token once in a minute
 _ROTATION_ANNOTATION = "nodebake.local/rotation"  # so that the token in a Secret is replaced only once in a rotation
 
@@ -128,7 +129,7 @@ def _patch(api: Api, path: str, change: Json, *, is_optional: bool = False) -> I
             if is_optional and _is_invalid(error):
                 log.warning("cannot rewrite the object %s: %s. Recreate it", path, printable(error, 300))
                 return
-            yield f"cannot rewrite the object {path} for the key rotation: {printable(error, 300)}; trying again"
+            yield f"cannot rewrite the object {path} for the key rotation: {printable(error, 300)}{RETRYING}"
             time.sleep(2)
 
 

@@ -97,6 +97,7 @@ class Coordinator:
         self._zones: dict[str, str] | None = None
         self._drains: dict[str, drain.NodeDrain] = {}
         self._work: dict[str, Iterator[str]] = {}
+        self._completed: dict[str, int] = {}  # the number of finished parts of each work
         self._workloads = WorkloadCheck(system)
         self._work_state: RolloutState | None = None
         self._commit_warnings: list[str] = []
@@ -308,26 +309,32 @@ class Coordinator:
             pending = self._continue(
                 "commit", lambda: commit.run(self._system, rollout, manifest, self._commit_warnings.append)
             )
-            return replace(seen, pending=pending, warning="; ".join(self._commit_warnings))
+            warning = "; ".join(self._commit_warnings)
+            return replace(seen, pending=pending, completed=self._completed["commit"], warning=warning)
         unapplied = commit.unapplied_objects(self._api, rollout, manifest)
         if unapplied == commit.NOT_TRIED:
             return replace(seen, pending=unapplied)
         pending = self._continue("revoke", lambda: commit.revoke(self._system, rollout))
         if unapplied and not rollout.skips_objects:
-            return replace(seen, pending=unapplied, can_skip=True)
+            return replace(seen, pending=unapplied, completed=commit.finished_releases(self._api), can_skip=True)
         if pending := pending or key_rotation.blocker(self._api, manifest.keys, seen.reports):
             return replace(seen, pending=pending)
         readiness = self._workloads.observe(rollout)
         if readiness.unready:
             pending = self._continue("keys", lambda: commit.finish_keys(self._system, rollout, manifest))
+            seen = replace(seen, completed=self._completed["keys"])
         return replace(seen, pending=pending, readiness=readiness)
 
     def _continue(self, name: str, begin: Callable[[], Iterator[str]]) -> str:
         """Work until the step's time is used up. Return what is left, or ""."""
+        if name not in self._work:
+            self._completed[name] = 0
         work = self._work.pop(name, None) or begin()  # after an error, the work has to begin again
         remaining = ""
         self._lease.check()  # some parts of the work change etcd or the content store, without the API server
         for message in work:
+            if not message.endswith(key_rotation.RETRYING):
+                self._completed[name] += 1
             if time.monotonic() > self._step_end:
                 remaining = message
                 break

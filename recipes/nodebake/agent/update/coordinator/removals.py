@@ -78,12 +78,13 @@ def _wait_for_helm(api: Api, rollout: Rollout, wanted: Collection[str]) -> Gener
     names = {name: name.removeprefix(consent.RELEASE) for name in rollout.consent if name.startswith(consent.RELEASE)}
     if not names:
         return {}
-    deadline = time.monotonic() + rollout.timeout
+    deadlines: dict[int, float] = {}  # by the number of remaining releases, because Helm uninstalls one at a time
     while True:
         installed = ledger.get(api).releases
         failures = {name: NOT_ALLOWED for name, release in names.items() if release in installed}
         waiting = stored_consent.allowed(api, {name: "" for name in failures if names[name] not in wanted})
         failures |= {name: installed[names[name]].error or "Helm has not finished" for name in waiting}
+        deadline = deadlines.setdefault(len(waiting), time.monotonic() + rollout.timeout)
         if not waiting or time.monotonic() > deadline:
             break
         yield f"uninstalling the {waiting[0]}: {failures[waiting[0]]}"

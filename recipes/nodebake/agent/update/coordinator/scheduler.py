@@ -93,6 +93,7 @@ class Observation:
         new_workloads: The workloads that drains are about to evict, like Rollout.workloads.
         recovered: The keys of Rollout.workloads that have their replicas again.
         pending: What is left of the work in the states VERIFYING and COMMITTING, or "".
+        completed: The number of finished Helm releases, or parts of the work, that `pending` is about.
         can_skip: Whether `pending` is about refused objects or unfinished Helm releases.
         readiness: Observed last in the state VERIFYING. With unready workloads, `pending` is about the round's keys.
         warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
@@ -109,6 +110,7 @@ class Observation:
     new_workloads: Mapping[str, int] = field(default_factory=dict)
     recovered: Collection[str] = ()
     pending: str = ""
+    completed: int = 0
     can_skip: bool = False
     readiness: Readiness = field(default_factory=Readiness)
     warning: str = ""
@@ -137,11 +139,28 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
     if not result.is_active:
         return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
     has_moved = (result.state, result.assignments) != (rollout.state, rollout.assignments)
-    has_more_pods = result.most_ready_pods > rollout.most_ready_pods
-    if has_moved or has_more_pods or result.restores_objects != rollout.restores_objects:
+    if has_moved or _is_downloading(result, seen) or result.restores_objects != rollout.restores_objects:
         return replace(result, waited=0)
+    completed = _count_completed(result, seen)
+    if completed > result.most_completed.get(result.waiting_for, 0):
+        return replace(result, waited=0, most_completed={**result.most_completed, result.waiting_for: completed})
     result = replace(result, waited=round(rollout.waited + seen.elapsed, 1))
     return _pass_deadline(result, seen) if result.waited > result.deadline else result
+
+
+def _is_downloading(rollout: Rollout, seen: Observation) -> bool:
+    """Return whether any download advances. The machines share the control planes, so others may be in the queue."""
+    is_awaited = rollout.waiting_for in (WaitingFor.CONFIRMATION, WaitingFor.PREPARATION)
+    return is_awaited and any(report.is_downloading for report in seen.reports.values())
+
+
+def _count_completed(rollout: Rollout, seen: Observation) -> int:
+    """Measure the current wait. Drains and evicted workloads do not count: any tenant could prolong these waits."""
+    if rollout.state == RolloutState.OFFERED:
+        return rollout.counts.get(Phase.READY, 0)
+    if (rollout.state, rollout.waiting_for) == (RolloutState.VERIFYING, WaitingFor.WORKLOADS):
+        return seen.readiness.ready_pods + 1  # the end of the wait for the objects is progress too
+    return seen.completed
 
 
 def is_drained(report: MachineReport, roles: Mapping[str, str]) -> bool:
@@ -206,8 +225,7 @@ def _verify(rollout: Rollout, seen: Observation) -> Rollout:
     if seen.pending:
         return _wait(rollout, _Wait(WaitingFor.COMMIT if unready else WaitingFor.OBJECTS, seen.pending))
     if unready and not (rollout.is_forced and rollout.has_unready_workloads):
-        most_ready_pods = max(rollout.most_ready_pods, seen.readiness.ready_pods)
-        rollout = replace(_with_finished_keys(rollout), most_ready_pods=most_ready_pods)
+        rollout = _with_finished_keys(rollout)
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, f"waiting until workloads are ready: {abbreviate(unready)}"))
     if lines := [*unready, *seen.readiness.excused]:
         rollout = replace(rollout, warning=_add_warning(rollout, f"not ready: {abbreviate(lines)}"))
@@ -225,7 +243,8 @@ def _wait(rollout: Rollout, wait: _Wait) -> Rollout:
 def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     """End the current wait, which has lasted too long."""
     if rollout.state == RolloutState.OFFERED:
-        return move(rollout, Trigger.PROBLEM, f"aborted: the update was not started within {rollout.deadline} s")
+        message = f"aborted: the update was not started within {rollout.deadline} s of the machines' last progress"
+        return move(rollout, Trigger.PROBLEM, message)
     if rollout.restores_objects:  # the state VERIFYING waits for them again
         return replace(rollout, restores_objects=False, waited=0)
     reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"

@@ -39,7 +39,9 @@ def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
         rollout = replace(rollout, consent={})
     if (rollout.state, state) == (RolloutState.OFFERED, RolloutState.ABORTED):  # nobody has confirmed this target
         rollout = replace(rollout, target=None, is_reboot=not rollout.has_bundle)
-    return replace(rollout, state=state, message=message, waiting_for=WaitingFor.NOTHING, waited=0, upcoming=())
+    return replace(
+        rollout, state=state, message=message, waiting_for=WaitingFor.NOTHING, waited=0, most_completed={}, upcoming=()
+    )
 
 
 def start(offer: Rollout, keys_number: int) -> Rollout:
@@ -139,7 +141,6 @@ def _next_attempt(rollout: Rollout) -> Rollout:
         has_blocked_objects=False,
         has_unready_workloads=False,
         is_forced=False,
-        most_ready_pods=-1,
     )
 
 

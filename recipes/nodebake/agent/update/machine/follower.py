@@ -35,6 +35,7 @@ from .. import progress
 from . import activation, assessment, convergence, local_state, prepare, target_record
 from .catch_up import CatchUp
 from .convergence import Bundles, LocalState, Step
+from .download_meter import DownloadMeter
 from .kept_objects import Keeper
 from .report_clients import ReportClients
 
@@ -84,6 +85,7 @@ class Follower:
         self._background = ThreadPoolExecutor(1)
         self._diagnoses = ThreadPoolExecutor(1)  # a preparation that hangs must not block its own diagnosis
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
+        self._download = DownloadMeter(system)
         self._keeper = Keeper(system)
         self._catch_up = CatchUp(system, machine, self._end_preparation)
 
@@ -129,6 +131,8 @@ class Follower:
             report = MachineReport(reason=str(error))
         except (AgentError, OSError) as error:
             report = MachineReport(phase=Phase.REFUSED, reason=str(error))
+        if report.phase == Phase.PREPARING:
+            report = replace(report, is_downloading=self._download.is_advancing(rollout.attempt_id))
         report = replace(report, attempt_id=rollout.attempt_id, health_problem=self._health_problem(rollout, report))
         self._report = MachineReport.parse(asdict(report))  # cuts long texts, which control planes would reject
         if (report.phase, report.reason) != (previous.phase, previous.reason):
