@@ -155,6 +155,7 @@ FRONT_PROXY_CA = "/etc/kubernetes/pki/front-proxy-ca.crt"
 EMULATION = "/var/lib/nodebake/emulation.env"  # exists while a control plane emulates the previous Kubernetes version
 UPDATE_FOLDER = "/var/lib/nodebake/update"
 UPDATE_PINNED_IMAGES = f"{UPDATE_FOLDER}/pinned"  # images that were pinned for an artifact that is not installed yet
+KEPT_DOWNLOADS = f"{UPDATE_FOLDER}/downloads"  # digests of the last update that was prepared but not activated
 ACTIVATION_STATE = f"{UPDATE_FOLDER}/activation.json"
 ACTIVATION_UNIT = "/etc/systemd/system/nodebake-activate.service"  # in no payload, whose installation would restart it
 ROLLOUT_SEQUENCE = "/var/lib/nodebake/rollout-sequence"  # the highest Rollout.sequence that was ever received

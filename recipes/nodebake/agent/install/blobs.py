@@ -6,7 +6,7 @@ import hashlib
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -95,9 +95,8 @@ def fetch_to(file: Path, part: Part, base_urls: Sequence[str], preferred: str = 
         ) from error
 
 
-def keep_only(system: System, parts: Iterable[Part], store: str = paths.BLOBS) -> None:
+def keep_only(system: System, digests: Container[str], store: str = paths.BLOBS) -> None:
     """Delete all other blobs and partial downloads. The kernel keeps a deleted layer for as long as it is mounted."""
-    digests = {part.digest for part in parts}
     for file in system.path(store).glob("*"):
         if file.stem not in digests:
             files.remove(file)

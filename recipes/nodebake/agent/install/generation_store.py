@@ -28,7 +28,7 @@ from nodebake.protocol.payload import NODE_FILES, mount_point
 
 from ..host import files, generations
 from ..host.system import System, run
-from . import blobs, layers, rollback
+from . import blobs, kept_downloads, layers, rollback
 from .artifact import Artifact, Reason, files_below, installed_files
 
 TREE = "tree"
@@ -183,10 +183,10 @@ def unverified_layers(update: Artifact) -> list[Part]:
 
 
 def discard_prepared(system: System) -> None:
-    """Delete the staged update, and the blobs that nothing else needs."""
+    """Delete the staged update, and the blobs that are neither needed nor among the kept downloads."""
     if system.exists(paths.PREPARED_ARTIFACT):
         _remove(system.path(paths.PREPARED_ARTIFACT))
-        _collect_unless_busy(system)
+        collect_unless_busy(system)
 
 
 def hold(system: System) -> None:
@@ -215,7 +215,7 @@ def confirm(system: System) -> None:
     """End hold(), and delete the replaced credentials."""
     system.path(paths.HELD_ARTIFACT).unlink(missing_ok=True)
     for _ in range(_COLLECTION_S):  # another collection may have seen the hold
-        if _collect_unless_busy(system):
+        if collect_unless_busy(system):
             return
         time.sleep(1)
 
@@ -237,7 +237,8 @@ def collect(system: System) -> None:
     layers.enable(system, [layer for generation in kept for layer in generation.payload.layers])
     payloads = [artifact.payload for artifact in (*kept, prepared(system)) if artifact]
     layers.keep_only(system, [layer for payload in payloads for layer in payload.layers])
-    blobs.keep_only(system, [part for payload in payloads for part in payload.parts])
+    needed = {part.digest for payload in payloads for part in payload.parts}
+    blobs.keep_only(system, needed | kept_downloads.read(system))
 
 
 @contextmanager
@@ -253,7 +254,8 @@ def lock(system: System, *, wait: bool) -> Iterator[None]:
         yield
 
 
-def _collect_unless_busy(system: System) -> bool:
+def collect_unless_busy(system: System) -> bool:
+    """Take the lock and collect(). Return False if another process has the lock."""
     with suppress(InstallError), lock(system, wait=False):  # a running activation collects when it ends
         collect(system)
         return True

@@ -185,7 +185,7 @@ def _check_from_memory(system: System, artifact: Artifact, reason: Reason) -> No
     parts = artifact.payload.parts
     role_layer = artifact.payload.layers[-1:]  # has the units
     fits = sum(part.size for part in parts) + blobs.RESERVE_BYTES <= (preflight.memory_mib(system) << 20) // 3
-    blobs.keep_only(system, parts, paths.MEMORY_BLOBS)
+    blobs.keep_only(system, {part.digest for part in parts}, paths.MEMORY_BLOBS)
     wanted = parts if fits else role_layer
     absent = [part for part in wanted if not blobs.path(system, part, paths.MEMORY_BLOBS).exists()]
     media.obtain(system, artifact, absent, paths.MEMORY_BLOBS)

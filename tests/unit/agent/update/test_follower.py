@@ -11,7 +11,7 @@ import pytest
 
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host import generations
-from nodebake.agent.install import entry, generation_store
+from nodebake.agent.install import entry, generation_store, kept_downloads
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.update import progress
 from nodebake.agent.update.machine import activation
@@ -240,3 +240,11 @@ def test_a_file_comes_from_the_control_plane_that_already_serves_the_update() ->
     assert download([*lagging, current], "/update/files/worker-1", digest) == b"next"
     with pytest.raises(ContentError, match=r"192\.0\.2\.1 still serves another update"):
         download(lagging, "/update/files/worker-1", digest)
+
+
+def test_downloads_are_kept_only_until_their_activation(worker: Worker) -> None:
+    kept_downloads.record(worker.system, ["digest"])
+    worker.act(WAITING)
+    assert kept_downloads.read(worker.system)
+    worker.act(ASSIGNED)
+    assert not kept_downloads.read(worker.system)

@@ -27,7 +27,7 @@ from ...host.crypto import verify_manifest
 from ...host.files import write_atomic
 from ...host.log import printable
 from ...host.system import System
-from ...install import accounts, generation_store, removed_logins
+from ...install import accounts, generation_store, kept_downloads, removed_logins
 from ...kube import api_servers
 from ...status import health, send_diagnosis
 from ...status.monitor import HealthMonitor
@@ -160,9 +160,7 @@ class Follower:
         report = MachineReport(phase=Phase.SKIPPED, reason="a later plan has replaced this rollout")
         if target:
             report = self._converge(rollout, target, self._bundles(target, manifest, control_planes), control_planes)
-        if report.phase in (Phase.DONE, Phase.SKIPPED) and (self._preparation is None or self._preparation[1].done()):
-            self._preparation = None
-            prepare.discard(self._system)
+        self._discard_if_idle(report)
         if report.phase == Phase.DONE:
             return replace(report, reason=report.reason or self._system.text(paths.LOADER_WARNING) or "")
         return report
@@ -171,10 +169,17 @@ class Follower:
         """Like act(), for the rollout of `nodebake reboot`."""
         local = local_state.read(self._system, self._machine)
         report = assessment.assess_reboot(rollout, local)
+        if not self._catch_up.problem:
+            self._discard_if_idle(report)
         if assessment.next_action(rollout, local.name, report.phase, progress.highest_sequence(self._system)) is None:
             return report
         activation.begin(self._system, assessment.plan_reboot(rollout, local))
         return MachineReport(phase=Phase.ACTIVATING)
+
+    def _discard_if_idle(self, report: MachineReport) -> None:
+        if report.phase in (Phase.DONE, Phase.SKIPPED) and (self._preparation is None or self._preparation[1].done()):
+            self._preparation = None
+            prepare.discard(self._system)
 
     def _target_of(self, rollout: Rollout) -> ClusterTarget | None:
         """Return the rollout's target, unless this machine knows a later plan. Store the target if it is confirmed."""
@@ -227,6 +232,7 @@ class Follower:
         if action is None:
             return report
         if step:
+            kept_downloads.forget(self._system)  # from now on, a generation and a slot have the files
             activation.begin(self._system, assessment.plan_step(rollout, target, step, local, report))
         else:
             activation.begin(self._system, assessment.plan_follow_up(action, rollout, keys, local))

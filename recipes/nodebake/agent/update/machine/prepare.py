@@ -24,7 +24,18 @@ from ...content.client import Client, ContentError, NotFoundError
 from ...host import files, generations, identity, images, systemd
 from ...host.crypto import decrypt
 from ...host.system import System
-from ...install import blobs, changes, cluster_head, disks, entry, generation_store, layers, rollback, version_check
+from ...install import (
+    blobs,
+    changes,
+    cluster_head,
+    disks,
+    entry,
+    generation_store,
+    kept_downloads,
+    layers,
+    rollback,
+    version_check,
+)
 from ...install.artifact import Artifact
 from . import os_trial
 from .convergence import Bundles, LocalState, Step
@@ -105,6 +116,8 @@ def prepare(
         key_state = system.path(paths.KEY_STATE)
         if local.role == "control-plane" and (error := bundles.credentials.keys.refusal(rotation.read(key_state))):
             raise error
+    if bundles.software:
+        _keep_downloads(system, bundles.software.manifest_of(local.name).parts, step.new_os)
     if step.new_os and bundles.software:
         fetch_os(system, bundles.software, step.new_os, control_planes)
     if not step.changes_files(local):
@@ -118,6 +131,18 @@ def prepare(
         impact = entry.check(system, artifact)
     images.offer(system, system.path(mount_point(artifact.payload.layers[-1])))
     return impact
+
+
+def _keep_downloads(system: System, parts: Sequence[Part], new_os: SlotTarget | None) -> None:
+    """Record an update's downloads before they begin, and make room by deleting those of any other update."""
+    digests = {part.digest for part in parts}
+    if new_os:
+        digests.update(part.digest for part in new_os.image.parts)
+    outdated = kept_downloads.read(system) - digests
+    kept_downloads.record(system, digests)
+    if outdated:
+        _delete_unkept(system)
+        generation_store.collect_unless_busy(system)
 
 
 def fetch_os(system: System, manifest: UpdateRound, target: SlotTarget, control_planes: Sequence[Client]) -> None:
@@ -178,11 +203,20 @@ def _may_have_damaged_blobs(system: System) -> bool:
 
 
 def discard(system: System) -> None:
-    """Delete the prepared files, and let the kubelet collect images that the installed payload does not have."""
+    """Delete the prepared files except for the kept downloads, and let the kubelet collect the update's images."""
+    if kept_downloads.have_expired(system):
+        kept_downloads.forget(system)
+        generation_store.collect_unless_busy(system)
+    _delete_unkept(system)
+
+
+def _delete_unkept(system: System) -> None:
     images.withdraw(system)
     generation_store.discard_prepared(system)
+    kept = kept_downloads.read(system)
     for file in system.path(paths.UPDATE_FOLDER).glob("*.os"):
-        file.unlink()
+        if file.stem not in kept:
+            file.unlink()
 
 
 def check_step(system: System, local: LocalState, step: Step, bundles: Bundles) -> None:
@@ -236,7 +270,8 @@ def _downloading(
         is_included = manifest is not None and part in manifest.included
         if not is_included and all(lacks(plane, part) for plane in control_planes):
             raise MissingPartError(part.name, manifest)
-    size = sum(part.size for part in parts)
+    begun = [file for part in parts for file in system.path(folder).glob(f"{part.digest}.*")]  # these are resumed
+    size = sum(part.size for part in parts) - sum(file.stat().st_size for file in begun)
     files.check_space_for_update(system, folder, size)
     log.info("downloading %.1f MB of the update from the control planes", size / 1e6)
     try:
