@@ -7,7 +7,15 @@ from collections.abc import Sequence
 from nodebake.builder.checks.secret_placement import TABLE, Kind
 from nodebake.builder.credentials.profiles import AUTHORITIES, PROFILES, CertificateSpec
 from nodebake.builder.model.cluster import SCALES
-from nodebake.builder.model.sizing import SIZES, dns_memory, dns_replicas, pod_prefix, watch_bytes, watch_events
+from nodebake.builder.model.sizing import (
+    SIZES,
+    dns_memory,
+    dns_replicas,
+    pod_prefix,
+    reserved_memory_for,
+    watch_bytes,
+    watch_events,
+)
 
 
 def sizes_table() -> str:
@@ -19,6 +27,7 @@ def sizes_table() -> str:
         ("`--max-mutating-requests-inflight`", *(f"{size.max_mutating_requests_inflight:,}" for size in sizes)),
         ("workers' API probe interval", *(_probes(size.probes) for size in sizes)),
         ("Node events sent to flannel", *(_rate(size.workers) for size in sizes)),
+        ("`kubeReserved.memory`", *(f"{reserved_memory_for(size.workers * 30):,} MiB" for size in sizes)),
         ("CoreDNS replicas", *(str(dns_replicas(size.workers)) for size in sizes)),
         ("CoreDNS memory limit", *(f"{dns_memory(size.workers * 100)} MiB" for size in sizes)),
         ("smallest `podSubnet`, with /24 per node", *(f"/{pod_prefix(size.workers + 5, 24)}" for size in sizes)),

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import NETWORK_POLICIES
+from nodebake.protocol.quantities import to_bytes
 
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError
 
+_POLICY_MEMORY = f"/sys/fs/cgroup/system.slice/{NETWORK_POLICIES}/memory.stat"
+_KUBELET_FILES = ("/etc/kubernetes/kubelet.conf.d/20-cluster-file.conf", "/etc/kubernetes/kubelet.yaml")  # by priority
+_RESERVED_MEMORY = re.compile(r"""^kubeReserved:\n(?: .*\n)*? +memory: ['"]?([\w.]+)""", re.MULTILINE)
 _READY_FIELDS = {"deployments": "readyReplicas", "daemonsets": "numberReady"}  # resource -> field in its status
 
 
@@ -52,7 +57,7 @@ def check_all(system: System, units: Sequence[Unit], *, has_api: bool) -> list[A
     for line in (system.text(paths.ADDON_LIST) or "").splitlines():
         key, _, namespace = line.partition(" ")
         if key == "networkPolicy":
-            addons.append(_check_network_policies(key, units))
+            addons.append(_check_network_policies(system, key, units))
         elif has_api:
             addons.append(_check_workloads(system, key, namespace))
         else:
@@ -60,14 +65,28 @@ def check_all(system: System, units: Sequence[Unit], *, has_api: bool) -> list[A
     return addons
 
 
-def _check_network_policies(key: str, units: Sequence[Unit]) -> Addon:
+def _check_network_policies(system: System, key: str, units: Sequence[Unit]) -> Addon:
     if any(unit.name == NETWORK_POLICIES and unit.state.startswith("active") for unit in units):
+        if shortage := _memory_shortage(system):
+            return Addon(key, f"enforced on this machine, but {shortage}", needs_attention=True)
         return Addon(key, "enforced on this machine")
     state = (
         "the service that enforces NetworkPolicies is not running on this machine."
         f" To see why: systemctl status {NETWORK_POLICIES}"
     )
     return Addon(key, state, needs_attention=True)
+
+
+def _memory_shortage(system: System) -> str:
+    """Return a warning if the enforcer has outgrown the reservation, or "". The build cannot know the real pods."""
+    used = re.search(r"^anon (\d+)", system.text(_POLICY_MEMORY) or "", re.MULTILINE)
+    reserved = used and _RESERVED_MEMORY.search("".join(system.text(path) or "" for path in _KUBELET_FILES))
+    if not used or not reserved or int(used[1]) <= to_bytes(reserved[1]):
+        return ""
+    return (
+        f"{NETWORK_POLICIES} uses {int(used[1]) >> 20} MiB for the cluster's pods, and the kubelet reserves only"
+        f" {reserved[1]}. Raise kubelet.config.kubeReserved.memory in the cluster file, and update the cluster"
+    )
 
 
 def _check_workloads(system: System, key: str, namespace: str) -> Addon:

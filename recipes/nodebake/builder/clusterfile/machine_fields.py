@@ -10,6 +10,7 @@ from typing import Final
 from nodebake.builder.clusterfile.fields import Malformed, quantity
 from nodebake.builder.model.machine import UNIT_FOLDER
 from nodebake.protocol.installer_settings import SMALLEST_DISK
+from nodebake.protocol.quantities import to_bytes
 
 # The rest of the file system belongs to the operating system, which may be read-only.
 _FOLDERS: Final = ("/etc/", "/opt/", "/usr/local/", "/var/lib/kubelet/seccomp/")
@@ -129,10 +130,7 @@ def device(text: str) -> str:
 
 def _bytes(text: str) -> int:
     """Parse a quantity such as 100Gi, and return bytes."""
-    unit = quantity(text).lstrip("0123456789.")
-    base = 1024 if unit.endswith("i") else 1000
-    exponent = "KMGTPE".index(unit[0].upper()) + 1 if unit else 0
-    return int(float(text.removesuffix(unit)) * base**exponent)
+    return int(to_bytes(quantity(text)))
 
 
 def file_size(text: str) -> int:

@@ -76,7 +76,6 @@ from nodebake.protocol.image_names import server_of
 CONTROL_PLANE_TAINT: Final = "node-role.kubernetes.io/control-plane=:NoSchedule"
 MAX_ETCD: Final = 7
 # Kubernetes' documented limits, and the cost of flannel: beyond them there is a warning.
-TESTED_PODS: Final = 150_000
 TESTED_CONTAINERS: Final = 300_000
 TESTED_PODS_PER_NODE: Final = 100
 FLANNEL_NODES: Final = 1_000
@@ -674,8 +673,8 @@ class _Rules:
             self.warn(
                 "pods-per-node", f"kubelet.maxPods is {max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}"
             )
-        if total > TESTED_PODS:
-            tested = f"{TESTED_PODS:,} pods and {TESTED_CONTAINERS:,} containers"
+        if total > sizing.TESTED_PODS:
+            tested = f"{sizing.TESTED_PODS:,} pods and {TESTED_CONTAINERS:,} containers"
             self.warn("total-pods", f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}")
         if spec.networking.pod_network == "flannel" and nodes > FLANNEL_NODES:
             events = sizing.watch_events(nodes)

@@ -19,6 +19,7 @@ from math import ceil
 
 from nodebake.builder.model.cluster import SCALES, Cluster
 
+TESTED_PODS = 150_000  # kubernetes.io/docs/setup/best-practices/cluster-large
 NODE_OBJECT = 15_000  # bytes of a Node object with many images and volumes (KEP-589); most are smaller
 
 
@@ -57,6 +58,30 @@ _LARGEST = SIZES[SCALES[-1]]
 
 def for_cluster(cluster: Cluster) -> Sizing:
     return SIZES[cluster.scale]
+
+
+# ---- memory that the kubelet reserves
+
+
+_TYPICAL_PODS_PER_NODE = TESTED_PODS // SCALES[-1]
+
+
+def reserved_memory(cluster: Cluster) -> int:
+    """Return the default of kubeReserved.memory in MiB.
+
+    It assumes the typical number of pods per node. With full nodes, 101 workers would reserve memory for 100,000 pods.
+    """
+    pods = cluster.scale * min(cluster.max_pods, _TYPICAL_PODS_PER_NODE)
+    return reserved_memory_for(pods if cluster.network_policy else 0)
+
+
+def reserved_memory_for(pods: int) -> int:
+    """Return kubeReserved.memory in MiB for a node that enforces network policies in a cluster with this many pods.
+
+    kube-network-policies v0.8 keeps all pods in memory, and took 1,805 MiB for 150,000 pods. The result is rounded down
+    to a step, so that small clusters reserve nothing extra.
+    """
+    return 256 + 192 * (pods // 15_000)
 
 
 # ---- loads, calculated

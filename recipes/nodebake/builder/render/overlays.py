@@ -1,7 +1,8 @@
 """Render overlays: directory trees with the files for the machines (see recipes/docs/reference/overlays.md).
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. They become node
-files, so that no setting changes a payload. Templates of a role's trees can use cluster, sizing, role and image.
+files, so that no setting changes a payload. Templates of a role's trees can use cluster, sizing, reserved_memory,
+role and image.
 Templates of the tree `per-node` can use cluster, node, generated, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
 """
@@ -140,7 +141,13 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
     Raises:
         BakeError: A tree is missing, or a template cannot be rendered.
     """
-    context = {"cluster": cluster, "sizing": sizing.for_cluster(cluster), "role": role, "image": image}
+    context = {
+        "cluster": cluster,
+        "sizing": sizing.for_cluster(cluster),
+        "reserved_memory": sizing.reserved_memory(cluster),
+        "role": role,
+        "image": image,
+    }
     templates = [_template(tree, path) for tree, path in _sources(cluster, role) if _is_template(path)]
     return _rendered(templates, context)
 

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from dataclasses import replace
 from datetime import timedelta
 
-from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, Link, Node
+from nodebake.builder.model.cluster import SCALES, BackupTarget, Cluster, Endpoint, Link, Node
 from nodebake.builder.model.machine import MachineSettings
 from nodebake.protocol.netplan import AUTOMATIC_CARD
 
@@ -32,6 +32,7 @@ def derive(site: Cluster) -> Cluster:
         nodes=tuple(_as_container(node, site) for node in nodes),
         absent_architectures=absent,
         extra_objects=tuple(files),
+        scale=SCALES[0],  # the kubelets of a large site would reserve gigabytes of the build host's memory
         etcd="stacked",
         control_plane_endpoint=endpoint,
         install_by=timedelta(days=1),
