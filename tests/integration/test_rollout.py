@@ -10,6 +10,7 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from contextvars import Context
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api, ApiError, Connection
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
-from nodebake.agent.update.coordinator import commit, drain, key_rotation, transitions
+from nodebake.agent.update.coordinator import commit, drain, key_rotation, listing, transitions
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.machine import probe
@@ -148,6 +149,32 @@ def test_a_drain_ends_although_a_pod_that_tolerates_the_cordon_comes_back(cluste
             cluster.add_pod(f"operator-{number}", "worker-1", "ReplicaSet/operator")
     assert cluster.rollout.message == "activating the update on worker-1"
     assert len(cluster.pods() - {"agent", "operator-0"}) == 1
+
+
+def test_a_leader_that_is_deposed_during_its_step_drains_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def take_over(_: Api) -> dict[str, str]:
+        Context().run(cluster.store, replace(draining, leader="control-2"))  # without the old leader's lease
+        return {}
+
+    draining = replace(STARTED, assignments={"worker-1": Assignment.DRAIN})
+    cluster.store(draining)
+    cluster.add_pod("app", "worker-1")
+    monkeypatch.setattr(drain, "zones", take_over)
+    cluster.reconcile(1)
+    assert (cluster.pods(), cluster.cordoned(), cluster.rollout.leader) == ({"app"}, set(), "control-2")
+
+
+def test_workloads_that_share_a_list_get_only_their_own_pods(cluster: Cluster) -> None:
+    selectors = {"a": {"app": "a"}, "keyword": {"app": "in"}, "empty": {"app": ""}, "alone": {"in": ""}, "none": {}}
+    owners = []
+    for name, labels in selectors.items():
+        cluster.add_pod(name, "worker-1", f"DaemonSet/{name}", **labels)
+        metadata = {"name": name, "namespace": "default"}
+        owners.append({"kind": "DaemonSet", "metadata": metadata, "spec": {"selector": {"matchLabels": labels}}})
+    listed = [[pod["metadata"]["name"] for pod in pods] for _, pods in listing.with_pods(cluster.admin, owners)]
+    assert listed == [[name] for name in selectors]
 
 
 def test_the_nodes_of_a_batch_share_one_wait_for_the_watch_cache(cluster: Cluster) -> None:
