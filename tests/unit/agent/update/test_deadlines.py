@@ -114,3 +114,7 @@ def test_encrypting_secrets_may_take_hours_but_retrying_may_not(
     for _ in range(102):
         coordinator.reconcile()
     assert cluster.rollout.state == (RolloutState.PAUSED if is_refused else RolloutState.FINISHED)
+
+
+def test_only_a_machine_that_is_named_as_busy_extends_an_offer() -> None:
+    assert minutes_until_the_end(OFFER, lambda _: [MachineReport(phase=Phase.DONE, is_downloading=True)]) == 71

@@ -151,7 +151,8 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
 def _is_downloading(rollout: Rollout, seen: Observation) -> bool:
     """Return whether any download advances. The machines share the control planes, so others may be in the queue."""
     is_awaited = rollout.waiting_for in (WaitingFor.CONFIRMATION, WaitingFor.PREPARATION)
-    return is_awaited and any(report.is_downloading for report in seen.reports.values())
+    preparing = (report for report in seen.reports.values() if report.phase == Phase.PREPARING)
+    return is_awaited and any(report.is_downloading for report in preparing)
 
 
 def _count_completed(rollout: Rollout, seen: Observation) -> int:
