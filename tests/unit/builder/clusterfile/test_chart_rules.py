@@ -16,7 +16,7 @@ REPO = "repo: 'https://charts.example.org'"
 MISTAKES = {
     "{name: a, chart: a.tgz, signedBy: a.pub}": "not in an OCI registry",
     f"{{name: a, chart: a, {REPO}, version: 1.0.0, signedBy: a.pub}}": "not in an OCI registry",
-    "{name: a, chart: 'oci://r.example/a', version: 1.0.0, signedBy: ''}": "signedBy is empty",
+    "{name: a, chart: 'oci://r.example/a', version: 1.0.0, signedBy: }": "signedBy has no value",
     "{name: a, chart: missing.tgz}": "there is no such file",
     "{name: a, chart: folder}": "is neither a packaged chart",
     "{name: a, chart: a.tgz, version: 1.0.0}": "version has no effect",
