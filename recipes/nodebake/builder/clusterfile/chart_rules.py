@@ -36,7 +36,7 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
 
 
 def _source(entry: ChartEntry, loc: Loc) -> Iterator[Finding]:
-    if "signed_by" in entry.model_fields_set and not entry.chart.startswith(OCI_SCHEME):
+    if entry.signed_by and not entry.chart.startswith(OCI_SCHEME):
         problem = "cannot verify the signature of a chart that is not in an OCI registry"
         remedy = "Write chart: oci://REGISTRY/PATH/NAME without repo, or remove signedBy."
         yield Finding(problem, remedy, (*loc, "signedBy"), key=True)

@@ -798,18 +798,16 @@ class _Rules:
         """Yield each image that must be signed, with the public key."""
         for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
             loc = ("images", at, "signedBy")
-            if "signed_by" not in entry.model_fields_set:
+            if entry.signed_by is None:
                 continue
             if image.startswith("/"):
                 self.error("cannot verify the signature of an archive", "List the image by its reference.", *loc)
             elif key := self._public_key(entry.signed_by, *loc):
                 yield image, key
 
-    def _public_key(self, name: str | None, *loc: str | int) -> bytes | None:
+    def _public_key(self, name: str, *loc: str | int) -> bytes | None:
         """Return the key (DER) that signedBy names, or report an error."""
-        if not name:  # a template's empty variable must not turn the check off
-            self.error("signedBy is empty", "Specify the file with the public key.", *loc)
-        elif path := self._file(name, *loc):
+        if path := self._file(name, *loc):
             try:
                 return signing_keys.read(path)
             except fields.Malformed as error:
@@ -842,8 +840,7 @@ class _Rules:
             values = tuple(self._values_files(entry.values_file, *loc, "valuesFile"))
             where = self.document.place(*loc)
             source = (file, entry.repo, entry.version)
-            is_signed = "signed_by" in entry.model_fields_set
-            signer = self._public_key(entry.signed_by, *loc, "signedBy") if is_signed else None
+            signer = self._public_key(entry.signed_by, *loc, "signedBy") if entry.signed_by else None
             yield HelmChart(
                 entry.name,
                 entry.namespace,
