@@ -385,6 +385,7 @@ def test_upstream_charts_pass(chart: str, site: Site) -> None:
         site.previous["app/r"] = helm.ChartInputs(upstream.file("charts/podinfo-6.9.1.tgz").read_bytes(), "")
     result = site.check()
     count, image, warnings = UPSTREAM[chart]
+    assert len(result.crds["app/r"]) == {"gpu": 8, "kube": 10, "tigera": 32}.get(chart.partition("-")[0], 0)
     assert image in images_of(result, "r") and len(images_of(result, "r")) == count
     assert [warning.name.partition(":")[0] for warning in result.warnings] == warnings
     if "gpu" in chart:
@@ -449,6 +450,8 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     image = "ghcr.io/stefanprodan/podinfo:6.9.2"
     migration = project.clusters / "podinfo/templates/job.yaml"
     migration.write_text(job("migrate", image))
+    large = [str(upstream.file("charts/kube-prometheus-stack-88.5.3.tgz")), "kube-prometheus-stack/charts/crds/crds"]
+    subprocess.run(["tar", "--strip-components=3", "-xf", *large], cwd=project.clusters / "podinfo", check=True)
     output = project.doit(cluster, "validate", "--fetch", f"mirror={mirror}").stdout
     assert "passed objects" in " ".join(output.split()) and not file.with_suffix(".yaml.secrets").exists()
     assert "Checking the objects" in project.doit(cluster, "charts").stdout
@@ -474,4 +477,6 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     assert "[rejected-upgrade:Job/default/migrate]" in project.doit(cluster, "node", "update").stdout
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
     file.write_text(file.read_text().replace(entry, ""))
-    assert "uninstalls the removed Helm releases, and keeps" in project.doit(cluster, "diff").stdout
+    output = project.doit(cluster, "diff").stdout
+    assert "uninstalls the removed Helm releases, and keeps" in output
+    assert output.count("- object CustomResourceDefinition") == 10

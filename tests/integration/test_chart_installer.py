@@ -15,7 +15,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,31 +24,37 @@ from typing import Any, cast
 
 import pytest
 
-from nodebake.agent.controller import object_record, stored_consent
+from nodebake.agent.controller import definitions, object_record, stored_consent
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
 from nodebake.agent.controller.inventory_configmap import pack, unpack
+from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.update.command import removal_plan
 from nodebake.agent.update.command.release_plan import render
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, transitions
-from nodebake.builder.model.cluster import HelmChart
+from nodebake.builder.formats.chart_skeleton import ChartSkeleton
+from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.errors import Location
 from nodebake.builder.util.hashing import sha256_of
+from nodebake.protocol import kubeyaml
+from nodebake.protocol.consent import LOSS
+from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
-from tests.support import samples, upstream
+from tests.support import samples, upstream, widgets
 from tests.support.charts import REMOTE_SCHEMA, job, package
 from tests.support.layout import Running, on_loopback
-from tests.support.plane import Stand, begun, eventually, is_ready
+from tests.support.plane import Stand, bake, begun, eventually, is_ready
 from tests.support.removals import confirm_target, plan_for, status_warnings, store
 
 pytestmark = pytest.mark.built  # they need helm
@@ -900,3 +906,160 @@ def test_without_a_plan_helm_runs_only_for_the_first_installation(stand: Stand, 
     with controller(stand, build(stand, chart(stand, "legacy", archive), chart(stand, "founded", archive))) as running:
         running.until("installed the Helm release founded/app")
     assert statuses(stand, "legacy") == ["deployed"]
+
+
+# ---- definitions
+
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+
+
+def with_definition(stand: Stand, item: Json, place: str, *objects: Json) -> Path:
+    """Return the next generation, with a chart, and with a definition in crds, templates, extraObjects or skipCrds."""
+    folder = stand.folder / f"definitions-{time.monotonic_ns()}"
+    folder.mkdir()
+    files = {f"{place.replace('skipCrds', 'crds')}/widgets.yaml": json.dumps(item)}
+    entry = chart(stand, item["spec"]["group"].partition(".")[0], package(folder / "a.tgz", SECRET, files=files))
+    manifest = folder / "objects.json"
+    manifest.write_text("\n".join(map(json.dumps, [item, *objects] if place == "extraObjects" else objects)))
+    cluster = replace(stand.cluster, helm_charts=(entry,), has_helm=True, extra_objects=(ManifestFile(manifest),))
+    crds = [item] if place == "crds" else []
+    return bake(folder / "artifact", cluster, cluster.control_planes[0], stand.secrets, next(GENERATIONS), crds)
+
+
+def whole_plan(stand: Stand, helm: Helm, folder: Path, *accepted: str) -> RemovalPlan:
+    """Return the plan that `nodebake update` makes."""
+    files = {f"/etc/nodebake/{path.relative_to(folder)}": path.read_bytes() for path in folder.rglob("*.*")}
+    target = ClusterTarget(build_of(folder), build_of(folder), sequence=next(SEQUENCES))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("nodebake.agent.kube.masters.connect", lambda *_: nullcontext(stand.admin))
+        patch.setattr(removal_plan, "Helm", lambda *_: helm)
+        return removal_plan.create(System(), target, files, None, accepted)
+
+
+def run_update(stand: Stand, helm: Helm, folder: Path, *accepted: str) -> str:
+    """Plan and finish an update. Return the plan."""
+    plan = whole_plan(stand, helm, folder, *accepted)
+    confirm(stand, folder, plan)
+    with controller(stand, folder) as running:
+        running.until_true(lambda: not update_waits_for(stand), "the objects and releases are applied")
+        assert carry_out(stand, plan) == {}
+    return "\n".join(plan.lines)
+
+
+def widget_spec(stand: Stand, api_version: str) -> Any:
+    return (stand.found(f"/apis/{api_version}/namespaces/default/widgets/one") or {}).get("spec")
+
+
+def test_a_newer_definition_in_crds_arrives_and_outlives_its_chart(stand: Stand, helm: Helm) -> None:
+    red = widgets.red_widget()
+    older = widgets.definition(v1=widgets.OLD)
+    first = with_definition(stand, older, "crds")
+    run_update(stand, helm, first)
+    second = with_definition(stand, widgets.definition(v1=widgets.NEW), "crds", red)
+    run_update(stand, helm, second)
+    assert widget_spec(stand, "shop.test/v1") == red["spec"]
+
+    confirm(stand, second, back_to=first)
+    with controller(stand, second) as running:
+        running.until_true(lambda: not update_waits_for(stand), "the release is back")
+    assert "colour" in str(stand.found(f"{DEFINITIONS}/widgets.shop.test"))
+
+    plan = run_update(stand, helm, build(stand))
+    assert "kept: CustomResourceDefinition.apiextensions.k8s.io widgets.shop.test" in plan
+    assert statuses(stand, "shop") == [] and is_intact(stand, f"{DEFINITIONS}/widgets.shop.test")
+    run_update(stand, helm, with_definition(stand, older, "skipCrds", red))
+    assert statuses(stand, "shop") == ["deployed"] and widget_spec(stand, "shop.test/v1") == red["spec"]
+
+
+@pytest.mark.parametrize("place", ["crds", "templates", "extraObjects"])
+def test_a_definition_loses_a_field_only_if_that_is_accepted_by_name(stand: Stand, helm: Helm, place: str) -> None:
+    group = f"{place.lower()}.test"
+    red = widgets.red_widget(f"{group}/v1")
+    run_update(stand, helm, with_definition(stand, widgets.definition(group, v1=widgets.NEW), place, red))
+    older = with_definition(stand, widgets.definition(group, v1=widgets.OLD), place, red)
+    with pytest.raises(UpdateError, match=rf"(?s)field \.spec\.colour of v1.*--accept-loss widgets\.{group}"):
+        whole_plan(stand, helm, older, "widgets.other.test")
+
+    confirm(stand, older)  # as if the definition had changed after the plan
+    with controller(stand, older) as running:
+        running.until("would lose the field .spec.colour of v1")
+        if place == "crds":
+            running.until(f"its definition widgets.{group} is not applied yet")
+    assert widget_spec(stand, f"{group}/v1") == red["spec"]
+
+    assert f"ACCEPTED LOSS: widgets.{group}" in run_update(stand, helm, older, f"widgets.{group}")
+    assert widget_spec(stand, f"{group}/v1") == {"size": "1"}
+
+
+def test_objects_stay_readable_after_the_accepted_loss_of_their_stored_version(stand: Stand, helm: Helm) -> None:
+    red = widgets.red_widget("stored.test/v2")
+    run_update(stand, helm, with_definition(stand, widgets.definition("stored.test", v2=widgets.NEW), "crds"))
+    stand.admin.call("POST", "/apis/stored.test/v2/namespaces/default/widgets", red)
+    older = with_definition(stand, widgets.definition("stored.test", v1=widgets.NEW), "crds")
+    with pytest.raises(UpdateError, match="loses the stored version v2"):
+        whole_plan(stand, helm, older)
+    run_update(stand, helm, older, "widgets.stored.test")
+    assert widget_spec(stand, "stored.test/v1") == red["spec"]
+
+
+def test_objects_are_not_moved_to_a_version_that_their_webhook_cannot_know(stand: Stand) -> None:
+    item = widgets.definition("hooked.test", v1=widgets.NEW)
+    item["spec"]["conversion"] = widgets.WEBHOOK
+    live = stand.admin.call("POST", DEFINITIONS, item)
+    definitions.wait_until_established(stand.admin, ["widgets.hooked.test"])
+    stand.admin.call("POST", "/apis/hooked.test/v1/namespaces/default/widgets", widgets.red_widget("hooked.test/v1"))
+    consent = {f"{LOSS}widgets.hooked.test": live["metadata"]["uid"]}
+    with pytest.raises(AgentError, match="cannot convert the objects to v2"):
+        definitions.prepare(stand.admin, widgets.definition("hooked.test", v2=widgets.NEW), consent)
+    assert stand.admin.call("GET", f"{DEFINITIONS}/widgets.hooked.test")["spec"] == live["spec"]
+
+
+@pytest.mark.parametrize("place", ["crds", "templates"])
+def test_a_definition_that_helm_has_created_is_taken_over(stand: Stand, helm: Helm, place: str) -> None:
+    group = f"from-{place}.test"
+    older = widgets.definition(group, v1=widgets.OLD)
+    older["spec"]["conversion"] = widgets.WEBHOOK
+    first = with_definition(stand, older, place)
+    if place == "crds":
+        subprocess.run(helm_as(stand, ADMINISTRATOR, "default", "install", "a", f"{first.parent}/a.tgz"), check=True)
+    else:
+        run_update(stand, helm, first)
+    before = stand.admin.call("GET", f"{DEFINITIONS}/widgets.{group}")
+    run_update(stand, helm, with_definition(stand, widgets.definition(group, v1=widgets.NEW), "crds"))
+    after = stand.admin.call("GET", f"{DEFINITIONS}/widgets.{group}")
+    assert after["metadata"]["uid"] == before["metadata"]["uid"] and "deletionTimestamp" not in after["metadata"]
+    assert "colour" in str(after["spec"]) and after["spec"]["conversion"] == {"strategy": "None"}
+
+
+def test_the_large_definitions_of_kube_prometheus_stack_are_applied_and_compared(stand: Stand, helm: Helm) -> None:
+    archive = upstream.file("charts/kube-prometheus-stack-88.5.3.tgz")
+    files = ChartSkeleton(archive.read_bytes()).files
+    crds = [item for content in files for _, item in kubeyaml.parse(content.decode()).objects]
+    values = "{grafana: {enabled: false}, prometheusOperator: {admissionWebhooks: {enabled: false}}}"
+    cluster = replace(stand.cluster, helm_charts=(chart(stand, "large", archive, values),), has_helm=True)
+
+    def next_build(name: str) -> Path:
+        return bake(stand.folder / name, cluster, cluster.control_planes[0], stand.secrets, next(GENERATIONS), crds)
+
+    run_update(stand, helm, next_build("large"))
+    assert stand.admin.call("GET", "/apis/monitoring.coreos.com/v1/prometheuses")["items"]
+    assert len(crds) == 10 and not any(definitions.loss(stand.admin, item) for item in crds)
+    [prometheus] = [item["spec"] for item in crds if item["spec"]["names"]["kind"] == "Prometheus"]
+    del prometheus["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["retention"]
+    with pytest.raises(UpdateError, match=r"loses the field \.spec\.retention of v1\n"):
+        whole_plan(stand, helm, next_build("smaller"))
+
+
+def test_the_api_server_drops_data_exactly_where_a_loss_is_predicted(stand: Stand) -> None:
+    cases = {f"case{number}.test": change for number, change in enumerate(widgets.CHANGES)}
+    for group, (old, *_) in cases.items():
+        stand.admin.call("POST", DEFINITIONS, widgets.definition(group, v1=old))
+    definitions.wait_until_established(stand.admin, [f"widgets.{group}" for group in cases])
+    for group, (_, new, value, _) in cases.items():
+        widget = widgets.red_widget(f"{group}/v1") | {"spec": value}
+        assert stand.admin.call("POST", f"/apis/{group}/v1/namespaces/default/widgets", widget)["spec"] == value
+        wanted = widgets.definition(group, v2=new, v1=new)  # v2 shows when the server uses the new schemas
+        is_predicted = definitions.loss(stand.admin, wanted) is not None
+        stand.admin.call("PATCH", f"{DEFINITIONS}/widgets.{group}", wanted, kind=MERGE)
+        eventually(partial(is_intact, stand, f"/apis/{group}/v2/namespaces/default/widgets/one"), "v2 is served")
+        assert (widget_spec(stand, f"{group}/v1") != value) == is_predicted, group

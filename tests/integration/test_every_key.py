@@ -226,6 +226,7 @@ EXEMPT = {
     ),
     "registries.machinesPull": "only decides which images are included: see test_chart_checks.py",
     "extraObjects.ignoreImages": "only concerns a check: see tests/unit/builder/checks/test_named_images.py",
+    "helmCharts.skipCrds": "needs Helm: see tests/integration/test_definition_owners.py",
     "helmCharts.ignoreImages": "needs Helm: see tests/integration/test_chart_checks.py",
     "media.installBy": "only concerns new keys",
     "media.maxFileSize": "only concerns bundles and exports: see tests/integration/test_pieces.py",

@@ -501,7 +501,7 @@ def test_the_record_has_room_for_two_of_the_largest_builds(plane: Stand, length:
         Manifest(secret(name, namespace="a"), Location(Path("a.yaml"), line)) for line, name in enumerate(names)
     ]
     with pytest.raises(BakeError, match="is full after") as caught:
-        operator_objects._check_size_of_record(manifests)
+        operator_objects.check_size_of_record(manifests)
     count = 2 * int(str(caught.value).partition("full after ")[2].split()[0])
     assert count < len(names)
     entries = {

@@ -102,7 +102,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Machines:
     cluster = build.cluster
     parts = artifacts.Parts(host.root / "parts", addons=True)
     parts.binaries["helm"] = [parts.binary("helm", "helm")]
-    packages = nodefiles.chart_packages(build, cluster)
+    packages = nodefiles.chart_packages(build, {})
     texts = {}
     for node in map(cluster.node, ("cp-3.fra1.example.internal", "worker-4", "gpu-2")):
         built = artifacts.fake_payload(host.root, cluster, node, parts)

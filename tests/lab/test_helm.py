@@ -6,12 +6,14 @@ import json
 from pathlib import Path
 
 from nodebake.builder.model.resources import resource
+from nodebake.protocol.types import Json
 from tests.lab import applications, checks
 from tests.lab.checks import get, items
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, status, switched_on
 from tests.lab.updates import WHOLE, build, carry
-from tests.support import upstream
+from tests.support import upstream, widgets
+from tests.support.charts import package
 
 CLUSTER = "applications"
 NEW_WORKER = 'pools: [{name: new, role: worker, count: 1, firstAddress: 192.168.10.31, macs: ["52:54:00:00:10:1f"]}]'
@@ -22,31 +24,42 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
     applications.cert_manager_images(tmp_path)
     for version in ("6.9.1", "6.9.2"):
         applications.podinfo_image(tmp_path / f"podinfo-{version}.tar", version)
+    write_widgets(tmp_path, widgets.OLD)
     bake.write(CLUSTER, images(tmp_path, without="6.9.2"), charts(tmp_path, "6.9.1", replicas=1))
     bake.run(CLUSTER)
     with switched_on(bake, CLUSTER) as lab:
         install(lab)
         plane = lab.machine("control-1")
-        lab.wait(lambda: deployed(lab) == {"cert-manager": "1", "podinfo": "1"}, BOOT, "both releases are installed")
+        lab.wait(
+            lambda: deployed(lab) == {"cert-manager": "1", "podinfo": "1", "widgets": "1"}, BOOT, "all are installed"
+        )
         wait_podinfo(lab, "6.9.1")
         old_image = get(lab, "deploy/podinfo")["spec"]["template"]["spec"]["containers"][0]["image"]
         issue_certificate(lab, "installed")
 
+        write_widgets(tmp_path, widgets.NEW)
         iso = build(lab, bake.project, images(tmp_path, without="6.9.1"), charts(tmp_path, "6.9.2", replicas=2))
         plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
-        assert deployed(lab) == {"cert-manager": "2", "podinfo": "2"}
+        assert deployed(lab) == {"cert-manager": "2", "podinfo": "2", "widgets": "2"}
         assert get(lab, "-n=cert-manager", "deploy/cert-manager")["spec"]["replicas"] == 2
         wait_podinfo(lab, "6.9.2")
         issue_certificate(lab, "upgraded")
         checks.check_no_image_was_pulled(lab)
 
+        checks.apply(lab, widgets.red_widget())
+
+        write_widgets(tmp_path, widgets.OLD)
         iso = build(lab, bake.project, NEW_WORKER)  # changes credentials, but no software or setting
-        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        command = f"nodebake update {carry(plane, iso)} --yes"
+        assert "loses the field .spec.colour of v1" in plane.run(command, check=False, timeout=WHOLE).stderr
+        assert get(lab, "widget/one")["spec"]["colour"] == "red"
+        plane.run(f"{command} --accept-loss widgets.shop.test", timeout=WHOLE)
         roll_back_podinfo(lab, old_image)
 
         iso = build(lab, bake.project, "helmCharts: []")
         plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
-        lab.wait(lambda: not items(lab, "secrets", "-A", "-l=owner=helm"), BOOT, "both releases are uninstalled")
+        lab.wait(lambda: not items(lab, "secrets", "-A", "-l=owner=helm"), BOOT, "all releases are uninstalled")
+        assert get(lab, "widget/one")["spec"] == {"size": "1"}
         assert not items(lab, "deployments", "-A", "-l=app.kubernetes.io/managed-by=Helm")
         lab.wait(lambda: "Helm" not in str(status(plane)["warnings"]), 60, "nothing remains to be done")
 
@@ -61,13 +74,17 @@ def roll_back_podinfo(lab: Lab, old_image: str) -> None:
     assert any(event["reason"] == "Pulling" and old_image in event["message"] for event in items(lab, "events"))
 
 
+def write_widgets(folder: Path, schema: Json) -> None:
+    package(folder / "widgets.tgz", files={"crds/widgets.json": json.dumps(widgets.definition(v1=schema))})
+
+
 def images(folder: Path, *, without: str) -> str:
     """Return the line of the cluster file with all images except one version of podinfo."""
     return f"images: {sorted(str(path) for path in folder.glob('*.tar') if path.name != f'podinfo-{without}.tar')}"
 
 
 def charts(folder: Path, podinfo_version: str, *, replicas: int) -> str:
-    """Return the line of the cluster file with both charts."""
+    """Return the line of the cluster file with all charts."""
     values = folder / "values.json"
     values.write_text(json.dumps({"installCRDs": True, "replicaCount": replicas}))
     podinfo = upstream.file(f"charts/podinfo-{podinfo_version}.tgz")
@@ -75,6 +92,7 @@ def charts(folder: Path, podinfo_version: str, *, replicas: int) -> str:
     entries = [
         {"name": "podinfo", "chart": str(podinfo)},
         {"name": "cert-manager", "namespace": "cert-manager", "chart": str(cert_manager), "valuesFile": str(values)},
+        {"name": "widgets", "chart": str(folder / "widgets.tgz")},
     ]
     return f"helmCharts: {json.dumps(entries)}"
 

@@ -15,7 +15,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -93,13 +93,15 @@ def address(text: str) -> x509.IPAddress:
     return x509.IPAddress(ip_address(text))
 
 
-def bake(folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int) -> Path:
+def bake(
+    folder: Path, cluster: Cluster, node: Node, secrets: store.Secrets, generation: int, crds: Sequence[Json] = ()
+) -> Path:
     """Write the controller's files from a control plane's artifact to a folder, which replaces /etc/nodebake.
 
-    The folder also gets the target of a cluster that is installed with this generation.
+    The folder also gets the target of a cluster that is installed with this generation. Each chart has `crds`.
     """
     payload = NOT_BUILT
-    packages = {chart: Package(sha256_of(chart.file), chart.file) for chart in cluster.helm_charts if chart.file}
+    packages = {chart: Package(sha256_of(chart.file), chart.file, crds) for chart in cluster.helm_charts if chart.file}
     files = nodes.own_files(
         cluster, node, secrets, payload, image=IMAGES, lineage=Lineage(Generation(generation)), packages=packages
     )

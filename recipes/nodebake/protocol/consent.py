@@ -13,6 +13,7 @@ from .rollout import Rollout, RolloutState
 RELEASE = "Helm release "  # begins a title, and is followed by NAMESPACE/NAME
 MEMBER = "etcd member "  # begins a title, and is followed by an IP address
 RECREATED = "recreated "  # precedes the title of an object that a rollback deletes, to restore an immutable field
+LOSS = "loss in "  # precedes the name of a CustomResourceDefinition that may lose fields or stored versions
 # These begin the titles of RBAC bindings. Their removal is a revocation, which no failed object may delay.
 BINDINGS = ("RoleBinding.rbac.authorization.k8s.io ", "ClusterRoleBinding.rbac.authorization.k8s.io ")
 MAX_REMOVALS = 1000  # in one update, because the rollout has to fit into a ConfigMap

@@ -10,7 +10,8 @@ def install_command(revision: int) -> list[str]:
     """Return the arguments with which Helm creates a revision.
 
     Unlike an upgrade, `install` refuses an existing record. Without --reset-values, empty values mean the last ones.
+    The controller applies crds/ itself.
     """
     command = ["install"] if revision == 1 else ["upgrade", "--install", "--reset-values"]
-    options = ["--create-namespace", "--server-side=true", "--force-conflicts"]
+    options = ["--create-namespace", "--server-side=true", "--force-conflicts", "--skip-crds"]
     return [*command, *options, f"--labels={REVISION_LABEL}={revision}"]

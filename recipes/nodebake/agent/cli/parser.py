@@ -173,6 +173,14 @@ def _add_update_command(commands: _Commands) -> None:
         action="store_true",
         help="with resume: delete a blocked drain's pods, or skip failed objects or unready workloads",
     )
+    add(
+        "--accept-loss",
+        dest="accepted_losses",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="let this CustomResourceDefinition lose fields or stored versions, which --yes does not allow",
+    )
     _add_rollout_options(update, "updated")
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
 

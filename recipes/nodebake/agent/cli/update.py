@@ -26,6 +26,7 @@ def update(
     timeout: int,
     canary_time: int,
     absent: Sequence[str],
+    accepted_losses: Sequence[str],
     as_json: bool,
 ) -> ExitCode:
     """Update, roll back or reapply the cluster, or control the rollout. Without an argument, print the progress."""
@@ -36,13 +37,15 @@ def update(
         raise UsageError(f"`nodebake update {argument}` has no dry run", "Remove --dry-run")
     if force and argument != "resume":
         raise UsageError("only `nodebake update resume` accepts --force", "Remove --force")
+    if accepted_losses and argument in ("pause", "resume", "abort", "rollback"):
+        raise UsageError(f"`nodebake update {argument}` has no --accept-loss", "Use it with a bundle, or with reapply")
     content = local_content_service()
     from ..update.command import control  # needs the package cryptography, which only control planes have
     from ..update.command import main as command
 
     _exit_on_signals()
     system = System()
-    options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent)
+    options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent, accepted_losses)
     has_succeeded = True
     try:
         match argument:

@@ -10,7 +10,7 @@ from nodebake.protocol.consent import RECREATED
 from nodebake.protocol.errors import AgentError
 
 from ..kube.client import Api
-from . import data_objects, object_record, prune
+from . import data_objects, definitions, object_record, prune
 from .data_objects import DataObjects
 from .deployment import Plan
 from .inventory import DesiredState, title
@@ -55,6 +55,14 @@ class RecordedApply:
                 return True
         return not any(self._is_applied(stored, revision) for stored in object_record.possible_titles(item))
 
+    def replaces_definition(self, name: str) -> bool:
+        """Return whether apply() would overwrite a live CustomResourceDefinition."""
+        item = self._desired.objects[name]
+        if not (definitions.is_definition(item) and self.is_due(name)):
+            return False
+        metadata = self._client.find(item)
+        return bool(metadata) and revision_of(metadata) != self._desired.revision(name)
+
     def apply(self, name: str) -> None:
         """Apply the object with this title, unless its revision was applied before."""
         if not self.is_due(name):
@@ -63,12 +71,16 @@ class RecordedApply:
         revision = self._desired.revision(name)
         if uid := self._plan.consent.get(f"{RECREATED}{name}"):
             prune.delete(self._api, name, AppliedObject(self._client.path(item), uid, ""), DataObjects(self._api))
-        if is_recorded(self._desired, name):
-            metadata = self._client.apply_once(item, revision, must_stay=True)
+        if self.replaces_definition(name):
+            definitions.prepare(self._api, item, self._plan.consent)
+        is_listed = is_recorded(self._desired, name)
+        metadata = self._client.apply_once(item, revision, must_stay=is_listed or bool(uid))
+        if definitions.is_definition(item):
+            definitions.take_from_helm(self._api, metadata)
+        if is_listed:
             entry = AppliedObject(self._client.path(item), metadata["uid"], revision)
             self._changes[title({**item, "metadata": metadata})] = entry
         else:
-            self._client.apply_once(item, revision, must_stay=bool(uid))
             # The operator may have replaced this object of Nodebake before.
             self._changes |= dict.fromkeys(object_record.possible_titles(item))
 

@@ -317,6 +317,8 @@ def _control_plane(
     inputs = addons.Inputs(cluster, image, definitions, kubelet_ca, secrets.trusted["front-proxy"])
     registry = objects.public_registry(cluster, secrets.trusted["front-proxy"])
     cluster_objects = [*objects.kubelet_serving_ca(kubelet_ca), *registry, *addons.objects(inputs, others), *others]
+    crds = charts.crds(packages.values(), cluster_objects)
+    cluster_objects += crds
     documents = {
         "00-rights.yaml": compact_json.json_list(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))
@@ -324,7 +326,9 @@ def _control_plane(
         "10-cluster.yaml": compact_json.json_list(
             [*cluster_objects, *monitoring.objects(cluster, kubelet_ca, cluster_objects)],
             # The keyed digests also keep readers of the inventory from guessing a Secret by this file's SHA-256.
-            digests=operator_objects.digests(cluster.extra_objects, secrets.serial_seed),
+            digests=operator_objects.digests(
+                [*operator_objects.load(cluster.extra_objects), *crds], secrets.serial_seed
+            ),
         ),
     }
     # Only nodebake-controller may read them, because the operator's objects may be secret.

@@ -8,12 +8,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
-from nodebake.builder.checks import effect, installation, named_images, prerequisites, refusals
+from nodebake.builder.checks import definitions, effect, installation, named_images, prerequisites, refusals
 from nodebake.builder.checks.api_server import ApiServer
 from nodebake.builder.checks.helm import Release
 from nodebake.builder.clusterfile import fields
@@ -52,10 +53,12 @@ class Examination(NamedTuple):
     Attributes:
         images: NAMESPACE/NAME of each release -> its images.
         warnings: About the charts and about extraObjects, each with place and remedy.
+        crds: NAMESPACE/NAME of each release -> the objects of its crds/ that control planes apply.
     """
 
     images: dict[str, list[NamedImage]]
     warnings: list[BakeWarning]
+    crds: Mapping[str, Sequence[Object]] = {}
 
     def describe_images(self) -> str:
         lines = []
@@ -73,21 +76,29 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         BakeError: A program does not work on this host.
     """
     applied, _ = operator_objects.read(cluster.extra_objects)
-    manifests = [*_own_objects(cluster, materials, applied), *applied]
+    own = _own_objects(cluster, materials, applied)
+    manifests = [*own, *applied]
     with host.cache.temporary_folder() as folder, ExitStack() as stack:
         for name, file in materials.programs.items():
             shutil.copyfile(file, folder / name).chmod(0o700)
         server = ApiServer(cluster, folder, stack)
+        crds = {
+            chart.title: definitions.read(server, chart, materials.charts[chart.title]) for chart in cluster.helm_charts
+        }
+        added = definitions.merge(manifests, crds)
+        applied += added
+        manifests += added
+        operator_objects.check_size_of_record(applied)
         releases = [Release(server, chart, materials.charts[chart.title]) for chart in cluster.helm_charts]
         outcome = installation.install(server, manifests, releases)
-        examination = _examine(server, cluster, applied, outcome, host.accepted)
+        examination = _examine(server, cluster, own, applied, outcome, host.accepted)
         stack.close()
         if any(materials.previous.get(title, inputs) != inputs for title, inputs in materials.charts.items()):
             known = {kinds.title(manifest.content) for manifest, _ in outcome.refusals}
             problems = _upgrade_problems(ApiServer(cluster, folder, stack), cluster, manifests, materials)
             unknown = [problem for problem in problems if kinds.title(problem[0].content) not in known]
             examination.warnings.extend(effect.as_warnings(cluster, unknown))
-    return examination
+    return examination._replace(crds={title: operator_objects.contents(items) for title, items in crds.items()})
 
 
 def _own_objects(cluster: Cluster, materials: Materials, applied: Sequence[Manifest]) -> list[Manifest]:
@@ -98,21 +109,30 @@ def _own_objects(cluster: Cluster, materials: Materials, applied: Sequence[Manif
     items += addons.objects(addons.Inputs(view, any_images(), materials.definitions, b"", b""), others)
     items += monitoring.objects(view, b"", [*items, *others])
     items = [item for item in items if kinds.group_kind(item)[0] != admission.GROUP]
-    return [Manifest(item, Location(cluster.file)) for item in (*items, *admission.from_files(cluster.kubernetes))]
+    items += admission.from_files(cluster.kubernetes)
+    places = {
+        kinds.title(item): f"the add-on {addon.key}"
+        for addon in addons.ALL
+        for item in materials.definitions.get(addon.component, ())
+    }
+    return [Manifest(item, places.get(kinds.title(item)) or Location(cluster.file)) for item in items]
 
 
 def _examine(
     server: ApiServer,
     cluster: Cluster,
+    own: Sequence[Manifest],
     applied: list[Manifest],
     outcome: installation.Outcome,
     accepted: Collection[str],
 ) -> Examination:
     """Report the outcome of an installation, together with the mistakes that neither the server nor Helm notices."""
     rendered = [manifest for manifests in outcome.rendered.values() for manifest in manifests]
-    definitions = [Manifest(item, Location(cluster.file)) for item in outcome.definitions]
+    upgrades = {release: release.objects_of_upgrade() for release in outcome.rendered}
+    defined = [Manifest(item, Location(cluster.file)) for item in outcome.definitions]
     everything = [*applied, *rendered]
     errors = [*outcome.errors, *_shared_objects(applied, rendered)]
+    errors += definitions.template_conflicts([*own, *applied], list(chain(rendered, *upgrades.values())))
     images = {}
     warnings = []
 
@@ -126,7 +146,7 @@ def _examine(
 
     for release, manifests in outcome.rendered.items():
         chart = release.chart
-        upgraded = release.objects_of_upgrade()
+        upgraded = upgrades[release]
         titles = {kinds.title(manifest.content) for manifest in manifests}
         added = [manifest for manifest in upgraded if kinds.title(manifest.content) not in titles]
         outcome.refusals += installation.judge(server, added, keep=False)
@@ -135,7 +155,7 @@ def _examine(
         errors += _invalid_images(chart, images[chart.title])
         has_refusals = any(manifest.release == chart.title for manifest, _ in outcome.refusals)
         errors += _duplicate_addons(cluster, chart, applied, manifests)
-        for error in _release_errors(cluster, release, [*everything, *definitions], has_refusals=has_refusals):
+        for error in _release_errors(cluster, release, [*everything, *defined], has_refusals=has_refusals):
             reject(f"rejected:{chart.title}", error)
         if _DATA_HOOKS not in accepted:
             errors += _data_hooks([*manifests, *upgraded])
@@ -155,7 +175,7 @@ def _examine(
             errors.append(error)
     try:
         if not outcome.errors:  # a chart that Helm cannot render may have any namespace and definition
-            warnings += prerequisites.check(cluster, [*rendered, *definitions])
+            warnings += prerequisites.check(cluster, [*rendered, *defined])
     except BakeErrors as missing:
         errors += missing.errors
     if errors:
@@ -229,11 +249,11 @@ def _shared_objects(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -
 
     Helm refuses such an object. If the chart's object is a hook, Helm deletes the existing object instead.
     """
-    owners = {_stored_title(manifest): manifest for manifest in applied}
+    owners = {kinds.stored_title(manifest.content): manifest for manifest in applied}
     for manifest in rendered:
-        if manifest.content["kind"] == "CustomResourceDefinition":  # Helm never deletes one as a hook
+        if kinds.is_definition(manifest.content):  # see definitions.template_conflicts()
             continue
-        title = _stored_title(manifest)
+        title = kinds.stored_title(manifest.content)
         if owners.get(title, manifest).release != manifest.release:
             yield BakeError(
                 f"cannot install the chart: its {kinds.title(manifest.content)} is also in {owners[title].where}",
@@ -254,10 +274,6 @@ def _data_hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
                 remedy="make it a regular object (recipes/docs/reference/helm-charts.md#hooks-with-data). "
                 f"If its data is disposable, add accept={_DATA_HOOKS}",
             )
-
-
-def _stored_title(manifest: Manifest) -> str:
-    return kinds.title(manifest.content).replace(" default/", " ")
 
 
 def _invalid_images(chart: HelmChart, images: Sequence[NamedImage]) -> Iterator[BakeError]:

@@ -68,6 +68,14 @@ class Release:
             return self._render("--is-upgrade")
         return []
 
+    def template_with_crds(self) -> str:
+        """Return the output of `helm template --include-crds`. Raise BakeError if Helm fails."""
+        version = f"--kube-version={self._server.request('GET', '/version').json()['gitVersion']}"
+        output, self.failure = self._run("template", "--include-crds", helm_records.SKIP_SCHEMA, version)
+        if self.failure:
+            raise self.error()
+        return output
+
     def error(self, remedy: str = "correct the values or the chart. `helm template --debug` shows more") -> BakeError:
         """Return Helm's failure without the values that it quotes."""
         for file in self.chart.values_files if self.failure.startswith("failed to parse -") else ():

@@ -419,6 +419,12 @@ def _as_list(value: object) -> object:
     return value if isinstance(value, list) else [value]
 
 
+def _as_patterns(value: object) -> object:
+    if isinstance(value, bool):
+        return ["*"] if value else []
+    return value
+
+
 class ChartEntry(Section):
     name: Name = Field(description="Name of the Helm release")
     namespace: Name = Field("default", description="Namespace of the release. Helm creates it if necessary")
@@ -432,6 +438,9 @@ class ChartEntry(Section):
         [], description="YAML file with the values of the release, or a list in which later files take precedence"
     )
     ignore_images: list[Text] = Field([], description="Images that the machines do not need. * matches any text")
+    skip_crds: Annotated[list[Text], BeforeValidator(_as_patterns, json_schema_input_type=bool | list[Text])] = Field(
+        [], description="Names of the definitions in crds/ to leave out, or true for all. * matches any text"
+    )
     wait: bool = Field(True, description="Whether an update finishes only when the release's workloads are ready")
 
 

@@ -851,6 +851,7 @@ class _Rules:
                 tuple(entry.ignore_images),
                 entry.wait,
                 signer=signer,
+                skipped_crds=tuple(entry.skip_crds),
             )
 
     def _local_chart(self, text: str, *loc: str | int) -> Path | None:

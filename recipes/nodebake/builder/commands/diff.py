@@ -209,7 +209,7 @@ def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates:
     }
     payloads = {kind: last.built_payload(*kind) for kind in cluster.payloads}
     settings = {role: listing_of(node_recipe.settings(cluster, role, images)) for role, _ in cluster.payloads}
-    packages = chart_packages(build, cluster)
+    packages = chart_packages(build, last.crds)
     machines = {}
     for node in cluster.nodes:
         kind = (node.role, node.arch)

@@ -107,7 +107,7 @@ def _downloads(build: Build) -> Iterator[Path]:
     if native := native_arch():
         for name in _CHECKERS:
             files += binaries.obtain(components_of(cluster)[name], native, host)
-    chart_images = obtain_and_check(build, {}) if needed_programs(cluster) else {}
+    chart_images = obtain_and_check(build, {}).images if needed_programs(cluster) else {}
     if cluster.helm_charts:
         yield native_programs(build, [HELM])[HELM]
         yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)

@@ -316,6 +316,7 @@ class HelmChart:
     ignored_images: tuple[str, ...] = ()  # patterns with * and ?
     is_awaited: bool = True  # updates wait for its workloads
     signer: bytes | None = None  # the public key (DER) whose cosign signature a chart in a registry must have
+    skipped_crds: tuple[str, ...] = ()  # patterns for the names of objects in crds/
 
     @property
     def title(self) -> str:

@@ -62,6 +62,19 @@ def title(item: Object) -> str:
     return f"{kind}{suffix} {namespace}{metadata['name']}"
 
 
+def stored_title(item: Object) -> str:
+    """Return a title that is the same for all copies of an object, even if one has a needless namespace."""
+    group, kind = group_kind(item)
+    if namespace(item) == "default" or kind in _CLUSTER_SCOPED.get(group, "").split():
+        return title({**item, "metadata": {"name": item["metadata"]["name"]}})
+    return title(item)
+
+
+def is_definition(item: Object) -> bool:
+    """Return whether an object is a CustomResourceDefinition."""
+    return group_kind(item) == _DEFINITION
+
+
 def cluster_scoped(objects: Iterable[Object]) -> set[tuple[str, str]]:
     """Return API group and kind of the kinds without a namespace, including those that these objects define."""
     built_in = {(group, kind) for group, names in _CLUSTER_SCOPED.items() for kind in names.split()}
@@ -82,5 +95,5 @@ def _specs(objects: Iterable[Object]) -> Iterator[Object]:
     """Yield the specs of the definitions, except incomplete ones, which the API server refuses."""
     for item in objects:
         match item.get("spec"):
-            case {"group": str(), "names": {"kind": str()}, "scope": str()} if group_kind(item) == _DEFINITION:
+            case {"group": str(), "names": {"kind": str()}, "scope": str()} if is_definition(item):
                 yield item["spec"]

@@ -57,20 +57,21 @@ def load(files: Iterable[ManifestFile]) -> list[Object]:
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
-    return [_without_addon_label(manifest.content) for manifest in read(files)[0]]
+    return contents(read(files)[0])
 
 
-def digests(files: Iterable[ManifestFile], key: bytes) -> dict[str, str]:
+def contents(manifests: Iterable[Manifest]) -> list[Object]:
+    """Return the objects as control planes get them."""
+    return [_without_addon_label(manifest.content) for manifest in manifests]
+
+
+def digests(objects: Iterable[Object], key: bytes) -> dict[str, str]:
     """Return title -> keyed digest of each of the operator's objects. The cluster applies an object when it changes.
 
     Args:
-        files: The operator's manifests.
+        objects: Those of extraObjects and of the charts' crds/.
         key: 32 secret bytes. Readers of the cluster see the digests, and could otherwise guess a Secret.
-
-    Raises:
-        BakeErrors: One error for each mistake, with its location.
     """
-    objects = load(files)
     return {kinds.title(item): hmac.digest(key, canonical_json(item), "sha256").hex()[:32] for item in objects}
 
 
@@ -105,7 +106,7 @@ def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[BakeWarnin
         raise BakeErrors(mistakes)
     cluster_scoped = kinds.cluster_scoped(manifest.content for manifest, _ in valid_manifests)
     placed = [in_namespace(manifest, namespace, cluster_scoped) for manifest, namespace in valid_manifests]
-    _check_size_of_record(placed)
+    check_size_of_record(placed)
     return placed, warnings
 
 
@@ -114,7 +115,8 @@ def last_copies(manifests: Iterable[Manifest]) -> list[Manifest]:
     return list({kinds.title(manifest.content): manifest for manifest in manifests}.values())
 
 
-def _check_size_of_record(manifests: Iterable[Manifest]) -> None:
+def check_size_of_record(manifests: Iterable[Manifest]) -> None:
+    """Raise BakeErrors if the cluster cannot record that many applied objects."""
     size = 0
     for count, manifest in enumerate(manifests):
         size += len(kinds.title(manifest.content)) + _ENTRY_BYTES

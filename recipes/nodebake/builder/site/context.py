@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
@@ -19,6 +20,7 @@ from nodebake.builder.site.ownership import NO_HISTORY, Ownership
 from nodebake.builder.site.paths import Paths
 from nodebake.builder.sources import binaries, host_requirements, records
 from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
@@ -178,3 +180,7 @@ class Build:
             BakeError: If the record was changed since.
         """
         return records.verified(self.paths.record(kind, name), self.record_digests)
+
+    def chart_crds(self) -> dict[str, list[Object]]:
+        """Return NAMESPACE/NAME of each release -> the objects of its crds/, after the step Charts."""
+        return json.loads(self.record("charts", "crds").read_bytes()) if self.cluster.helm_charts else {}

@@ -62,7 +62,7 @@ def declared(build: Build) -> Facts:
         Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},
         Topic.CHARTS: {
             chart.title: f"{chart.version or ''} {'' if chart.is_awaited else 'wait: false'}".strip()
-            + conceal((pinned_digest(chart, build.host), helm.values(chart)))
+            + conceal((pinned_digest(chart, build.host), helm.values(chart), *chart.skipped_crds))
             for chart in cluster.helm_charts
         },
     }

@@ -47,6 +47,7 @@ def declared_state(build: Build) -> str:
         "versions": versions_of(build.cluster),  # another Nodebake may have other defaults
         "contents": contents(build),
         "charts": [(chart.title, helm.values(chart), chart.is_awaited) for chart in build.cluster.helm_charts],
+        "skipCrds": [chart.skipped_crds for chart in build.cluster.helm_charts],
         "shared keys": secrets.keys,
         "keys of machines and administrators": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
         "bootstrap tokens": {name: token.id for name, token in secrets.tokens.items()},
@@ -144,6 +145,7 @@ def charts(build: Build) -> Sequence[object]:
         (
             chart.title,
             chart.source,
+            chart.skipped_crds,
             chart.file and pinned_digest(chart, build.host),
             [stamp(path) for path in chart.values_files],
         )

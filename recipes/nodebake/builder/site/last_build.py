@@ -52,6 +52,7 @@ class LastBuild:
         payloads: "ROLE-ARCH" -> the parts of the newest payload.
         images: Name -> reference of the images in the payloads.
         definitions: Component -> its CustomResourceDefinitions.
+        crds: NAMESPACE/NAME of each release -> the objects of its crds/.
         left_out: Architecture -> the kernel modules that the image normally leaves out.
 
     Settings and own files are gzip members in base64. One after the other, they are the machine's node-files.tar.gz.
@@ -63,6 +64,7 @@ class LastBuild:
     payloads: dict[str, list[Any]] = field(default_factory=dict)
     images: dict[str, str] = field(default_factory=dict)
     definitions: dict[str, list[Object]] = field(default_factory=dict)
+    crds: dict[str, list[Object]] = field(default_factory=dict)
     left_out: dict[str, list[str]] = field(default_factory=dict)
 
     def left_out_modules(self, build: Build, arch: Arch) -> list[str]:
@@ -138,6 +140,8 @@ def _parse(data: bytes) -> LastBuild:
 def _with_machines(build: Build, nodes: Sequence[Node], files_of: FilesOf, data: bytes) -> bytes:
     """Return the store's file with the present files of these machines. The same build gives the same bytes."""
     last = _parse(data)
+    if any(node.role == "control-plane" for node in nodes):
+        last.crds = build.chart_crds()
     last.left_out |= {arch: last.left_out_modules(build, arch) for arch in sorted({node.arch for node in nodes})}
     for role, arch in sorted({(node.role, node.arch) for node in nodes}):
         _add_machines(last, build, [node for node in nodes if (node.role, node.arch) == (role, arch)], files_of)

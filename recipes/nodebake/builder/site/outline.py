@@ -80,6 +80,8 @@ def outline(
         unbuilt["images of helmCharts"] = chart_inputs(build)
     if role == "control-plane":
         known["architectures"] = " ".join(cluster.node_architectures)  # the image catalog lists them
+        if cluster.helm_charts:
+            unbuilt["objects in crds/ of helmCharts"] = _crd_inputs(build)
     if cluster.has_os_image:
         known[SYSTEM] = system_image.definition_digest(arch)[:12]
         known |= {f"{SYSTEM}: package {name}": "" for name in cluster.extra_packages}
@@ -100,10 +102,20 @@ def chart_inputs(build: Build) -> str:
     values = {
         "archives": [pinned_digest(chart, build.host) for chart in cluster.helm_charts],
         "values": [(chart.title, helm.values(chart), chart.ignored_images) for chart in cluster.helm_charts],
+        "skipCrds": [chart.skipped_crds for chart in cluster.helm_charts],
         "helm": dict(cluster.versions).get(addons.HELM),
         "served kinds": (cluster.kubernetes_version, addons.unused_components(cluster), inputs.extra_objects(build)),
         "registries": cluster.pulled_registries,
         "tags": build.host.choices.section(images.TAGS),
+    }
+    return inputs.keyed_digest(build, values)
+
+
+def _crd_inputs(build: Build) -> str:
+    """Return a keyed digest of everything that decides which objects of the charts' crds/ are applied."""
+    values = {
+        chart.title: (pinned_digest(chart, build.host), helm.values(chart), chart.skipped_crds)
+        for chart in build.cluster.helm_charts
     }
     return inputs.keyed_digest(build, values)
 

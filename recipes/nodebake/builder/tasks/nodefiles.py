@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,12 +14,13 @@ from nodebake.builder.artifacts.payload import BuiltPayload
 from nodebake.builder.checks import closure
 from nodebake.builder.checks.closure import CheckedPayload
 from nodebake.builder.model import distribution
-from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Node, Role
+from nodebake.builder.model.cluster import Arch, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
 from nodebake.builder.site import history
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts, definitions, records
+from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.generation import Lineage
@@ -42,16 +44,16 @@ def render(
         definitions=definitions.read(binaries),
         lineage=lineage,
         facts=facts,
-        packages=chart_packages(build, build.cluster),
+        packages=chart_packages(build, build.chart_crds()),
     )
 
 
-def chart_packages(build: Build, cluster: Cluster) -> dict[HelmChart, Package]:
-    """Return the archives of a cluster's charts. Their files are sure to exist only after the step Charts."""
+def chart_packages(build: Build, crds: Mapping[str, Sequence[Object]]) -> dict[HelmChart, Package]:
+    """Return the charts, with `crds` by release. Their files are sure to exist only after the step Charts."""
     packages = {}
-    for chart in cluster.helm_charts:
+    for chart in build.cluster.helm_charts:
         sha256 = charts.pinned_digest(chart, build.host) or "0" * 64
-        packages[chart] = Package(sha256, chart.file or build.host.cache.path(sha256))
+        packages[chart] = Package(sha256, chart.file or build.host.cache.path(sha256), crds.get(chart.title, ()))
     return packages
 
 

@@ -40,7 +40,8 @@ def test_a_pattern_in_a_policy_is_not_an_image(pattern: str, tmp_path: Path) -> 
     cluster = cluster_with(tmp_path, POLICY.replace("IMAGE", pattern))
     assert named_images.check(cluster, []) == []
     source = cluster.extra_objects
-    data = json_list(operator_objects.load(source), digests=operator_objects.digests(source, bytes(32)))
+    loaded = operator_objects.load(source)
+    data = json_list(loaded, digests=operator_objects.digests(loaded, bytes(32)))
     assert not list(references.requirements_of(File("/etc/nodebake/objects/10-cluster.yaml", data=data), cluster))
 
 

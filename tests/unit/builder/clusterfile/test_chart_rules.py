@@ -67,3 +67,11 @@ def test_values_start_a_generation_and_helm_stays_until_the_last_release_is_unin
     with pytest.raises(BakeErrors, match="since=N"):  # that bundle may have been skipped
         host.build(host.file("ha.yaml"))
     host.build(host.file("ha.yaml"), since=uninstalling)
+
+
+def test_skipping_definitions_makes_a_new_generation(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.file("a.tgz", "chart")
+    entries = [f"{{name: a, chart: a.tgz, skipCrds: {value}}}" for value in ("false", "[]", "[a.b.test]", "true")]
+    generations = [host.build(host.file("ha.yaml", f"{FILE}helmCharts: [{entry}]\n")) for entry in entries]
+    assert generations[0] == generations[1] < generations[2] < generations[3]

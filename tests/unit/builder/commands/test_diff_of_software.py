@@ -45,6 +45,7 @@ def compare(folder: Path, *changes: str, debian: str | None = "locked") -> Resul
         ("helmCharts: [{name: app, chart: app.tgz, valuesFile: values.yaml}]", "locked", "images of helmCharts"),
         ("images: ['example.test/new:1']", "locked", "digest of example.test/new:1"),
         ("kubernetes: {version: v1.37.0}", "locked", "binaries of kubernetes"),
+        ("helmCharts: [{name: app, chart: app.tgz, skipCrds: true}]", "locked", "objects in crds/ of helmCharts"),
         (CHART, "current", "Debian's packages"),
     ],
 )

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.checks import closure, named_images
+from nodebake.builder.checks.charts import Examination
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site.context import Build
@@ -203,7 +204,7 @@ def test_an_import_gives_the_same_images(
         "native_arch": lambda: None,
         "native_programs": lambda _, names: dict.fromkeys(names, other_download),
         "charts.obtain": lambda *_: other_download,
-        "obtain_and_check": lambda *_: {"default/a": [NamedImage(APP, "", False)]},
+        "obtain_and_check": lambda *_: Examination({"default/a": [NamedImage(APP, "", False)]}, []),
     }
     for name, function in stand_ins.items():
         monkeypatch.setattr(f"{export.__name__}.{name}", function)

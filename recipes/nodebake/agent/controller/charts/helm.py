@@ -12,9 +12,9 @@ import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -27,12 +27,13 @@ from nodebake.protocol.types import Json
 from ...host.log import printable
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Authority, issue
+from .. import definitions, inventory_configmap
 from ..data_objects import DataObjects, holds_data
 from ..inventory import title as title_of
 from . import kept_data, leftovers, post_renderer
 from .records import HelmError, ReleaseRecords, is_manual
 from .releases import HelmRelease
-from .stored_release import Operation, StoredRelease, named_objects
+from .stored_release import Operation, StoredRelease, named_objects, titles_of
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +55,7 @@ class Helm:
         runtime: Folder in memory, for the certificate and the values.
         api: A client that may read and change all objects.
         heartbeat: Called before Helm starts, and then every HEARTBEAT_S. An exception from the function ends Helm.
+        consent: Rollout.consent of the running rollout.
     """
 
     program: Path
@@ -62,6 +64,7 @@ class Helm:
     runtime: Path
     api: Api
     heartbeat: Callable[[], None]
+    consent: Mapping[str, str] = field(default_factory=dict)
 
     def install(self, release: HelmRelease, *, is_rollback: bool = False) -> None:
         """Install or upgrade a release. Helm waits for the chart's hooks, but not for its pods.
@@ -69,7 +72,7 @@ class Helm:
         A rollback leaves the existing definitions, Namespaces, claims and volumes as they are.
 
         Raises:
-            HelmError: Helm has failed, or the release's records cannot be trusted.
+            HelmError: Helm has failed, a definition would lose data, or the release's records cannot be trusted.
         """
         records = ReleaseRecords(self.api, *release.title.split("/"))
         records.protect()
@@ -78,6 +81,7 @@ class Helm:
             data = DataObjects(self.api).objects.values() if is_rollback else ()
             omitted = list(filter(holds_data, map(title_of, data)))
             try:
+                self._prepare_definitions(release, omitted, is_upgrade=revision > 1)
                 if revision > 1:
                     stored = StoredRelease(self.api, release.title)
                     rollback = partial(self.render, release, is_upgrade=True) if is_rollback else None
@@ -98,7 +102,11 @@ class Helm:
         """
         options = ["--dry-run=server", "--take-ownership", "--disable-openapi-validation", f"--is-upgrade={is_upgrade}"]
         try:
-            return list(named_objects(self._run(["template", *options], release), release.title.partition("/")[0]))
+            return list(
+                named_objects(
+                    self._run(["template", "--skip-crds", *options], release), release.title.partition("/")[0]
+                )
+            )
         except (kubeyaml.Malformed, LookupError, TypeError, AttributeError):
             raise HelmError("cannot parse the rendered chart") from None  # the parser may quote a secret value
 
@@ -129,6 +137,23 @@ class Helm:
             yield before
         finally:
             leftovers.collect(self.api, before)
+
+    def _prepare_definitions(self, release: HelmRelease, omitted: Collection[str], *, is_upgrade: bool) -> None:
+        """Wait for the definitions in crds/, and guard those in the templates.
+
+        Without its crds/, a chart that asks for .Capabilities would silently leave out its custom resources.
+        """
+        try:
+            record = inventory_configmap.get(self.api)
+            for name in release.definitions:
+                if record and f"{definitions.TITLE}{name}" in record.refused:
+                    raise AgentError(f"its definition {name} is not applied yet")
+            definitions.wait_until_established(self.api, release.definitions)
+            for item in filter(definitions.is_definition, self.render(release, is_upgrade=is_upgrade)):
+                if titles_of([item]).isdisjoint(omitted):
+                    definitions.prepare(self.api, item, self.consent, self.heartbeat)
+        except AgentError as error:
+            raise HelmError(str(error)) from error
 
     def _revoke(self, release: HelmRelease, before: StoredRelease) -> None:
         try:

@@ -179,7 +179,7 @@ class ChartInstaller:
                 for name in outcomes:
                     with suppress(AgentError):  # Helm reports what still blocks it
                         leftovers.clear_the_way(api, StoredRelease(api, name), rollout.consent)
-            if outcome := self._run_helm(api, deployment, title, release):
+            if outcome := self._run_helm(api, deployment, rollout, title, release):
                 outcomes[title] = outcome
             else:
                 del outcomes[title]
@@ -219,7 +219,9 @@ class ChartInstaller:
         manual = last_manual(ReleaseRecords(api, *release.title.split("/")).trusted())
         return manual["labels"] if self._ledger.yields_to(manual, release.title, release.digest) else {}
 
-    def _run_helm(self, api: Api, deployment: Deployment, title: str, release: HelmRelease | None) -> Outcome | None:
+    def _run_helm(
+        self, api: Api, deployment: Deployment, rollout: Rollout | None, title: str, release: HelmRelease | None
+    ) -> Outcome | None:
         """Return the release's new entry of the ledger, or None if the release was uninstalled."""
         target = deployment.target
 
@@ -233,7 +235,8 @@ class ChartInstaller:
                 raise _Interrupted("an administrator has run Helm at the same time")
 
         config = self._config
-        helm = Helm(self._program, config.server, config.authority, config.runtime, api, heartbeat)
+        consent = rollout.consent if rollout else {}
+        helm = Helm(self._program, config.server, config.authority, config.runtime, api, heartbeat, consent)
         verb = "install" if release else "uninstall"
         try:
             if release and (correction := self._correction(api, release)):

@@ -7,6 +7,7 @@ releases with their digests too, so that the files of two artifacts are never mi
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -22,12 +23,14 @@ class HelmRelease:
         digest: Changes with the chart and with the values. The digest is keyed, so it does not help to guess values.
         archive: The packaged chart.
         values: The operator's values, YAML. They may be secret.
+        definitions: Names of the definitions in the chart's crds/, which the controller applies before Helm runs.
     """
 
     title: str
     digest: str
     archive: Path
     values: str = field(repr=False)
+    definitions: Sequence[str] = ()
 
 
 def has_helm(inventory: bytes) -> bool:
@@ -61,6 +64,8 @@ def read(artifact: Path, inventory: bytes) -> dict[str, HelmRelease]:
     if {title: entry["digest"] for title, entry in entries.items()} != digests(inventory):
         raise AgentError(f"{file} and inventory.json come from different builds")
     return {
-        title: HelmRelease(title, entry["digest"], file.with_name(f"{entry['chart']}.tgz"), entry["values"])
+        title: HelmRelease(
+            title, entry["digest"], file.with_name(f"{entry['chart']}.tgz"), entry["values"], entry["definitions"]
+        )
         for title, entry in entries.items()
     }

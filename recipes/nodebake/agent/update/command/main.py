@@ -48,6 +48,7 @@ class Options:
         timeout: Seconds in which a machine has to become healthy.
         canary_time: Seconds for which the canary has to stay healthy.
         absent: The machines other than workers that may be offline.
+        accepted_losses: Names of the CustomResourceDefinitions that may lose fields or stored versions.
     """
 
     dry_run: bool
@@ -56,6 +57,7 @@ class Options:
     timeout: int
     canary_time: int
     absent: Sequence[str] = ()
+    accepted_losses: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -250,7 +252,7 @@ def _propose(
     )
     preflight.check_absent(system, rounds, rollout)
     staying = removal.staying(rounds[0]) if rollout.has_bundle and not target.is_rollback else None
-    objects = removal_plan.create(system, target, proposal.objects, staying)
+    objects = removal_plan.create(system, target, proposal.objects, staying, options.accepted_losses)
     with offered(system, config_map, rollout, may_halt=target.is_rollback and not options.dry_run) as offer:
         reports = wait_until_prepared(config_map, content, offer)
         preflight.check_machines(rounds[0], reports, offer, action)

@@ -23,6 +23,7 @@ from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
 from ..machine import kept_objects
+from .definition_plan import DefinitionPlan
 from .object_changes import ObjectChanges
 from .release_plan import ReleasePlan, Renderer, render
 
@@ -95,6 +96,11 @@ class RemovalPlan:
                 self.announced[f"{consent.RECREATED}{name}"] = metadata["uid"]
                 self._add_line(f"deleted and created again, because an immutable field differs: {name}")
 
+    def add_definitions(self, definitions: DefinitionPlan) -> None:
+        """Add the fields and stored versions whose loss the operator has accepted."""
+        self.lines += definitions.lines
+        self.announced |= {f"{consent.LOSS}{loss.name}": loss.uid for loss in definitions.losses}
+
     @cached_property
     def _data(self) -> DataObjects:
         return DataObjects(self._api)
@@ -114,7 +120,11 @@ class RemovalPlan:
 
 
 def create(
-    system: System, target: ClusterTarget, files: Mapping[str, bytes] | None, staying: Collection[str] | None
+    system: System,
+    target: ClusterTarget,
+    files: Mapping[str, bytes] | None,
+    staying: Collection[str] | None,
+    accepted_losses: Collection[str] = (),
 ) -> RemovalPlan:
     """Return all removals that are pending with an update, including those that earlier updates have left.
 
@@ -122,9 +132,10 @@ def create(
         target: The proposed target.
         files: Path -> content of a control plane's node files with the target's objects, or None if no object changes.
         staying: The addresses of the update's etcd members, or None if no member leaves.
+        accepted_losses: Names of the definitions that may lose fields or stored versions.
 
     Raises:
-        AgentError: The API server or etcd has refused a request.
+        AgentError: The API server or etcd has refused a request, or another definition would lose data.
         OSError: The API server does not answer.
     """
     with masters.connect(system) as api:
@@ -136,7 +147,10 @@ def create(
             program = system.path(f"{paths.PROGRAMS}/helm")
             runtime = system.path(paths.UPDATE_RUNTIME)
             helm = Helm(program, f"https://127.0.0.1:{API_PORT}", kubernetes_ca(system), runtime, api, lambda: None)
-            plan.add_releases(files[paths.INVENTORY], partial(render, helm, files) if target.is_rollback else None)
+            renderer = partial(render, helm, files)
+            plan.add_releases(files[paths.INVENTORY], renderer if target.is_rollback else None)
             plan.add_objects(desired.objects.values())
             plan.add_changes(desired, target)
+            if not target.is_rollback:
+                plan.add_definitions(DefinitionPlan(api, desired, target, renderer, accepted_losses))
     return plan

@@ -28,7 +28,7 @@ _RECORD = ("charts", "images")
 
 
 class Charts(ClusterStep):
-    """Writes a record of the images that the charts need."""
+    """Writes records of the images that the charts need, and of the objects in their crds/."""
 
     uses_lock = True
 
@@ -54,7 +54,7 @@ class Charts(ClusterStep):
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return [self.build.paths.record(*_RECORD)]
+        return [self.build.paths.record(*_RECORD), self.build.paths.record("charts", "crds")]
 
     def is_intact(self, key: None) -> bool:
         build = self.build
@@ -62,10 +62,11 @@ class Charts(ClusterStep):
         return has_archives and all(records.is_intact(path, build.record_digests) for path in self.outputs(key))
 
     def run(self, key: None) -> None:
-        [record] = self.outputs(key)
         previous = last_build.read(self.build).charts(self.build.cluster) if self.build.cluster.helm_charts else {}
-        atomic.write(record, json.dumps(obtain_and_check(self.build, previous)).encode())
-        records.remember(record, self.build.record_digests)
+        examination = obtain_and_check(self.build, previous)
+        for record, content in zip(self.outputs(key), (examination.images, examination.crds), strict=True):
+            atomic.write(record, json.dumps(content).encode())
+            records.remember(record, self.build.record_digests)
 
 
 def needed_programs(cluster: Cluster) -> list[str]:
@@ -75,8 +76,8 @@ def needed_programs(cluster: Cluster) -> list[str]:
     return [*api_server.PROGRAMS] if cluster.extra_objects else []
 
 
-def obtain_and_check(build: Build, previous: Mapping[str, helm.ChartInputs]) -> dict[str, list[NamedImage]]:
-    """Obtain the programs, run examine(), and report its warnings. Return the images of each release."""
+def obtain_and_check(build: Build, previous: Mapping[str, helm.ChartInputs]) -> chart_checks.Examination:
+    """Obtain the programs, run examine(), and report its warnings."""
     if native_arch() is None and not build.cluster.helm_charts:
         text = "cannot check extraObjects: this host cannot run kube-apiserver"
         examination = chart_checks.Examination({}, [BakeWarning("unchecked-objects", text)])
@@ -86,7 +87,7 @@ def obtain_and_check(build: Build, previous: Mapping[str, helm.ChartInputs]) -> 
         examination = examine(build, materials._replace(previous=previous))
     for warning in examination.warnings:
         build.host.progress.warn(warning)
-    return examination.images
+    return examination
 
 
 def obtain_materials(build: Build, programs: Mapping[str, Path]) -> chart_checks.Materials:

@@ -1,0 +1,75 @@
+"""Reduce a chart to the parts from which Helm decides which files of crds/ belong to a release.
+
+`helm show crds` also lists disabled subcharts. `helm template --include-crds` does not, but it runs the templates,
+which may fail until the definitions exist. So Helm gets a copy of the chart without templates.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import posixpath
+import re
+import tarfile
+import zlib
+from typing import Final
+
+_MAX_BYTES: Final = 100 << 20  # unpacked; Helm 4 has the same limit (pkg/chart/loader/archive)
+_SUBCHARTS: Final = re.compile(r"^(charts/[^/]+/)*")
+_PACKED_SUBCHART: Final = re.compile(r"charts/[^._/][^/]*\.tgz")
+
+
+class ChartSkeleton:
+    """A packaged chart without templates.
+
+    Attributes:
+        archive: The reduced chart. Each file of crds/ contains only its index in `files`, because the original content
+            may have lines that look like Helm's separators.
+        files: The original contents of those files, including those of disabled subcharts.
+
+    Raises:
+        ValueError: The chart is damaged or too large.
+    """
+
+    def __init__(self, chart: bytes) -> None:
+        self.files: list[bytes] = []
+        self._remaining_bytes = _MAX_BYTES
+        try:
+            self.archive = self._reduce(chart)
+        except (OSError, EOFError, RecursionError, tarfile.TarError, zlib.error) as error:
+            raise ValueError("the chart or a subchart is not a valid .tgz archive") from error
+
+    def selected(self, output: str) -> list[tuple[str, bytes]]:
+        """Return path and content of the files in the output of `helm template --include-crds`, sorted by path."""
+        contents = {str(index): content for index, content in enumerate(self.files)}
+        listed = re.findall(r"(?m)^# Source: (.+)\n(\d+)$", output)
+        return sorted((path, contents[index]) for path, index in listed if index in contents)
+
+    def _reduce(self, chart: bytes) -> bytes:
+        unpacked = gzip.GzipFile(fileobj=io.BytesIO(chart)).read(self._remaining_bytes + 1)
+        self._remaining_bytes -= len(unpacked)
+        if self._remaining_bytes < 0:
+            raise ValueError(f"the chart unpacks to more than {_MAX_BYTES >> 20} MiB")
+        reduced = io.BytesIO()
+        with (
+            tarfile.open(fileobj=io.BytesIO(unpacked), mode="r:") as source,
+            tarfile.open(fileobj=reduced, mode="w:gz", compresslevel=1) as target,
+        ):
+            for member in source:
+                path = posixpath.normpath(member.name.replace("\\", "/").partition("/")[2])
+                path_in_chart = _SUBCHARTS.sub("", path)
+                if member.issparse() or member.size < 0:
+                    raise ValueError("the chart contains a sparse or damaged file")
+                if member.isfile() and not path_in_chart.startswith("templates/"):
+                    content = unpacked[member.offset_data : member.offset_data + member.size]
+                    replacement = self._replace(path_in_chart, content)
+                    header = tarfile.TarInfo(f"chart/{path}")
+                    header.size = len(replacement)
+                    target.addfile(header, io.BytesIO(replacement))
+        return reduced.getvalue()
+
+    def _replace(self, path: str, content: bytes) -> bytes:
+        if path.startswith("crds/"):
+            self.files.append(content)
+            return str(len(self.files) - 1).encode()
+        return self._reduce(content) if _PACKED_SUBCHART.fullmatch(path) else content
