@@ -19,7 +19,7 @@ An admission is abused:
 Control plane media are stolen:
   - unit/builder/checks/test_secret_placement.py::test_the_table_never_allows_keys_of_the_build_host
   - integration/test_artifacts.py::test_machines_have_only_their_own_secrets
-  - integration/test_artifacts.py::test_load_balancers_have_no_certificate_and_etcd_machines_no_token
+  - integration/test_artifacts.py::test_load_balancers_have_no_cluster_key_and_etcd_machines_no_token
 
 An ISO with a passphrase is stolen:
   - integration/test_iso_passphrase.py::test_an_iso_with_a_passphrase_has_no_plain_secret
@@ -73,6 +73,10 @@ An attacker has a certificate from the company's CA:
   - unit/builder/clusterfile/test_public_certificate.py::test_only_control_planes_get_the_key
 
 A client attacks the content service:
+  - integration/test_machine_access.py::test_digests_and_token_ids_give_no_access
+  - integration/test_machine_access.py::test_a_machine_gets_nothing_of_the_update_that_denies_it
+  - integration/test_machine_access.py::test_old_thin_media_work_unless_the_token_was_replaced
+  - integration/test_content_server.py::test_only_machines_get_download_slots_and_each_gets_two
   - integration/test_content.py::test_requests_need_the_right_certificate
   - integration/test_content.py::test_a_machine_gets_only_its_own_files_and_reports_only_for_itself
   - integration/test_content.py::test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_pools

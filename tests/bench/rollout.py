@@ -58,7 +58,6 @@ ACTIVATION_S = 30.0
 BATCH_PERCENT = 10
 _CONNECTIONS = 48  # all machines have the same address here, and one address gets 64 requests at a time
 _STUCK_S = 600  # without progress; the deadlines of the rollout itself are up to an hour
-_TOKEN = "the control plane's token"
 
 
 class SimulatedFollower:
@@ -215,9 +214,8 @@ def _upload_manifest(stand: plane.Stand) -> str:
     machines = {}
     for node in stand.cluster.nodes:
         digest = hashlib.sha256(node.name.encode()).hexdigest()
-        token_digest = "" if node.role == "worker" else hashlib.sha256(_TOKEN.encode()).hexdigest()
         address = str(node.address)
-        machines[node.name] = Target(node.role, node.arch, address, digest, 9999, 99999, 0, 9999, token_digest)
+        machines[node.name] = Target(node.role, node.arch, address, digest, 9999, 99999, 0, 9999)
     manifest = UpdateRound(Lineage(Generation(1)), payload.versions(stand.cluster), Keys(), machines)
     signed = store.sign_manifest(stand.secrets, manifest.as_manifest())
     digest = hashlib.sha256(signed).hexdigest()
@@ -227,9 +225,9 @@ def _upload_manifest(stand: plane.Stand) -> str:
     return digest
 
 
-def _client(stand: plane.Stand, certificate: Sequence[Path], token: str = "") -> Client:
+def _client(stand: plane.Stand, certificate: Sequence[Path]) -> Client:
     context = client_context(*certificate, authority=stand.machine.path(CONTENT_CA))
-    return Client(stand.machine.localhost, context, 10, token)
+    return Client(stand.machine.localhost, context, 10)
 
 
 def _followers(stand: plane.Stand, activation_s: float) -> list[SimulatedFollower]:
@@ -238,7 +236,7 @@ def _followers(stand: plane.Stand, activation_s: float) -> list[SimulatedFollowe
         if node.role == "worker":
             clients[node.name] = _client(stand, [content.certificate(stand.machine, f"system:node:{node.name}")])
         else:
-            clients[node.name] = _client(stand, [], _TOKEN)
+            clients[node.name] = _client(stand, [content.machine_certificate(stand.machine, node.name)])
     interval = poll_interval(len(clients))
     return [SimulatedFollower(name, client, activation_s, interval) for name, client in clients.items()]
 

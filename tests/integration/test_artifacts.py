@@ -930,11 +930,12 @@ def test_machines_have_only_their_own_secrets(baked: Project) -> None:
         assert not [name for name in held if name.startswith((*never, *others))]
 
 
-def test_load_balancers_have_no_certificate_and_etcd_machines_no_token(thin: Thin) -> None:
+def test_load_balancers_have_no_cluster_key_and_etcd_machines_no_token(thin: Thin) -> None:
     secrets = secrets_of(store.default_directory(thin.file("external-etcd")))
     for name in ("balancer-1", "balancer-2"):
-        content = b"\0".join(node_files(thin.node("external-etcd", name)).values())
-        assert seen_in(content, secrets) == [f"update/{name}.key"] and b"PRIVATE KEY" not in content
+        files = node_files(thin.node("external-etcd", name))
+        assert seen_in(b"\0".join(files.values()), secrets) == [f"update/{name}.key"]
+        assert [path for path, data in files.items() if b"PRIVATE KEY" in data] == ["etc/nodebake/machine.pem"]
     for number in (1, 2, 3):
         content = b"\0".join(node_files(thin.node("external-etcd", f"etcd-{number}")).values())
         held = seen_in(content, secrets)

@@ -167,7 +167,7 @@ def test_a_control_plane_with_retired_keys_catches_up_before_it_serves(binaries:
             assert start.process.wait(120) == 1, "this start has copies of the old keys"
         with starting_api_server(site.old) as start:
             assert start.process.wait(120) == 0
-        assert client(site.peer, "").call("GET", f"/update/bundles/{'0' * 64}") == {}
+        assert client(site.peer, "").call("GET", "/update/bundles") == {}
 
 
 def test_a_control_plane_with_retired_cas_says_what_to_do_until_an_update_repairs_it(
@@ -255,6 +255,8 @@ def test_only_a_valid_token_gets_a_workers_files_before_its_kubelet_starts(binar
             for path in ("/update/finished", "/update/finished/worker-1"):
                 with pytest.raises(ContentError, match="does not confirm"):
                     client(plane.machine, "", unknown).send("GET", path)
+            with pytest.raises(ContentError, match="access denied"):
+                client(plane.machine, "", unknown).send("GET", f"/payloads/{'0' * 64}")
         with plane.daemon(plane.artifact(1)):
             eventually(lambda: plane.secret("worker-1") is not None, "the token exists")
         worker.path(paths.NEW_MACHINE).touch()

@@ -49,7 +49,7 @@ from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.rotation import Keys
 from tests.lab.workload import write_image
 from tests.support import artifacts, samples
-from tests.support.content import client, serving
+from tests.support.content import client, machine_certificate, machine_client, serving
 from tests.support.layout import Layout, on_loopback
 from tests.support.machine_reports import report_body
 from tests.support.plane import eventually
@@ -83,7 +83,7 @@ def test_images_are_copied_and_stay_removed(planes: list[Layout], archive: Path)
         images.add(client(second), archive)
     digest = json.loads(client(first, NODE).send("GET", MANIFEST))["layers"][0]["digest"]
     assert len(client(first, NODE).send("GET", f"/v2/team/app/blobs/{digest}")) > 3 << 20
-    for user, path in ((NODE, MANIFEST.replace("ghcr", "quay")), ("", f"/payloads/{digest[7:]}")):
+    for user, path in ((NODE, MANIFEST.replace("ghcr", "quay")), (NODE, f"/payloads/{digest[7:]}")):
         with pytest.raises(ContentError, match="not have"):
             client(first, user).send("GET", path)
     with serving(third):
@@ -140,8 +140,11 @@ def test_a_control_plane_tells_its_peers_its_key_round(planes: list[Layout]) -> 
 
 
 def test_a_machine_reports_only_its_own_health(planes: list[Layout]) -> None:
-    token = update_round.report_token(planes[1].path(paths.UPDATE_KEY).read_bytes())
-    senders = {"worker": client(planes[0], NODE), "plane": client(planes[0], "", token), "": client(planes[0], "")}
+    senders = {
+        "worker": client(planes[0], NODE),
+        "plane": machine_client(planes[0], "control-2"),
+        "": client(planes[0], ""),
+    }
     for label, sender in senders.items():
         for name in ("worker-1", "worker-2", "control-2", "control-3", "unknown"):
             sender.call("POST", f"/update/reports/{name}", {**report_body(MachineReport()), "problems": f"{label}\x1b"})
@@ -156,18 +159,19 @@ def test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_po
     for part in (layer, image, unlisted, common):
         write_atomic(planes[0].path(f"{paths.BLOBS}/{part.digest}"), part.name)
     payloads = {"control-plane-amd64": Payload([layer, image, common], ""), "worker-amd64": Payload([common], "")}
-    update = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), {}, payloads, served=["worker-amd64"])
+    machines = {"worker-1": update_round.Target("worker")}
+    update = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), machines, payloads, served=["worker-amd64"])
     manifest = update.as_manifest().encode()
     digest = hashlib.sha256(manifest).hexdigest()
     client(planes[0]).send("PUT", f"/blobs/{digest}", manifest)
     client(planes[0]).call("PUT", "/entries/update/offered", [digest])
-    anybody = client(planes[0], "")
-    assert anybody.send("GET", f"/payloads/{layer.digest}") == layer.name.encode()
-    assert [prepare.lacks(anybody, part) for part in (layer, image, unlisted, common)] == [False, True, True, False]
-    assert not list(stored_bundles.thin_media_warnings(update, anybody))
+    worker = client(planes[0], NODE)
+    assert worker.send("GET", f"/payloads/{layer.digest}") == layer.name.encode()
+    assert [prepare.lacks(worker, part) for part in (layer, image, unlisted, common)] == [False, True, True, False]
+    assert not list(stored_bundles.thin_media_warnings(update, worker))
     write_atomic(planes[0].path(f"{paths.BLOBS}/{common.digest}"), common.name.upper())
-    assert prepare.lacks(anybody, common), "a damaged copy counts as none"
-    [warning] = stored_bundles.thin_media_warnings(update_round.parse(manifest), anybody)
+    assert prepare.lacks(worker, common), "a damaged copy counts as none"
+    [warning] = stored_bundles.thin_media_warnings(update_round.parse(manifest), worker)
     assert "lack images/common." in warning and warning.endswith("doit update include=all")
 
 
@@ -317,8 +321,9 @@ def test_a_download_continues_at_whichever_control_plane_answers(planes: list[La
     client(planes[0]).call("PUT", "/entries/volume/worker", [digest])
     part.write_bytes(content[:1000])
     urls = " ".join(f"https://{plane.node.address}:6444/payloads" for plane in planes[:2])
+    program = shutil.copy(fetch.__file__, machine_certificate(planes[0], "worker-1").parent)
     done = subprocess.run(
-        [sys.executable, "-I", fetch.__file__, urls, digest, str(len(content)), "0", part], capture_output=True
+        [sys.executable, "-I", program, urls, digest, str(len(content)), "0", part], capture_output=True
     )
     assert part.read_bytes() == content and b"starting again" not in done.stderr
 
@@ -346,7 +351,7 @@ def test_a_damaged_blob_is_copied_again(planes: list[Layout], archive: Path) -> 
         layer = json.loads(document)["layers"][0]["digest"]
         payload = hashlib.sha256(bytes(2 << 20)).hexdigest()
         root.send("PUT", f"/blobs/{payload}", bytes(2 << 20))
-        root.call("PUT", "/entries/update/offered?spread=yes", [payload])
+        root.call("PUT", "/entries/volume/damaged?spread=yes", [payload])
         downloads = {
             hashlib.sha256(document).hexdigest(): MANIFEST,
             layer: f"/v2/team/app/blobs/{layer}",
@@ -420,7 +425,7 @@ def test_bundles_that_are_applied_one_by_one_keep_their_blobs(tmp_path: Path, mo
             bundle.manifest.digests = {layer.digest}
             bundle.archive = Mock(carried=carried, read=lambda part: b"layer")
             apply_bundle.share([bundle])
-        assert root.send("GET", f"/payloads/{layer.digest}") == b"layer"
+        assert layer.digest in root.stored_blobs()
 
 
 @pytest.fixture
@@ -524,7 +529,7 @@ def test_the_volume_of_an_earlier_build_displaces_no_payload(
         attach_volume(machine, payload, secrets)
         share_payloads.upload_from_iso(machine)
     for payload in (b"current", b"earlier"):
-        assert client(planes[0], "").send("GET", f"/payloads/{hashlib.sha256(payload).hexdigest()}") == payload
+        assert client(planes[0], NODE).send("GET", f"/payloads/{hashlib.sha256(payload).hexdigest()}") == payload
 
 
 # ---- the update bundle
@@ -613,9 +618,7 @@ def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: P
 
 
 @pytest.mark.needs("age")
-def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
-    planes: list[Layout], file: Path, secrets: store.Secrets
-) -> None:
+def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(planes: list[Layout], file: Path) -> None:
     bundle, blobs = read(file.read_bytes(), file.parent)
     root = client(planes[0])
     rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
@@ -624,8 +627,8 @@ def test_a_machine_gets_only_its_own_files_and_reports_only_for_itself(
     root.call("PUT", "/update/rollout", rollout.document())
     clients = {
         "worker-1": client(planes[0], NODE),
-        "control-2": client(planes[0], "", update_round.report_token(secrets.update_keys["control-2"])),
-        "finder": client(planes[0], "", bundle.manifest.machines["control-1"].token_digest),
+        "control-2": machine_client(planes[0], "control-2"),
+        "thin media": machine_client(planes[0], "worker-1"),
         "nobody": client(planes[0], ""),
     }
     for owner, machine in clients.items():
@@ -653,7 +656,7 @@ def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: 
     cluster = on_loopback(samples.ha())
     plane = Layout(tmp_path / "plane", cluster, cluster.control_planes[0])
     plane.path(paths.CONTENT_USERS).write_text(
-        json.dumps({"pools": {}, "servers": {}, "nodes": ["system:node:worker-2"]})
+        json.dumps({"pools": {}, "servers": {}, "workers": {}, "nodes": ["system:node:worker-2"]})
     )
     bundle, _ = read(file.read_bytes(), file.parent)
     rollout = Rollout(bundle.digest, 7, 1.0, 10, 60)
@@ -665,7 +668,8 @@ def test_nobody_waits_for_the_report_of_a_worker_that_the_update_adds(tmp_path: 
         assert (phases["worker-1"], phases["control-2"]) == (Phase.OFFLINE, Phase.PREPARING)
 
         write_atomic(
-            plane.path(paths.CONTENT_USERS), json.dumps({"pools": {}, "servers": {}, "nodes": [NODE]}).encode()
+            plane.path(paths.CONTENT_USERS),
+            json.dumps({"pools": {}, "servers": {}, "workers": {}, "nodes": [NODE]}).encode(),
         )
         client(plane, NODE).call("POST", "/update/reports/worker-1", report_body(MachineReport(rollout.attempt_id)))
         assert root.call("GET", "/update/reports")["worker-1"]["phase"] == Phase.PREPARING

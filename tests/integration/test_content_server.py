@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from http import HTTPStatus
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -133,7 +135,8 @@ def start(plane: Layout, administrators: Administrators) -> Iterator[Start]:
             authorities = [plane.path(CONTENT_CA), plane.path(f"{PKI}/kubernetes-ca.crt")]
             context = tls_context(plane.path(f"{PKI}/content.crt"), plane.path(f"{PKI}/content.key"), authorities)
             address = (str(plane.node.address), 0)
-            server = ContentServer(address, context, ROUTES, administrators.check, [NODE], replace(LIMITS, **limits))
+            nodes = Mock(has_node=lambda user: user == NODE)
+            server = ContentServer(address, context, ROUTES, administrators.check, nodes, replace(LIMITS, **limits))
             server.prepare()
             threading.Thread(target=server.serve, daemon=True).start()
             stack.callback(server.stop)
@@ -397,21 +400,26 @@ def test_a_revocation_ends_the_rights_of_an_open_connection(start: Start, admini
 
 
 @pytest.mark.slow
-def test_payload_downloads_are_limited_for_each_address_and_in_total(plane: Layout) -> None:
+def test_only_machines_get_download_slots_and_each_gets_two(tmp_path: Path) -> None:
+    workers = [samples.node(f"worker-{number}", "worker", 20 + number) for number in range(1, 66)]
+    cluster = on_loopback(replace(samples.single(), nodes=(*samples.single().nodes, *workers)))
+    plane = Layout(tmp_path / "plane", cluster, cluster.nodes[0])
     payload = bytes(32 << 20)  # more than the kernel's buffers take
     digest = hashlib.sha256(payload).hexdigest()
     with serving(plane), ExitStack() as stack:
         client(plane).send("PUT", f"/blobs/{digest}", payload)
         client(plane).call("PUT", "/entries/volume/worker", [digest])
         clients = Clients(plane, CONTENT_PORT, stack)
-        downloads = []
+        downloads: list[ssl.SSLSocket] = []
 
-        def begin_download(host: int) -> int:
-            downloads.append(clients.tls(source=f"127.0.8.{host}"))
+        def begin_download(worker: int | None) -> int:
+            user = f"system:node:worker-{worker}" if worker else ""
+            downloads.append(clients.tls(user, source=f"127.0.8.{len(downloads) % 250 + 1}"))
             downloads[-1].sendall(f"GET /payloads/{digest} HTTP/1.1\r\n\r\n".encode())
             return int(downloads[-1].recv(12).split()[1])
 
+        assert {begin_download(None) for _ in range(64)} == {403}
         assert [begin_download(1) for _ in range(3)] == [200, 200, 429]
-        assert [begin_download(host) for host in range(2, 65)] == [200] * 62 + [429]
-        downloads[0].close()
+        assert [begin_download(worker) for worker in range(2, 65)] == [200] * 62 + [429]
+        downloads[64].close()
         eventually(lambda: begin_download(65) == 200, "an aborted download no longer counts")

@@ -42,7 +42,7 @@ from nodebake.protocol.facts import LOGINS, login_ids
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.support import artifacts, samples
-from tests.support.content import certificate, client, serving
+from tests.support.content import certificate, client, machine_client, serving
 from tests.support.generations import FIRST, NEWEST, REKEYED, child
 from tests.support.layout import IMAGES, Layout, on_loopback
 from tests.support.machine import Machine, without_host
@@ -338,10 +338,8 @@ def test_a_worker_gets_only_its_own_earlier_files(site: Site, route: str) -> Non
 
 def test_a_removed_control_plane_is_not_offered_the_previous_bundle(site: Site) -> None:
     site.confirm(2, 3)
-    machines = site.media[2].bundle.manifest.machines
-    anybody = client(site.plane, "")
-    assert PREVIOUS in anybody.call("GET", f"/update/bundles/{machines['control-2'].token_digest}")
-    assert anybody.call("GET", f"/update/bundles/{machines['control-3'].token_digest}") == {}
+    assert PREVIOUS in machine_client(site.plane, "control-2").call("GET", "/update/bundles")
+    assert machine_client(site.plane, "control-3").call("GET", "/update/bundles") == {}
 
 
 @pytest.mark.parametrize("position", [None, 1, "ab", ["other", ""], [[], ""]])

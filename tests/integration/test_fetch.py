@@ -14,7 +14,7 @@ import pytest
 
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs
-from nodebake.agent.install.fetch import FetchExitCode
+from nodebake.agent.install.fetch import FetchExitCode, servers_of_media
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import Part
 from tests.support import servers
@@ -176,7 +176,7 @@ def test_a_failing_server_delays_only_the_first_blob(tmp_path: Path, monkeypatch
             parts.append(Part(f"images/{digest}", digest, len(content)))
             failing.answers[f"/{digest}"] = [status(503)]
             working.answers[f"/{digest}"] = [body(content)]
-        blobs.download(system, parts, [failing.url, working.url], "/store")
+        blobs.download(system, parts, servers_of_media([failing.url, working.url], tmp_path / "none"), "/store")
     assert len(working.requests) == len(parts) and len(failing.requests) <= 1
 
 

@@ -46,7 +46,8 @@ class Server(ContentServer):
         self.nodes = set(NODES)
         self.resume = threading.Event()
         routes = [Route("POST /node", AccessLevel.NODE, self._echo), Route("POST /", AccessLevel.ANYBODY, self._echo)]
-        super().__init__((str(plane.node.address), CONTENT_PORT), self.tls, routes, Mock(), self.nodes, limits)
+        membership = Mock(has_node=lambda user: user in self.nodes)
+        super().__init__((str(plane.node.address), CONTENT_PORT), self.tls, routes, Mock(), membership, limits)
 
     @property
     def handshakes(self) -> int:

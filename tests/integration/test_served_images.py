@@ -124,7 +124,7 @@ def test_a_compressed_layer_keeps_its_digest_and_can_be_resumed(plane: Layout) -
     assert not plane.path(f"{paths.BLOBS}/{layer.removeprefix('sha256:')}").exists()
     content = node.send("GET", f"/v2/app/blobs/{layer}")
     assert f"sha256:{hashlib.sha256(content).hexdigest()}" == layer
-    node._headers["Range"] = "bytes=70000-"
+    node.headers["Range"] = "bytes=70000-"
     assert node.send("GET", f"/v2/app/blobs/{layer}") == content[70_000:]
 
 

@@ -13,6 +13,7 @@ from nodebake.agent.host.files import set_link, write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client_certificates import Authority, issue
 from nodebake.builder.artifacts import served_images
+from nodebake.builder.credentials import machine_certificates
 from nodebake.builder.credentials.profiles import CONTENT_CA, PKI
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Image
@@ -53,6 +54,20 @@ def certificate(machine: Layout, user: str) -> Path:
     now = datetime.now(UTC)
     file.write_bytes(issue(authority, user, None, now - timedelta(hours=1), now + timedelta(hours=1)))
     return file
+
+
+def machine_certificate(plane: Layout, name: str) -> Path:
+    """Return a file with the machine certificate and key that a machine of the same cluster has with thin media."""
+    [node] = (node._replace(media="thin") for node in plane.cluster.nodes if node.name == name)
+    file = plane.path(f"{name}/machine.pem")
+    write_atomic(file, machine_certificates.for_node(plane.cluster, node, plane.secrets)[0].data or b"")
+    return file
+
+
+def machine_client(plane: Layout, name: str) -> Client:
+    """Return a client with a machine certificate."""
+    context = client_context(machine_certificate(plane, name), authority=plane.path(CONTENT_CA))
+    return Client(str(plane.node.address), context, 60)
 
 
 def client(machine: Layout, user: str = "root", token: str = "") -> Client:

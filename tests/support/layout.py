@@ -24,7 +24,7 @@ from secrets import randbelow
 
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.artifacts.node import content_users
-from nodebake.builder.credentials import certificates, store, tokens
+from nodebake.builder.credentials import certificates, machine_certificates, store, tokens
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import objects, overlays
@@ -93,10 +93,12 @@ class Layout:
         self.localhost = str(node.network.addresses[0].network[100 + node.address.packed[3]])  # instead of 127.0.0.1
         named = self._named_by_localhost()
         secrets = store.open(root.parent / "secrets", named, now=datetime.now(tz=UTC))
+        self.secrets = secrets
         files = [
             *payload(cluster, node.role),
             *overlays.node_files(cluster, node, generated=GENERATED, install_by=secrets.install_by.isoformat()),
             *certificates.for_node(named, next(other for other in named.nodes if other.name == node.name), secrets),
+            *machine_certificates.for_node(cluster, node, secrets),
         ]
         if node.runs_kubelet:
             files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))

@@ -38,6 +38,7 @@ READ_AT_EACH_USE = (
     "/etc/nodebake/objects/*",
     f"{paths.CHARTS}/*",
     paths.CONTENT_USERS,
+    paths.MACHINE_CERTIFICATE,
     paths.ETCD_ROSTER,
     paths.GENERATION,
     paths.CREDENTIALS_SOURCE,
@@ -97,7 +98,7 @@ _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     "kubelet.service": (paths.KUBERNETES_CA_KEY,),
     "kube-scheduler.service": (paths.KUBERNETES_CA,),
     NETWORK_POLICIES: (paths.KUBERNETES_CA, paths.KUBE_PROXY_KUBECONFIG),
-    CONTENT: (paths.CONTENT_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
+    CONTENT: (paths.CONTENT_CA, paths.MACHINE_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
     CONTROLLER: (paths.SIGNING_PUBLIC_KEY, paths.FRONT_PROXY_CA),
     METRICS: (paths.API_SERVERS,),
     "nodebake-update.service": (

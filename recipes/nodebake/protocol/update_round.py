@@ -6,7 +6,6 @@ A round is a manifest of the kind update, with JSON in the field `round`. Its pa
 from __future__ import annotations
 
 import hashlib
-import hmac
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -30,7 +29,6 @@ class Target(NamedTuple):
         unpacked: Size of their tar archive.
         offset: Start of the encrypted node files in UpdateRound.node_files.
         size: Size of the encrypted node files.
-        token_digest: Digest of the token with which the machine reports. Empty for workers.
         kernel_args: The operator's kernel arguments, separated by spaces.
     """
 
@@ -42,7 +40,6 @@ class Target(NamedTuple):
     unpacked: int = 0
     offset: int = 0
     size: int = 0
-    token_digest: str = ""
     kernel_args: str = ""
 
     @property
@@ -187,13 +184,3 @@ def title(generation: int) -> str:
 def parse(content: bytes) -> UpdateRound:
     """Parse a trusted manifest."""
     return UpdateRound.of(manifest.parse(content))
-
-
-def report_token(update_key: bytes) -> str:
-    """Return the token with which a machine proves in its reports that it has this key."""
-    return hmac.new(update_key, b"nodebake reports", hashlib.sha256).hexdigest()
-
-
-def report_token_digest(update_key: bytes) -> str:
-    """Return the SHA-256 (hex) of report_token(), by which control planes recognize the token."""
-    return hashlib.sha256(report_token(update_key).encode()).hexdigest()

@@ -10,6 +10,7 @@ from nodebake.protocol import image_catalog, paths
 from nodebake.protocol.image_archive import Span
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
 
+from .membership import Membership, is_withheld
 from .node_users import NodeUsers
 from .request import AccessLevel, Peer, Request
 
@@ -17,7 +18,8 @@ from .request import AccessLevel, Peer, Request
 class BakedImages:
     """The images in the generations' catalogs, which come and go while the service runs."""
 
-    def __init__(self, nodes: NodeUsers) -> None:
+    def __init__(self, nodes: NodeUsers, membership: Membership) -> None:
+        self._membership = membership
         self._nodes = nodes
 
     @property
@@ -41,8 +43,13 @@ class BakedImages:
         blob = self.kept.blobs.get(digest)
         if blob is None:
             return False
-        is_unlimited = not blob.pools or peer.access >= AccessLevel.ADMINISTRATOR
-        return is_unlimited or self._nodes.pool_of(peer.user) in blob.pools
+        if peer.access >= AccessLevel.ADMINISTRATOR:
+            return True
+        if digest not in self.current.blobs:  # it may belong to an activation that is unfinished or has failed
+            bundles = self._membership.bundles().values()
+            if any(blob.part in bundle.parts and is_withheld(bundle, peer.machine) for bundle in bundles):
+                return False
+        return not blob.pools or self._nodes.pool_of(peer.user) in blob.pools
 
     def read(self, digest: str, limit: int) -> bytes:
         """Return at most `limit` bytes of a blob."""

@@ -3,38 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from http import HTTPStatus
-from pathlib import Path
 from threading import Lock
 
-from nodebake.protocol import facts, rotation, update_round
+from nodebake.protocol import facts, rotation
 
 from ..host import generations
 from ..host.system import System
-from .index import PREVIOUS, bundles_for_catch_up
-from .request import AccessLevel, Request, Route
-from .store import Store
+from .index import PREVIOUS
+from .membership import Membership
+from .request import AccessLevel, Request
 
 _READING = Lock()  # thousands of requests must not hold copies of a large file at the same time
 
 
-class BundleList:
-    """The route that tells a machine the digests of the manifests that list it. Workers use new_workers.py.
+def send_bundles_of_server(membership: Membership, request: Request) -> None:
+    """Tell a machine the digests of the manifests that list it. Workers use new_workers.py.
 
-    The machine may have no valid certificate, so it names the digest of its token. A manifest leads only to signed or
-    encrypted files. A bundle lists neither removed nor denied machines.
+    Other clients get an empty list instead of an error, because a machine that no update has added yet must not wait.
     """
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self.routes = [Route(r"GET /update/bundles/(\w+)", AccessLevel.ANYBODY, self._get_bundles)]
-
-    def _get_bundles(self, request: Request, token_digest: str) -> None:
-        digests = bundles_for_catch_up(self._store.entries)
-        listing = {name: top for name, top in digests.items() if token_digest in _tokens(self._store.path(top))}
-        is_removed = listing.keys() == {PREVIOUS}
-        send_bundles(request, {} if is_removed else listing)
+    name = request.peer.machine
+    bundles = membership.bundles() if request.peer.speaks_for(name) else {}
+    listing = {entry: bundle.digest for entry, bundle in bundles.items() if bundle.has_server(name)}
+    is_removed = listing.keys() == {PREVIOUS}
+    send_bundles(request, {} if is_removed else listing)
 
 
 def send_bundles(request: Request, digests: Mapping[str, str]) -> None:
@@ -78,9 +70,3 @@ def send_logins(request: Request, generation_id: str) -> None:
     with _READING:
         head = generations.of_cluster(System())
     request.answer_json(head.logins_after(generation_id) if head else None)
-
-
-@lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines
-def _tokens(manifest_file: Path) -> frozenset[str]:
-    machines = update_round.parse(manifest_file.read_bytes()).machines.values()
-    return frozenset(target.token_digest for target in machines if target.role != "worker")

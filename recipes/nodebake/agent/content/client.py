@@ -67,14 +67,14 @@ class Client:
         address: IP address of the control plane.
         context: The TLS context, with the client's certificate if it has one.
         timeout_s: Seconds to wait for each part of an answer.
-        token: Bearer token of a machine that has no client certificate.
+        token: Bootstrap token of a worker. The context must verify the control plane.
     """
 
     def __init__(self, address: str, context: ssl.SSLContext, timeout_s: float, token: str = "") -> None:
         self.address = address
-        self._context = context
+        self.context = context
         self._timeout_s = timeout_s
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self.headers = {"Authorization": f"Bearer {token}"} if token else {}
         self._url = f"https://{address}:{CONTENT_PORT}"
         self._kept: Connection | None = None
 
@@ -135,7 +135,7 @@ class Client:
         return self._request(self._kept, method, path, body)
 
     def _connect(self) -> Connection:
-        connection = Connection(self._url, self._context, _CONNECT_TIMEOUT_S)
+        connection = Connection(self._url, self.context, _CONNECT_TIMEOUT_S)
         connection.connect()
         connection.sock.settimeout(self._timeout_s)
         return connection
@@ -144,7 +144,7 @@ class Client:
         self, connection: Connection, method: str, path: str, body: bytes | Iterable[bytes] | None
     ) -> http.client.HTTPResponse:
         log.debug("sending the request %s %s%s", method, self._url, path)
-        connection.request(method, path, body, self._headers)
+        connection.request(method, path, body, self.headers)
         return connection.getresponse()
 
     def _parts(self, response: http.client.HTTPResponse) -> Iterator[bytes]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
 
@@ -22,14 +21,9 @@ class _AwaitedArchive:
 
 
 class Diagnoses:
-    """The archives that the latest run of the command waits for.
+    """The archives that the latest run of the command waits for."""
 
-    Args:
-        is_from: Returns whether a request comes from the machine with this name.
-    """
-
-    def __init__(self, is_from: Callable[[Request, str], bool]) -> None:
-        self._is_from = is_from
+    def __init__(self) -> None:
         self._archives: dict[str, _AwaitedArchive] = {}
         self.routes = [
             Route(r"PUT /diagnoses/(\w+)", AccessLevel.CONTROL_PLANE, self._begin),
@@ -51,7 +45,7 @@ class Diagnoses:
 
     def _append(self, request: Request, run_id: str, name: str) -> None:
         """Store the next part of an archive. An empty part is the last."""
-        if not self._is_from(request, name):
+        if not request.peer.speaks_for(name):
             raise RequestError(HTTPStatus.FORBIDDEN, f"cannot accept the archive: only {name} may send it")
         archive = self._find(run_id, name)
         part = request.content(_MAX_ARCHIVE_BYTES - len(archive.content))

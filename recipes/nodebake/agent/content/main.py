@@ -18,8 +18,9 @@ from ..host.connections import Limits
 from ..kube import api_servers
 from . import administrators
 from .baked_images import BakedImages
-from .bundles import BundleList, send_generation, send_key_round, send_logins, send_refusal
+from .bundles import send_bundles_of_server, send_generation, send_key_round, send_logins, send_refusal
 from .client import Client, client_context
+from .membership import Membership
 from .new_workers import NewWorkers
 from .node_users import NodeUsers
 from .payloads import PayloadDownloads
@@ -56,25 +57,27 @@ def main(
     folder = Path(paths.CONTENT_STORE)
     store = Store(folder, _size_limit(folder))
     replication = Replication(store, _other_control_planes(certificate, key))
-    baked = BakedImages(nodes)
+    membership = Membership(store, nodes)
+    baked = BakedImages(nodes, membership)
+    new_workers = NewWorkers(store, workers_key, client_context(authority=paths.KUBERNETES_CA), nodes)
     routes = [
         Route("GET /healthz", AccessLevel.ANYBODY, Request.answer),
         Route("GET /update/generation", AccessLevel.ANYBODY, send_generation),
         Route("GET /update/key-round", AccessLevel.CONTROL_PLANE, send_key_round),
         Route(r"GET /refusal/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_refusal),
         Route(r"GET /logins/(\w+)", AccessLevel.ANYBODY, send_logins),
+        Route("GET /update/bundles", AccessLevel.ANYBODY, partial(send_bundles_of_server, membership)),
         *Relay(store, workers_key, nodes).routes,
-        *BundleList(store).routes,
-        *NewWorkers(store, workers_key, client_context(authority=paths.KUBERNETES_CA)).routes,
-        *PayloadDownloads(store, Path(paths.BLOBS)).routes,
+        *new_workers.routes,
+        *PayloadDownloads(store, Path(paths.BLOBS), membership, new_workers.identify).routes,
         *StoreApi(store, replication).routes,
         *Registry(store, replication, baked).routes,
         *PublicImages(baked).routes,
     ]
-    context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA])
+    context = tls_context(certificate, key, [paths.CONTENT_CA, paths.KUBERNETES_CA, paths.MACHINE_CA])
     api_context = client_context(api_certificate, api_key, authority=paths.KUBERNETES_CA)
     check_administrator = partial(administrators.check, api_context)
-    server = ContentServer((address, CONTENT_PORT), context, routes, check_administrator, nodes, Limits())
+    server = ContentServer((address, CONTENT_PORT), context, routes, check_administrator, membership, Limits())
     server.prepare()
     threading.Thread(target=server.serve, daemon=True).start()
     threading.Thread(target=_scrub_daily, args=(store,), daemon=True).start()

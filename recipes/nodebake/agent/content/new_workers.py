@@ -22,7 +22,8 @@ from nodebake.protocol.daemons import API_PORT
 from ..kube.client import ApiError, Connection
 from .bundles import send_bundles
 from .index import FINISHED, PREVIOUS, bundles_for_catch_up
-from .relay import bearer_token, read_node_files, requested_node_files
+from .node_users import NodeUsers
+from .relay import read_node_files, requested_node_files
 from .request import AccessLevel, Request, Route
 from .store import RequestError, Store
 
@@ -39,9 +40,11 @@ class NewWorkers:
         store: Holds the update bundle.
         workers_key: File with the key that decrypts the workers' node files.
         api_context: TLS context for the API server. A client certificate would take precedence over the token.
+        nodes: The current machines.
     """
 
-    def __init__(self, store: Store, workers_key: Path, api_context: ssl.SSLContext) -> None:
+    def __init__(self, store: Store, workers_key: Path, api_context: ssl.SSLContext, nodes: NodeUsers) -> None:
+        self._nodes = nodes
         self._store = store
         self._workers_key = workers_key
         self._api_context = api_context
@@ -49,6 +52,12 @@ class NewWorkers:
             Route("GET /update/finished", AccessLevel.ANYBODY, self._get_entry),
             Route(r"GET /update/finished/([\w.-]+)", AccessLevel.ANYBODY, self._get_files),
         ]
+
+    def identify(self, request: Request) -> str:
+        """Return the name of the current worker whose valid bootstrap token a request has, or an empty string."""
+        token = _bearer_token(request)
+        name = self._nodes.worker_with(token.partition(".")[0])
+        return name if name and self._is_valid(token) else ""
 
     def _get_entry(self, request: Request) -> None:
         stored = bundles_for_catch_up(self._store.entries)
@@ -63,7 +72,7 @@ class NewWorkers:
         manifest = update_round.parse(b"".join(self._store.read(digest))) if digest else None
         if manifest and (target := manifest.machines.get(name)) and target.role == "worker":
             node_files = read_node_files(self._store, manifest, target, self._workers_key)
-            if request.peer.user == f"system:node:{name}" or _has_token(node_files, bearer_token(request)):
+            if request.peer.user == f"system:node:{name}" or _has_token(node_files, _bearer_token(request)):
                 if "bundle" in request.query:
                     node_files = requested_node_files(self._store, request, name, self._workers_key, [PREVIOUS])
                 request.answer(HTTPStatus.OK, node_files)
@@ -72,7 +81,7 @@ class NewWorkers:
         raise RequestError(HTTPStatus.FORBIDDEN, problem)
 
     def _authenticate(self, request: Request) -> None:
-        if request.peer.access != AccessLevel.NODE and not self._is_valid(bearer_token(request)):
+        if request.peer.access != AccessLevel.NODE and not self.identify(request):
             problem = "cannot send the last update: the API server does not confirm the machine's bootstrap token"
             raise RequestError(HTTPStatus.FORBIDDEN, problem)
 
@@ -86,6 +95,10 @@ class NewWorkers:
         except (ApiError, OSError):
             return False
         return "system:bootstrappers" in review["status"]["userInfo"]["groups"]
+
+
+def _bearer_token(request: Request) -> str:
+    return request.header("Authorization").removeprefix("Bearer ")
 
 
 def _has_token(node_files: bytes, token: str) -> bool:

@@ -1,8 +1,7 @@
-"""The nodes whose certificates the content service accepts. An update replaces the list while the service runs."""
+"""The machines that the content service accepts. An update replaces the list while the service runs."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 from pathlib import Path
@@ -13,7 +12,8 @@ log = logging.getLogger(__name__)
 
 class _UserList(NamedTuple):
     pools: dict[str, str]  # by user name
-    token_digests: dict[str, str]  # by the name of a machine that is not a worker
+    servers: dict[str, str]  # name of a machine that is not a worker -> its role
+    workers: dict[str, str]  # ID of a bootstrap token -> name of its worker
 
 
 class NodeUsers:
@@ -24,7 +24,7 @@ class NodeUsers:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._cached: tuple[object, _UserList] = (None, _UserList({}, {}))
+        self._cached: tuple[object, _UserList] = (None, _UserList({}, {}, {}))
 
     def __contains__(self, user: object) -> bool:
         return user in self._current().pools
@@ -36,9 +36,13 @@ class NodeUsers:
         """Return the pool of a node, or an empty string."""
         return self._current().pools.get(user, "")
 
-    def has_token(self, name: str, token: str) -> bool:
-        """Return whether this is the report token of a machine. Workers have no token."""
-        return hashlib.sha256(token.encode()).hexdigest() == self._current().token_digests.get(name)
+    def has_server(self, name: str) -> bool:
+        """Return whether a machine is listed with another role than worker."""
+        return name in self._current().servers
+
+    def worker_with(self, token_id: str) -> str:
+        """Return the name of the worker whose bootstrap token has this public ID, or an empty string."""
+        return self._current().workers.get(token_id, "")
 
     def _current(self) -> _UserList:
         cached_stamp, users = self._cached
@@ -48,9 +52,9 @@ class NodeUsers:
             if stamp != cached_stamp:
                 document = json.loads(self._file.read_bytes())
                 pools = {user: document["pools"].get(user, "") for user in document["nodes"]}
-                users = _UserList(pools, {name: digest for name, (_, digest) in document["servers"].items()})
+                users = _UserList(pools, dict(document["servers"]), dict(document["workers"]))
                 self._cached = (stamp, users)
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             log.debug("cannot read the list of nodes in %s: %s", self._file, error)
-            return _UserList({}, {})
+            return _UserList({}, {}, {})
         return users

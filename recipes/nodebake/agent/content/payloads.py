@@ -1,6 +1,6 @@
 """Serve the blobs of payloads.iso and of update bundles to machines.
 
-Anybody who knows a digest may download the blob, even of a private image: machines from thin media have no certificate.
+A digest is not a secret, so only current machines get a blob. Nobody else can occupy a download slot either.
 """
 
 from __future__ import annotations
@@ -8,19 +8,19 @@ from __future__ import annotations
 import hashlib
 import threading
 import time
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
 
-from nodebake.protocol import update_round
 from nodebake.protocol.image_archive import Span
 
 from ..host.connections import ConcurrencyLimit
-from .index import bundles_for_catch_up
+from .membership import Membership, StoredBundle, is_withheld
 from .request import AccessLevel, Request, Route
-from .store import IMAGE, RequestError, Store
+from .store import VOLUME, RequestError, Store
 
-_RECHECK_S = 300  # anybody can send requests, so not each request hashes a blob
+_RECHECK_S = 300  # thousands of machines ask for the same blob, so not each request hashes it
 
 
 class PayloadDownloads:
@@ -28,9 +28,14 @@ class PayloadDownloads:
 
     Args:
         own_blobs: The folder with this machine's blobs. It provides the parts that a bundle leaves out.
+        identify_worker: Returns the name of the worker whose valid bootstrap token a request has, or an empty string.
     """
 
-    def __init__(self, store: Store, own_blobs: Path) -> None:
+    def __init__(
+        self, store: Store, own_blobs: Path, membership: Membership, identify_worker: Callable[[Request], str]
+    ) -> None:
+        self._membership = membership
+        self._identify_worker = identify_worker
         self._own_blobs = own_blobs
         self._store = store
         self._downloads = ConcurrencyLimit(total=64, per_address=2)
@@ -39,10 +44,15 @@ class PayloadDownloads:
         self.routes = [Route(r"(?:GET|HEAD) /payloads/(\w+)", AccessLevel.ANYBODY, self._get_payload)]
 
     def _get_payload(self, request: Request, digest: str) -> None:
-        is_stored = self._is_public(digest) and self._store.path(digest).exists()
-        if not (is_stored or (self._is_shared(digest) and self._has_intact_copy(digest))):
+        is_control_plane = request.peer.access == AccessLevel.CONTROL_PLANE
+        client = request.peer.address if is_control_plane else self._authenticate(request)
+        stored = self._membership.bundles().values()
+        bundles = [bundle for bundle in stored if is_control_plane or not is_withheld(bundle, client)]
+        is_stored = self._is_listed(digest, bundles) and self._store.path(digest).exists()
+        is_shared = any(digest in bundle.shared_parts for bundle in bundles)
+        if not (is_stored or (is_shared and self._has_intact_copy(digest))):
             raise RequestError(HTTPStatus.NOT_FOUND, "this control plane does not have the requested software payload")
-        if not self._downloads.acquire(request.peer.address):
+        if not self._downloads.acquire(client):
             raise RequestError(
                 HTTPStatus.TOO_MANY_REQUESTS,
                 "cannot send the software payload now: too many downloads are in progress",
@@ -60,12 +70,22 @@ class PayloadDownloads:
         finally:
             if verify:
                 self._verification.release()
-            self._downloads.release(request.peer.address)
+            self._downloads.release(client)
 
-    def _is_public(self, digest: str) -> bool:
-        """Return whether a blob belongs to an entry other than a container image."""
-        entries = self._store.entries
-        return any(digest in entry.blobs for name, entry in entries.items() if not name.startswith(IMAGE))
+    def _authenticate(self, request: Request) -> str:
+        """Return the name of the machine that has sent a request, or raise RequestError."""
+        if name := request.peer.machine or self._identify_worker(request):
+            return name
+        problem = "access denied: this request needs the credential of a current machine of the cluster"
+        raise RequestError(HTTPStatus.FORBIDDEN, problem)
+
+    def _is_listed(self, digest: str, bundles: Sequence[StoredBundle]) -> bool:
+        """Return whether a blob has come with payloads.iso or with one of these bundles."""
+        manifests = {bundle.digest for bundle in bundles}
+        entries = self._store.entries.items()
+        return any(
+            digest in entry.blobs for name, entry in entries if name.startswith(VOLUME) or entry.top in manifests
+        )
 
     def _has_intact_copy(self, digest: str) -> bool:
         path = self._own_blobs / digest
@@ -74,18 +94,6 @@ class PayloadDownloads:
                 return _sha256(path, (path.stat().st_ctime_ns, time.monotonic() // _RECHECK_S)) == digest
         except OSError:
             return False
-
-    def _is_shared(self, digest: str) -> bool:
-        """Return whether a stored update lists a blob as a layer or for all workers, and not only for some pools."""
-        manifests = bundles_for_catch_up(self._store.entries).values()
-        return any(digest in _shared_parts(self._store.path(manifest)) for manifest in manifests)
-
-
-@lru_cache(maxsize=8)  # anybody can send requests, and a manifest may list 5,000 machines
-def _shared_parts(manifest_file: Path) -> frozenset[str]:
-    payloads = update_round.parse(manifest_file.read_bytes()).payloads
-    groups = [payload.parts if name.startswith("worker-") else payload.layers for name, payload in payloads.items()]
-    return frozenset(part.digest for parts in groups for part in parts)
 
 
 @lru_cache(maxsize=4096)

@@ -83,13 +83,24 @@ class Registry:
             catalog = self._baked.current if self._added(name) else self._baked.kept
             is_baked = name in catalog.names
             digest = self._resolve_baked(request, name) if is_baked else self._resolve_added(name)
+        if not is_baked:
+            self._check_added(request, digest)
         document = (
             json.loads(self._baked.read(digest, _MAX_DOCUMENT_PARTS << 20)) if is_baked else self._document(digest)
         )
         self._send_blob(request, digest, media_type_of(document), is_baked=is_baked)
 
     def _get_blob(self, request: Request, repository: str, digest: str) -> None:
-        self._send_blob(request, digest, "application/octet-stream", is_baked=self._is_baked(request, digest))
+        is_baked = self._is_baked(request, digest)
+        if not is_baked:
+            self._check_added(request, digest)
+        self._send_blob(request, digest, "application/octet-stream", is_baked=is_baked)
+
+    def _check_added(self, request: Request, digest: str) -> None:
+        """Raise FileNotFoundError if a node asks for a blob that no added image has. The store also holds bundles."""
+        images = (entry for name, entry in self._store.entries.items() if name.startswith(IMAGE))
+        if request.peer.access < AccessLevel.ADMINISTRATOR and not any(digest in image.blobs for image in images):
+            raise FileNotFoundError(digest)
 
     def _is_baked(self, request: Request, digest: str) -> bool:
         """Return whether to answer from the payload.

@@ -5,7 +5,6 @@ Machines also report while there is no rollout. Their health is kept for `nodeba
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import time
@@ -52,11 +51,6 @@ class _CurrentUpdate(NamedTuple):
 def _slowdown(report: MachineReport) -> int:
     """Return how many times less often a worker of a large cluster polls. Each report costs processor time."""
     return 2 if report.phase == Phase.DONE else 1
-
-
-def bearer_token(request: Request) -> str:
-    """Return the token in a request, or ""."""
-    return request.header("Authorization").removeprefix("Bearer ")
 
 
 def read_node_files(store: Store, manifest: UpdateRound, target: Target, workers_key: Path) -> bytes:
@@ -115,7 +109,7 @@ class Relay:
         self._reports: dict[str, tuple[float, MachineReport]] = {}  # machine -> (monotonic time, its last report)
         self._health: dict[str, tuple[float, str]] = {}  # machine -> (monotonic time, its problems or "")
         self._positions: dict[str, tuple[Position, str]] = {}  # machine -> (its last position, the reason)
-        self._diagnoses = Diagnoses(self._is_from)
+        self._diagnoses = Diagnoses()
         self.routes = [
             Route("GET /health", AccessLevel.CONTROL_PLANE, self._get_health),
             Route("GET /positions", AccessLevel.CONTROL_PLANE, self._get_positions),
@@ -189,7 +183,7 @@ class Relay:
         """Store a machine's report. Answer with the rollout, which has at most one assignment."""
         fields = json.loads(request.content(_MAX_REPORT_BYTES))
         report = MachineReport.parse(fields)
-        is_authentic = self._is_from(request, name)
+        is_authentic = request.peer.speaks_for(name)
         if is_authentic and "problems" in fields:
             self._health[name] = time.monotonic(), printable(fields["problems"], MAX_PROBLEM_LENGTH)
         if is_authentic:
@@ -207,9 +201,6 @@ class Relay:
         if is_authentic and (run_id := self._diagnoses.take_request(name)):
             answer["diagnose"] = run_id
         request.answer_json(answer)
-
-    def _is_from(self, request: Request, name: str) -> bool:
-        return request.peer.user == f"system:node:{name}" or self._nodes.has_token(name, bearer_token(request))
 
     def _get_manifest(self, request: Request, name: str) -> None:
         if self._current is None or self._authenticate(request, name) is None:
@@ -260,6 +251,5 @@ class Relay:
         target = self._current.manifest.machines.get(name) if self._current else None
         if target is None:
             return None
-        if target.role == "worker":
-            return target if request.peer.user == f"system:node:{name}" else None
-        return target if hashlib.sha256(bearer_token(request).encode()).hexdigest() == target.token_digest else None
+        user = f"system:node:{name}" if target.role == "worker" else f"server:{name}"
+        return target if request.peer.user == user else None

@@ -31,9 +31,10 @@ class AccessLevel(IntEnum):
     """Kinds of clients. Each level includes the permissions of the lower levels."""
 
     ANYBODY = 0
-    NODE = 1
-    ADMINISTRATOR = 2
-    CONTROL_PLANE = 3
+    MACHINE = 1
+    NODE = 2
+    ADMINISTRATOR = 3
+    CONTROL_PLANE = 4
 
 
 class Peer(NamedTuple):
@@ -44,12 +45,18 @@ class Peer(NamedTuple):
         user: User name in the client certificate. Empty if the client has no certificate of a current user.
         access: What the client may do.
         refusal: Why an administrator's certificate gives no access, or None.
+        machine: The name of the machine, if the client has a current kubelet certificate or machine certificate.
     """
 
     address: str
     user: str
     access: AccessLevel
     refusal: RequestError | None = None
+    machine: str = ""
+
+    def speaks_for(self, name: str) -> bool:
+        """Return whether the client is this machine. A worker's machine certificate permits only downloads."""
+        return self.user in (f"system:node:{name}", f"server:{name}")
 
     @property
     def is_trusted(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import ssl
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -14,6 +14,7 @@ from nodebake.protocol.administrators import ADMIN_USER
 
 from ..host.connections import Input, Limits, UntrustedInput
 from ..host.https import HEADER_BYTES, HttpsServer, Session
+from .membership import Membership
 from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
 
@@ -34,7 +35,7 @@ def tls_context(certificate: str | Path, key: str | Path, client_authorities: It
 class ContentServer(HttpsServer):
     """The server, which identifies clients by their certificates.
 
-    Certificates cannot be revoked. So a certificate gives access only while its user is a current node or
+    Certificates cannot be revoked. So a certificate gives access only while its user is a current machine or
     administrator.
 
     Args:
@@ -42,7 +43,7 @@ class ContentServer(HttpsServer):
         context: The result of tls_context().
         routes: The requests that the server answers.
         check_administrator: Raises RequestError unless its argument is the user name of a current administrator.
-        nodes: User names of the current nodes. They are looked up for each request.
+        membership: The current machines. They are looked up for each request.
         limits: Limits for connections. Clients below AccessLevel.ADMINISTRATOR are untrusted.
     """
 
@@ -52,13 +53,13 @@ class ContentServer(HttpsServer):
         context: ssl.SSLContext,
         routes: Sequence[Route],
         check_administrator: Callable[[str], None],
-        nodes: Container[str],
+        membership: Membership,
         limits: Limits,
     ) -> None:
         super().__init__("nodebake-content", address, lambda: context, limits)
         self._routes = routes
         self._check_administrator = check_administrator
-        self._nodes = nodes
+        self._membership = membership
 
     def open_session(self, tls: ssl.SSLSocket, address: str) -> Session:
         peer = self._identify(tls, address)
@@ -78,12 +79,16 @@ class ContentServer(HttpsServer):
 
     def _identify(self, tls: ssl.SSLSocket, address: str) -> Peer:
         certificate = tls.getpeercert() or {}
-        issuer = _common_name(certificate.get("issuer", ()))
-        subject = _common_name(certificate.get("subject", ()))
+        issuer = _attribute(certificate.get("issuer", ()), "commonName")
+        subject = _attribute(certificate.get("subject", ()), "commonName")
         if issuer == "kubernetes-ca" and subject.startswith(ADMIN_USER):
             return self._confirm(Peer(address, subject, AccessLevel.ADMINISTRATOR))
-        if issuer == "kubernetes-ca" and subject in self._nodes:
-            return Peer(address, subject, AccessLevel.NODE)
+        if issuer == "kubernetes-ca" and self._membership.has_node(subject):
+            return Peer(address, subject, AccessLevel.NODE, machine=subject.removeprefix("system:node:"))
+        token_id = _attribute(certificate.get("subject", ()), "organizationName")
+        if issuer == "machine-ca" and self._membership.has_machine(subject, token_id):
+            kind = "thin-worker" if token_id else "server"
+            return Peer(address, f"{kind}:{subject}", AccessLevel.MACHINE, machine=subject)
         if (issuer, subject) == ("front-proxy-ca", "nodebake-content"):
             return Peer(address, subject, AccessLevel.CONTROL_PLANE)
         return Peer(address, "", AccessLevel.ANYBODY)
@@ -109,7 +114,7 @@ class _BoundedReader(io.BufferedReader):
         return line
 
 
-def _common_name(name: Any) -> str:
-    """Return the common name in an issuer or subject of SSLSocket.getpeercert()."""
+def _attribute(name: Any, kind: str) -> str:
+    """Return an attribute of an issuer or subject of SSLSocket.getpeercert()."""
     attributes = dict(pair for group in name for pair in group)
-    return str(attributes.get("commonName", ""))
+    return str(attributes.get(kind, ""))

@@ -23,6 +23,12 @@ def running(system: System) -> Generation | None:
     return head.generation if head else None
 
 
+def of_credentials(system: System) -> Generation | None:
+    """Return the generation of of_node_files(), without reading the facts."""
+    head = Head.parse(system.read(paths.CREDENTIALS_SOURCE) or system.read(paths.GENERATION))
+    return head.generation if head else None
+
+
 def of_node_files(system: System) -> Head | None:
     """Return the generation of the credentials, with its ancestors and facts. It runs unless it was rolled back."""
     head = Head.from_files(lambda path: system.read(path, MAX_BYTES))
@@ -33,8 +39,8 @@ def of_node_files(system: System) -> Head | None:
 def highest(system: System) -> Head | None:
     """Return the generation of the last installation that was not a rollback."""
     stored = Head.parse(system.read(paths.HIGHEST_GENERATION, MAX_BYTES))
-    current = Head.parse(system.read(paths.CREDENTIALS_SOURCE) or system.read(paths.GENERATION))
-    if stored is None or (current is not None and current.generation.number > stored.generation.number):
+    current = of_credentials(system)
+    if stored is None or (current is not None and current.number > stored.generation.number):
         return of_node_files(system)  # the installation has not called remember_highest() yet
     return stored
 

@@ -74,23 +74,23 @@ def adding(system: System, part: Part, store: str = paths.BLOBS) -> Iterator[Pat
     layers.mount(system, remounted, store)
 
 
-def download(system: System, parts: Sequence[Part], base_urls: Sequence[str], store: str = paths.BLOBS) -> None:
+def download(system: System, parts: Sequence[Part], servers: fetch.Servers, store: str = paths.BLOBS) -> None:
     """Download parts into the store, or raise InstallError."""
     check_space(system, parts, store)
     working_url = ""
     for part in parts:
         with adding(system, part, store) as file:
-            working_url = fetch_to(file, part, base_urls, working_url)
+            working_url = fetch_to(file, part, servers, working_url)
 
 
-def fetch_to(file: Path, part: Part, base_urls: Sequence[str], preferred: str = "") -> str:
+def fetch_to(file: Path, part: Part, servers: fetch.Servers, preferred: str = "") -> str:
     """Complete and verify the file of a part, or raise InstallError. Return the base URL that has worked."""
     try:
-        return fetch.fetch(list(base_urls), part.digest, part.size, 0, file, preferred=preferred)
+        return fetch.fetch(servers, part.digest, part.size, 0, file, preferred=preferred)
     except fetch.FetchError as error:
         raise InstallError(
             ExitCode(error.exit_code),
-            f"cannot fetch {part.name} from {base_urls[0]}: {error}",
+            f"cannot fetch {part.name} from {servers.urls[0]}: {error}",
             "check that server and the network. The next attempt resumes the download",
         ) from error
 

@@ -3,6 +3,7 @@
 
 URLS are separated by spaces. Each attempt uses the next URL, because a server that lacks the file may get it later.
 The download starts at the earliest AFTER seconds after the machine was switched on, and resumes a partial FILE.
+Control planes get the machine certificate, which is the file machine.pem beside this program.
 
 Failed attempts are repeated after random pauses that grow (full jitter), so that thousands of machines do not retry at
 the same time. If the download fails for good, the program prints the reason on standard output.
@@ -24,9 +25,12 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from http import HTTPStatus
 from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +38,7 @@ MAX_ATTEMPTS = 10  # successive attempts that each add less than CHUNK_BYTES
 MAX_PAUSE_S = 60.0  # between two attempts
 MAX_RESPONSE_S = 3600  # then a slow server gives way to the next one
 CHUNK_BYTES = 1 << 20
+CONTENT_PORT = 6444  # as in protocol/daemons.py
 _TEMPORARY_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS)
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 
@@ -55,26 +60,53 @@ class FetchError(Exception):
         self.exit_code = exit_code
 
 
+class Servers(NamedTuple):
+    """The servers that may have a blob, and the machine's credentials for them.
+
+    Attributes:
+        urls: The base URLs.
+        context: The TLS settings, with the client certificate if there is one.
+        headers: Further headers of each request. They are not passed on after a redirect.
+    """
+
+    urls: Sequence[str]
+    context: ssl.SSLContext
+    headers: Mapping[str, str]
+
+
+def servers_of_media(urls: Sequence[str], certificate: Path) -> Servers:
+    """Return the servers for thin media. They are not verified, because the media may have retired CAs.
+
+    An impostor gains nothing: it cannot reuse a client certificate, and the digest of each blob is checked.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    if _is_control_plane(urls[0]) and certificate.exists():
+        context.load_cert_chain(certificate)
+    return Servers(urls, context, {})
+
+
 class PayloadDownload:
     """A download that can be resumed.
 
     Args:
-        urls: The URLs of the payload. They are used in random order.
+        servers: They are used in random order.
+        sha256: Digest of the payload, in hex.
         size: Bytes of the whole payload.
         path: The file to write.
-        preferred: The URL for the first attempt, if it is among `urls`.
+        preferred: The URL for the first attempt, if one of the servers has this URL.
     """
 
-    def __init__(self, urls: list[str], size: int, path: Path, preferred: str) -> None:
+    def __init__(self, servers: Servers, sha256: str, size: int, path: Path, preferred: str) -> None:
+        urls = [f"{url}/{sha256}" for url in servers.urls]
         self._urls = sorted(random.sample(urls, len(urls)), key=lambda url: url != preferred)
         self._size = size
         self._path = path
-        # Ignore proxies, and do not verify certificates: the payload is not secret, and its digest is checked.
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
+        self._headers = servers.headers
+        # Ignore proxies.
         self._opener = urllib.request.build_opener(
-            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=servers.context)
         )
 
     @property
@@ -105,6 +137,8 @@ class PayloadDownload:
                 return self._attempt() or is_resumed
             except urllib.error.HTTPError as error:
                 reason = f"the server answers {error.code} {error.reason}"
+                if error.code == HTTPStatus.FORBIDDEN and _is_control_plane(self.url):
+                    reason += ". Add this machine with a cluster update, or use its newest ISO"
                 pause_s = self._handle_http_error(error, reason)
             except (OSError, http.client.HTTPException) as error:
                 if isinstance(error, OSError) and error.errno in _DISK_ERRORS:
@@ -132,7 +166,7 @@ class PayloadDownload:
         if error.code in _TEMPORARY_STATUSES or error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or len(self._urls) > 1:
             retry_after = error.headers.get("Retry-After", "")
             return min(float(retry_after), MAX_PAUSE_S) if retry_after.isdecimal() else 0.0
-        if error.code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+        if error.code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN) and not _is_control_plane(self.url):
             reason += ". The server has to allow anonymous downloads"
         raise FetchError(FetchExitCode.NO_MEDIA, reason)
 
@@ -145,6 +179,8 @@ class PayloadDownload:
         if offset:
             headers["Range"] = f"bytes={offset}-"
         request = urllib.request.Request(self.url, headers=headers)  # noqa: S310 - the URL is signed
+        for name, value in self._headers.items():
+            request.add_unredirected_header(name, value)
         with self._opener.open(request, timeout=60) as response:
             is_resumed: bool = response.status == HTTPStatus.PARTIAL_CONTENT
             if is_resumed and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
@@ -168,13 +204,15 @@ class PayloadDownload:
             raise OSError(f"the connection was closed after {offset} of {self._size} bytes")
 
 
-def fetch(urls: list[str], sha256: str, size: int, earliest_uptime_s: float, path: Path, *, preferred: str = "") -> str:
-    """Download a blob from any of these base URLs and check its digest, or raise FetchError.
+def fetch(
+    servers: Servers, sha256: str, size: int, earliest_uptime_s: float, path: Path, *, preferred: str = ""
+) -> str:
+    """Download a blob from any of these servers and check its digest, or raise FetchError.
 
     Returns:
         The base URL that has worked. With it as `preferred`, the next blob does not wait for a dead server again.
     """
-    download = PayloadDownload([f"{url}/{sha256}" for url in urls], size, path, f"{preferred}/{sha256}")
+    download = PayloadDownload(servers, sha256, size, path, f"{preferred}/{sha256}")
     if not download.downloaded_bytes:
         _wait_for_uptime(earliest_uptime_s)
     while True:
@@ -197,12 +235,17 @@ def main() -> FetchExitCode:
     os.umask(0o077)
     logging.basicConfig(level=logging.INFO, format="first-boot: %(message)s")
     urls, sha256, size, earliest_uptime_s, path = sys.argv[1:]
+    servers = servers_of_media(urls.split(), Path(__file__).with_name("machine.pem"))
     try:
-        fetch(urls.split(), sha256, int(size), float(earliest_uptime_s), Path(path))
+        fetch(servers, sha256, int(size), float(earliest_uptime_s), Path(path))
     except FetchError as error:
         print(error)
         return error.exit_code
     return FetchExitCode.OK
+
+
+def _is_control_plane(url: str) -> bool:
+    return urlsplit(url).port == CONTENT_PORT
 
 
 def _wait_for_uptime(uptime_s: float) -> None:

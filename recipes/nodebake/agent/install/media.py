@@ -19,7 +19,7 @@ from nodebake.protocol.payload import VOLUME_ARCHIVE
 
 from ..host.identity import environment
 from ..host.system import System
-from . import blobs, layers
+from . import blobs, fetch, layers
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)
@@ -67,8 +67,9 @@ def obtain(system: System, artifact: Artifact, parts: Sequence[Part], store: str
         return
     if urls := environment(artifact.node_files).get("PAYLOAD_URL", "").split():
         log.info("fetching the payload from %s", urls[0])
+        servers = fetch.servers_of_media(urls, artifact.node_files.path(paths.MACHINE_CERTIFICATE))
         try:
-            blobs.download(system, list(wanted.values()), urls, store)
+            blobs.download(system, list(wanted.values()), servers, store)
         except InstallError as error:
             if error.exit_code != ExitCode.NO_MEDIA:
                 raise

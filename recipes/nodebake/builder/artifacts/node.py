@@ -20,7 +20,7 @@ from typing import Any
 from nodebake.builder import addons
 from nodebake.builder.artifacts import charts, sbom
 from nodebake.builder.artifacts.payload import BuiltPayload, versions, wanted_links
-from nodebake.builder.credentials import certificates, pki, store, tokens
+from nodebake.builder.credentials import certificates, machine_certificates, pki, store, tokens
 from nodebake.builder.formats import archive, targz
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, HelmChart, Node, Role
@@ -47,7 +47,6 @@ from nodebake.protocol.facts import Facts
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.manifest import Manifest, ManifestKind, verify
 from nodebake.protocol.payload import ALWAYS_ALLOWED, LARGEST_RATIO, NODE_FILES
-from nodebake.protocol.update_round import report_token_digest
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
 ABOUT = "/etc/nodebake/node.json"
@@ -147,6 +146,7 @@ def own_files(
     life = secrets.life(node.name)
     files = [
         *certificates.for_node(cluster, node, secrets),
+        *machine_certificates.for_node(cluster, node, secrets),
         *overlays.node_files(
             cluster,
             node,
@@ -289,18 +289,15 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
 
 
 def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
-    """Return the list of the nodes whose certificates the content service accepts, and their pools.
+    """Return the list of the machines that the content service accepts. It holds no secret.
 
-    `nodebake reboot` also needs the role and the token's digest of each machine that is not a worker.
+    It has the nodes with their pools, the IDs of the workers' bootstrap tokens, and the roles of the other machines.
     """
     nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
     pools = {f"system:node:{node.name}": node.pool for node in cluster.kubelets if node.pool}
-    servers = {
-        node.name: (node.role, report_token_digest(secrets.update_keys[node.name]))
-        for node in cluster.nodes
-        if node.role != "worker" and not node.denied
-    }
-    document = {"nodes": nodes, "pools": pools, "servers": servers}
+    servers = {node.name: node.role for node in cluster.nodes if node.role != "worker" and not node.denied}
+    workers = {secrets.tokens[node.name].id: node.name for node in cluster.workers if not node.denied}
+    document = {"nodes": nodes, "pools": pools, "servers": servers, "workers": workers}
     return File(agent_paths.CONTENT_USERS, data=json.dumps(document).encode() + b"\n")
 
 

@@ -22,7 +22,7 @@ from nodebake.builder.util.atomic import atomic_write
 from nodebake.protocol import os_image
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.manifest import Part
-from nodebake.protocol.update_round import OsTarget, Target, UpdateRound, report_token_digest
+from nodebake.protocol.update_round import OsTarget, Target, UpdateRound
 
 ARCHIVE = "update.tar"  # the only file in the ISO
 _LABEL = "nodebake-update"
@@ -56,7 +56,6 @@ class Update:
             unpacked=files.unpacked,
             offset=self._files.tell(),
             size=self._files.write(encrypted),
-            token_digest="" if node.role == "worker" else report_token_digest(key),
             kernel_args=node.kernel_args,
         )
         self._machines[node.name] = target

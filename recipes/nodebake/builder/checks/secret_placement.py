@@ -17,7 +17,7 @@ from functools import lru_cache
 
 from nodebake.builder.artifacts import charts, node
 from nodebake.builder.checks.secretscan import SecretIndex
-from nodebake.builder.credentials import pki, registry_login, tokens
+from nodebake.builder.credentials import machine_certificates, pki, registry_login, tokens
 from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
     BACKUP_KEY,
@@ -36,12 +36,12 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol.administrators import ADMIN_USER
-from nodebake.protocol.paths import API_SNI, BACKUP_TARGET
+from nodebake.protocol.paths import API_SNI, BACKUP_TARGET, MACHINE_CERTIFICATE
 
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
 # These rules hold whatever the profile table says: only these CAs sign in the datacenter, only these machines have
-# private keys of certificates other than that for metrics, and no machine has an administrator's key.
+# private keys of its certificates other than that for metrics, and no machine has an administrator's key.
 _SIGNING_AUTHORITIES = ("kubernetes", "kubelet-serving")
 _HOLDERS_OF_KEYS: tuple[Holder, ...] = ("control-plane", "etcd-member")
 _NAME_OF_SECRET = re.compile(r"\.(?:key|p12|pfx|jks|kubeconfig)$|_key$|/id_[a-z0-9]+$|admin\.conf$")
@@ -119,6 +119,13 @@ _BACKUP = Kind("key of backups", tuple(SecretLocation(holder, BACKUP_KEY) for ho
 _UPDATE = Kind(
     "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in ROLES if role != "worker"), per_machine=True
 )
+_MACHINE = Kind(
+    "machine certificate key",
+    tuple(SecretLocation(role, MACHINE_CERTIFICATE) for role in ROLES if role != "worker"),
+    per_machine=True,
+)
+_THIN_WORKER = Kind("download key of thin media", (SecretLocation("worker", MACHINE_CERTIFICATE),), per_machine=True)
+_MACHINE_CA = Kind("machine CA key")
 _WORKERS = Kind("key of the workers' updates", (SecretLocation("control-plane", WORKERS_KEY),))
 _TOKEN = Kind(
     "bootstrap token",
@@ -155,6 +162,9 @@ TABLE: tuple[Kind, ...] = (
     _BACKUP,
     _UPDATE,
     _WORKERS,
+    _MACHINE,
+    _THIN_WORKER,
+    _MACHINE_CA,
     *_LEAF.values(),
     _SNI,
     _TOKEN,
@@ -271,6 +281,11 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[S
             for (machine, profile), key in secrets.leaf_keys.items()
         },
     }
+    keys[machine_certificates.authority(secrets.serial_seed).key_pem] = Secret(_MACHINE_CA)
+    for holder in cluster.nodes:
+        if machine_certificates.is_holder(cluster, holder):
+            kind = _THIN_WORKER if holder.role == "worker" else _MACHINE
+            numbers[machine_certificates.private_number(holder, secrets)] = Secret(kind, holder.name)
     if secrets.sni_key:
         keys[secrets.sni_key] = Secret(_SNI)
     texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))

@@ -71,6 +71,12 @@ def new_key(key_type: KeyType) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
+def p256_key(number: bytes) -> bytes:
+    """Return the ECDSA P-256 key with this private_number(), in PKCS #8 PEM."""
+    key = ec.derive_private_key(int.from_bytes(number), ec.SECP256R1())
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
 @lru_cache(maxsize=256)
 def load_key(pem: bytes) -> PrivateKey:
     """Parse a private key in PEM.

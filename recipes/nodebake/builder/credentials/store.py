@@ -14,7 +14,7 @@
       recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
       update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers
       sni/<fingerprint>.key            copies of the operator's keys for publicCertificate
-      serial.seed                      derives the certificates' serial numbers (32 bytes, base64)
+      serial.seed                      derives serial numbers and the keys of machine certificates (32 bytes, base64)
       tokens.json                      node -> bootstrap token
       ssh-host-keys.json               node -> SSH host key, only with sshHostKeys: baked in the cluster file
       last-build.json                  the node files of the last build, for `doit diff` (site/last_build.py)

@@ -27,7 +27,7 @@ ROLLOUT = Rollout("digest", 7, 1.0, 10, 600, state=RolloutState.UPDATING, assign
 def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> relay.Relay:
     monkeypatch.setattr(update_round, "parse", lambda _: Mock(machines=dict.fromkeys(NAMES, WORKER)))
     (tmp_path / "users").write_text(
-        json.dumps({"nodes": [f"system:node:{name}" for name in NAMES], "pools": {}, "servers": {}})
+        json.dumps({"nodes": [f"system:node:{name}" for name in NAMES], "pools": {}, "servers": {}, "workers": {}})
     )
     service = relay.Relay(Mock(read=lambda _: []), tmp_path / "key", NodeUsers(tmp_path / "users"))
     service._put_rollout(Mock(content=lambda: json.dumps(ROLLOUT.document())))

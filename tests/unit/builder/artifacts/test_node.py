@@ -22,7 +22,6 @@ from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
-from nodebake.protocol.update_round import report_token_digest
 from tests.support import artifacts, samples
 
 IMAGE = {"pause": "nodebake.local/pause:3", "coredns": "nodebake.local/coredns:v1"}
@@ -93,7 +92,6 @@ def test_a_control_plane_can_list_the_machines_for_a_reboot(
         system.path(path).write_bytes(files[path].data or b"")
     machines = machine_list.read(system).machines
     assert {name: target.role for name, target in machines.items()} == {node.name: node.role for node in cluster.nodes}
-    assert machines["control-2"].token_digest == report_token_digest(secrets.update_keys["control-2"])
 
 
 def test_only_one_user_can_read_each_secret(cluster: Cluster, secrets: store.Secrets) -> None:

@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 
 from nodebake.builder.checks import effect
-from nodebake.builder.credentials import certificates, tokens
+from nodebake.builder.credentials import certificates, machine_certificates, tokens
 from nodebake.builder.report import holders, machines
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.report import Report
@@ -109,7 +109,9 @@ def test_a_role_is_named_as_holder_if_its_files_have_the_secret(tmp_path: Path) 
     build = write(tmp_path, SEPARATE)
     matrix = holders.matrix(build.cluster, build.audit.kinds)
     for column, (node, *_) in enumerate(machines.by_role(build.cluster.nodes).values()):
-        paths = {file.path for file in certificates.for_node(build.cluster, node, build.secrets) if file.mode == 0o600}
+        files = certificates.for_node(build.cluster, node, build.secrets)
+        files += machine_certificates.for_node(build.cluster, node, build.secrets)
+        paths = {file.path for file in files if file.mode == 0o600}
         paths |= {tokens.PATH} if node.runs_kubelet else set()
         assert {kind.locations[0].path for cells, kinds in matrix.items() for kind in kinds if cells[column]} == (
             paths | {"/etc/kubernetes/encryption.yaml"} if node.role == "control-plane" else paths

@@ -27,7 +27,7 @@ def read(system: System) -> UpdateRound:
     try:
         listed = inventory.parse(system.path(paths.INVENTORY).read_bytes())
         servers = json.loads(system.path(paths.CONTENT_USERS).read_bytes())["servers"]
-        machines = {name: Target(role, token_digest=digest) for name, (role, digest) in servers.items()}
+        machines = {name: Target(role) for name, role in servers.items()}
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise UpdateError(
             f"cannot list the cluster's machines: {paths.INVENTORY} or {paths.CONTENT_USERS} is missing or damaged",

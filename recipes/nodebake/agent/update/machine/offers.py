@@ -1,8 +1,8 @@
 """Ask the control planes for the update bundles with which this machine can catch up.
 
-The machine may have an ISO from years ago, with expired certificates of retired CAs. So TLS proves nothing here.
-Two keys that no rotation replaces do: the cluster's key has signed the manifest, and only this machine's key opens
-its node files.
+The machine may have an ISO from years ago, with expired certificates of retired CAs. So it cannot verify the control
+planes, and relies on keys that no rotation replaces: its machine certificate identifies it, the cluster's key has
+signed the manifest, and only this machine's key opens its node files.
 
 A worker has no such key, and presents its kubelet's credentials. So only a worker verifies the control planes.
 """
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
-from nodebake.protocol.update_round import UpdateRound, report_token_digest
+from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client, client_context
 from ...content.index import BUNDLES, PREVIOUS
@@ -65,17 +65,16 @@ def control_planes(system: System, machine: Machine, context: ssl.SSLContext | N
         certificate = [paths.KUBELET_CERTIFICATE] if wait_for_api.has_valid_kubelet_certificate() else []
         context = client_context(*certificate)
         token = wait_for_api.read_kubeconfig(paths.BOOTSTRAP_KUBECONFIG)["token"]
-    context = context or unverified_context()
+    elif context is None:
+        context = unverified_context()
+        context.load_cert_chain(system.path(paths.MACHINE_CERTIFICATE))
     servers = api_servers.listed(system.path(paths.API_SERVERS).read_text())
     return [Client(server.host, context, 30, token) for server in servers if server.name != machine.node]
 
 
 def find(system: System, machine: Machine) -> list[Offer] | None:
     """Return the offers of all control planes that answer, or None if the machine has to ask again."""
-    if machine.role == "worker":
-        path = "/update/finished"
-    else:  # the token itself must not go to an unverified peer
-        path = f"/update/bundles/{report_token_digest(system.path(paths.UPDATE_KEY).read_bytes())}"
+    path = "/update/finished" if machine.role == "worker" else "/update/bundles"
     with ThreadPoolExecutor(16) as pool:
         answers = list(pool.map(lambda source: _ask(system, source, path), control_planes(system, machine)))
     found = [offer for answer in answers if isinstance(answer, list) for offer in answer]

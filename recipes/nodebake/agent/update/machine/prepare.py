@@ -37,6 +37,7 @@ from ...install import (
     version_check,
 )
 from ...install.artifact import Artifact
+from ...install.fetch import Servers
 from . import os_trial
 from .convergence import Bundles, LocalState, Step
 
@@ -148,9 +149,9 @@ def _keep_downloads(system: System, parts: Sequence[Part], new_os: SlotTarget | 
 def fetch_os(system: System, manifest: UpdateRound, target: SlotTarget, control_planes: Sequence[Client]) -> None:
     """Put the files of a slot where os_trial.request() expects them. Raise like prepare()."""
     if missing := os_trial.collect_local_files(system, target):
-        with _downloading(system, manifest, missing, control_planes, paths.UPDATE_FOLDER) as urls:
+        with _downloading(system, manifest, missing, control_planes, paths.UPDATE_FOLDER) as servers:
             for part in missing:
-                blobs.fetch_to(os_trial.download_path(system, part.digest), part, urls)
+                blobs.fetch_to(os_trial.download_path(system, part.digest), part, servers)
 
 
 def stage(
@@ -190,8 +191,8 @@ def stage(
         verifies_all = step.os_version or _may_have_damaged_blobs(system)
         parts = artifact.payload.parts if verifies_all else changes.parts_to_verify(system, artifact)
         if missing := blobs.missing(system, parts):
-            with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as urls:
-                blobs.download(system, missing, urls)
+            with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as servers:
+                blobs.download(system, missing, servers)
     return artifact
 
 
@@ -264,8 +265,8 @@ def check_descent(system: System, manifest: UpdateRound) -> None:
 @contextmanager
 def _downloading(
     system: System, manifest: UpdateRound | None, parts: Sequence[Part], control_planes: Sequence[Client], folder: str
-) -> Iterator[list[str]]:
-    """Check that the cluster has these parts, and that they fit into the folder. Yield the base URLs."""
+) -> Iterator[Servers]:
+    """Check that the cluster has these parts, and that they fit into the folder. Yield the servers."""
     for part in parts:
         is_included = manifest is not None and part in manifest.included
         if not is_included and all(lacks(plane, part) for plane in control_planes):
@@ -274,8 +275,9 @@ def _downloading(
     size = sum(part.size for part in parts) - sum(file.stat().st_size for file in begun)
     files.check_space_for_update(system, folder, size)
     log.info("downloading %.1f MB of the update from the control planes", size / 1e6)
+    urls = [f"https://{plane.address}:{CONTENT_PORT}/payloads" for plane in control_planes]
     try:
-        yield [f"https://{plane.address}:{CONTENT_PORT}/payloads" for plane in control_planes]
+        yield Servers(urls, control_planes[0].context, control_planes[0].headers)  # all have the same credentials
     except InstallError as error:
         if error.exit_code not in (ExitCode.NO_MEDIA, ExitCode.CORRUPT_ARTIFACT):
             raise

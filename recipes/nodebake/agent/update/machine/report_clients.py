@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Set
 
 from nodebake.protocol import paths
-from nodebake.protocol.update_round import report_token
 
 from ...content.client import Client, client_context
 from ...host.system import System
@@ -14,11 +13,10 @@ _TIMEOUT_S = 10
 
 
 class ReportClients:
-    """A machine's clients for the control planes. A worker uses its kubelet's certificate, other roles a token."""
+    """A machine's clients for the control planes, with its machine certificate or a worker's kubelet certificate."""
 
     def __init__(self, system: System, role: str) -> None:
-        self._is_worker = role == "worker"
-        self._credential = system.path(paths.KUBELET_CERTIFICATE if self._is_worker else paths.UPDATE_KEY)
+        self._credential = system.path(paths.KUBELET_CERTIFICATE if role == "worker" else paths.MACHINE_CERTIFICATE)
         self._authority = system.path(paths.CONTENT_CA)
         self._inputs: object = None
         self._clients: list[Client] = []
@@ -30,9 +28,7 @@ class ReportClients:
         if inputs != self._inputs:
             for client in self._clients:
                 client.close()
-            certificate = [self._credential] if self._is_worker else []
-            context = client_context(*certificate, authority=self._authority)
-            token = "" if self._is_worker else report_token(credential)
-            self._clients = [Client(address, context, _TIMEOUT_S, token) for address in sorted(addresses)]
+            context = client_context(self._credential, authority=self._authority)
+            self._clients = [Client(address, context, _TIMEOUT_S) for address in sorted(addresses)]
             self._inputs = inputs
         return self._clients
