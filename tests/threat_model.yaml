@@ -88,6 +88,7 @@ A client attacks the content service:
   - integration/test_kept_connections.py::test_each_side_ends_a_connection_whose_certificate_has_expired
   - integration/test_kept_connections.py::test_kept_connections_are_limited
   - integration/test_content_server.py::test_one_address_gets_64_connections
+  - integration/test_content_server.py::test_anonymous_connections_give_way_to_a_node
   - integration/test_content_server.py::test_silent_clients_do_not_delay_others
   - integration/test_content_server.py::test_an_untrusted_client_cannot_send_slowly
   - integration/test_content_server.py::test_an_untrusted_request_has_a_size_limit

@@ -91,6 +91,12 @@ class Clients:
         connection = context.wrap_socket(self.tcp(source), server_hostname=str(self._plane.node.address))
         return self._stack.enter_context(connection)
 
+    def authenticated(self, source: str = "127.0.9.1") -> ssl.SSLSocket:
+        """Return an idle connection whose user the server has recognized."""
+        connection = self.tls(ADMIN, source)
+        assert exchange(connection, GET)[0] == 200
+        return connection
+
     def is_served(self, source: str = "127.0.9.1") -> bool:
         try:
             return exchange(self.tls(source=source), GET)[0] == 200
@@ -183,17 +189,34 @@ def test_silent_clients_do_not_delay_others(start: Start) -> None:
 
 def test_one_address_gets_64_connections(start: Start) -> None:
     clients = start()
-    connections = [clients.tcp() for _ in range(63)]
-    clients.tls()
+    connections = [clients.authenticated() for _ in range(64)]
     assert not clients.is_served()
     assert clients.is_served("127.0.9.2")
     connections[0].close()
     eventually(clients.is_served, "a closed connection no longer counts")
 
 
+@pytest.mark.parametrize("limit", ["connections", "connections_per_address"])
+@pytest.mark.parametrize("has_handshake", [False, True])
+def test_anonymous_connections_give_way_to_a_node(start: Start, limit: str, *, has_handshake: bool) -> None:
+    clients = start(**{limit: 3})
+    administrator = clients.authenticated()
+    idle = [clients.tls() if has_handshake else clients.tcp() for _ in range(2)]
+    assert exchange(clients.tls(NODE), GET)[0] == 200
+    assert read_until_closed(idle[0]) == b""
+    assert exchange(administrator, GET)[0] == 200
+
+
+def test_one_user_cannot_fill_the_server_from_many_addresses(start: Start) -> None:
+    clients = start(connections=3, connections_per_address=2)
+    for number in (1, 2, 3):
+        clients.authenticated(f"127.0.8.{number}")
+    assert exchange(clients.tls(NODE), GET)[0] == 200
+
+
 def test_a_full_server_accepts_only_its_own_machine(start: Start) -> None:
     clients = start(connections=3)
-    connections = [clients.tls(source=f"127.0.8.{number}") for number in (1, 2, 3)]
+    connections = [clients.authenticated(f"127.0.8.{number}") for number in (1, 2, 3)]
     assert not clients.is_served()
     assert clients.is_served("127.0.0.1")
     connections[0].close()
@@ -245,7 +268,7 @@ def test_an_administrator_may_not_stay_idle(start: Start) -> None:
 @pytest.mark.slow
 def test_a_client_that_does_not_read_loses_its_connection(start: Start) -> None:
     clients = start(idle_s=3, connections_per_address=1)
-    connection = clients.tls()
+    connection = clients.authenticated()
     connection.sendall(b"GET /large HTTP/1.1\r\n\r\n")
     assert not clients.is_served()
     eventually(clients.is_served, "the server closes the stalled connection")
@@ -368,7 +391,7 @@ def test_a_client_that_disappears_causes_no_traceback(start: Start, monkeypatch:
     """Python reports a failed flush of a garbage-collected writer from version 3.13 on, and earlier on request."""
     monkeypatch.setattr("_pyio._IOBASE_EMITS_UNRAISABLE", True, raising=False)
     clients = start(connections_per_address=1)
-    connection = clients.tls()
+    connection = clients.authenticated()
     connection.sendall(b"GET /late HTTP/1.1\r\n\r\n")
     time.sleep(0.3)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close with a reset

@@ -55,7 +55,7 @@ class Server(ContentServer):
 
     def kept_sockets(self) -> list[ssl.SSLSocket]:
         """Wait until no thread serves a connection, and return the remaining connections."""
-        eventually(lambda: not self._open_connections._active, "all requests have ended")
+        eventually(lambda: "_serve_connection" not in str(threading.enumerate()), "all requests have ended")
         return [kept.socket for _, kept in self._connections._selector.connections if kept is not self]
 
     def _echo(self, request: Request) -> None:

@@ -66,7 +66,7 @@ class ContentServer(HttpsServer):
         confirm_peer = partial(self._confirm, peer)  # a connection may outlast a revocation
         reader = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, self.limits))
         node = peer.user if peer.access == AccessLevel.NODE else ""
-        return Session(reader, lambda http: dispatch(Request(http, confirm_peer), self._routes), node)
+        return Session(reader, lambda http: dispatch(Request(http, confirm_peer), self._routes), node, peer.user)
 
     def _confirm(self, peer: Peer) -> Peer:
         """Return the same client, but without any rights if it is not confirmed as a current administrator."""

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import io
+import socket
 import ssl
 import threading
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 _UNTRUSTED_REQUEST_BYTES = 32 << 10  # headers and body together
+_MAX_DISPLACED = 64  # closed connections whose threads have not ended yet
 
 
 @dataclass(frozen=True)
@@ -68,9 +71,82 @@ class ConcurrencyLimit:
 
     def release(self, address: str) -> None:
         with self._lock:
-            self._active[address] -= 1
-            if not self._active[address]:
-                del self._active[address]
+            _decrement(self._active, address)
+
+
+class OpenConnections:
+    """The connections that have a thread. Thread-safe.
+
+    Only the handshake shows who a client is, so no slot can be set aside for authenticated clients. Instead, a new
+    connection at a limit displaces the oldest anonymous connection. The total does not apply to this machine.
+    """
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._addresses: dict[socket.socket, str] = {}
+        self._per_address = Counter[str]()
+        self._anonymous: dict[socket.socket, socket.socket] = {}  # -> a duplicate, because TLS detaches the original
+        self._displaced: set[socket.socket] = set()
+        self._users: dict[socket.socket, str] = {}
+        self._per_user = Counter[str]()
+        self._lock = threading.Lock()
+
+    def add(self, connection: socket.socket, address: str) -> bool:
+        """Count a connection as anonymous. Return False instead if there is no room."""
+        with self._lock:
+            if not self._make_room(address):
+                return False
+            try:
+                self._anonymous[connection] = socket.fromfd(connection.fileno(), connection.family, connection.type)
+            except OSError:  # the process has too many open files
+                return False
+            self._addresses[connection] = address
+            self._per_address[address] += 1
+            return True
+
+    def authenticate(self, connection: socket.socket, user: str) -> None:
+        """Protect a connection from being displaced. One user gets as many protected connections as one address."""
+        with self._lock:
+            if connection in self._anonymous and self._per_user[user] < self._limits.connections_per_address:
+                self._anonymous.pop(connection).close()
+                self._users[connection] = user
+                self._per_user[user] += 1
+
+    def remove(self, connection: socket.socket) -> None:
+        """Stop counting a connection whose thread ends."""
+        with self._lock:
+            if connection in self._displaced:
+                self._displaced.remove(connection)
+            else:
+                self._forget(connection)
+
+    def _make_room(self, address: str) -> bool:
+        if self._per_address[address] >= self._limits.connections_per_address:
+            oldest = next((other for other in self._anonymous if self._addresses[other] == address), None)
+        elif len(self._addresses) >= self._limits.connections and address != "127.0.0.1":
+            oldest = next(iter(self._anonymous), None)
+        else:
+            return True
+        if oldest is None or len(self._displaced) >= _MAX_DISPLACED:
+            return False
+        with suppress(OSError):
+            self._anonymous[oldest].shutdown(socket.SHUT_RDWR)
+        self._forget(oldest)
+        self._displaced.add(oldest)
+        return True
+
+    def _forget(self, connection: socket.socket) -> None:
+        _decrement(self._per_address, self._addresses.pop(connection))
+        if connection in self._users:
+            _decrement(self._per_user, self._users.pop(connection))
+        else:
+            self._anonymous.pop(connection).close()
+
+
+def _decrement(counter: Counter[str], key: str) -> None:
+    counter[key] -= 1
+    if not counter[key]:
+        del counter[key]
 
 
 class Input(io.RawIOBase):

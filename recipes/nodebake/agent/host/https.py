@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from cheroot.server import Gateway, HTTPConnection, HTTPRequest, HTTPServer
 
-from .connections import ConcurrencyLimit, Limits, has_expired
+from .connections import ConcurrencyLimit, Limits, OpenConnections, has_expired
 
 log = logging.getLogger(__name__)
 
@@ -41,11 +41,13 @@ class Session(NamedTuple):
         respond: Answers one request.
         node: The user name if the client is a node. Each request of a node gets a new session, so a node must wait for
             the answer before it sends another request.
+        user: The user name if a certificate has authenticated the client.
     """
 
     reader: io.BufferedReader
     respond: Callable[[HTTPRequest], None]
     node: str = ""
+    user: str = ""
 
 
 class HttpsServer(HTTPServer):  # type: ignore[misc]
@@ -70,7 +72,7 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
         self.timeout = limits.kept_s
         self.limits = limits
         self._context = context
-        self._open_connections = ConcurrencyLimit(limits.connections, limits.connections_per_address)
+        self._open_connections = OpenConnections(limits)
         self._kept_connections = ConcurrencyLimit(limits.kept_connections, limits.kept_per_node)
 
     def open_session(self, tls: ssl.SSLSocket, address: str) -> Session:
@@ -78,11 +80,11 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
         raise NotImplementedError
 
     def process_conn(self, conn: HTTPConnection | _KeptConnection) -> None:
-        """Start a thread for a new connection or a kept connection's next request. At a limit, close it instead."""
+        """Start a thread for a new connection or a kept connection's next request. Without room, close it."""
         if isinstance(conn, _KeptConnection):
             conn.release()
         address = conn.remote_addr
-        if not self._open_connections.acquire(address):
+        if not self._open_connections.add(conn.socket, address):
             log.debug("closing a connection from %s: too many connections are open", address)
             conn.socket.close()
             return
@@ -90,7 +92,7 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
             threading.Thread(target=self._serve_connection, args=(conn,), daemon=True).start()
         except RuntimeError as error:
             log.debug("cannot start a thread for a connection from %s: %s", address, error)
-            self._open_connections.release(address)
+            self._open_connections.remove(conn.socket)
             conn.socket.close()
 
     def error_log(self, msg: str = "", level: int = logging.INFO, traceback: bool = False) -> None:
@@ -99,6 +101,7 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
 
     def _serve_connection(self, accepted: HTTPConnection | _KeptConnection) -> None:
         address = accepted.remote_addr
+        kept = None
         try:
             with ExitStack() as cleanup:
                 tls = cleanup.enter_context(self._secure(accepted))
@@ -106,18 +109,22 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
                     raise ConnectionAbortedError("the client's certificate has expired")
                 tls.settimeout(self.limits.idle_s)
                 session = self.open_session(tls, address)
+                if session.user:
+                    self._open_connections.authenticate(accepted.socket, session.user)
                 connection = _TlsConnection(self, tls, session)
                 is_open = connection.communicate()  # answers one request
                 while is_open and not session.node:
                     is_open = connection.communicate()
                 if is_open and self._kept_connections.acquire(session.node):
                     release = partial(self._kept_connections.release, session.node)
-                    self.put_conn(_KeptConnection(tls, address, release))
+                    kept = _KeptConnection(tls, address, release)
                     cleanup.pop_all()
         except OSError as error:
             log.debug("the connection from %s failed: %s", address, error)
         finally:
-            self._open_connections.release(address)
+            self._open_connections.remove(accepted.socket)
+        if kept:  # only now, because the next request counts the same socket again
+            self.put_conn(kept)
 
     def _secure(self, accepted: HTTPConnection | _KeptConnection) -> ssl.SSLSocket:
         """Perform the handshake, unless the connection was kept."""
