@@ -600,7 +600,8 @@ def test_containerd_sends_a_registrys_password_to_its_mirrors(real: Machine, tmp
     with serving((certificate, key)) as mirror:
         mirror.answers["/v2/app/manifests/1?ns=127.0.0.1%3A1"] = [status(401, WWW_Authenticate='Basic realm="x"')]
         registry = Registry("127.0.0.1:1", mirrors=(mirror.url,), ca=certificate)  # no server listens on this port
-        for file in registries.registry_files(replace(samples.ha(registries=(registry,)), nodes=())):
+        cluster = replace(samples.ha(registries=(registry,)), nodes=())
+        for file in (*registries.authorities(cluster), *registries.listed_hosts(cluster, 0)):
             path = real.root / file.path.lstrip("/")
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes((file.data or b"").replace(b'"/etc/', f'"{real.root}/etc/'.encode()))

@@ -107,12 +107,15 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
     files = overlays.settings(view, role, image)
     files += wanted_links(files)
     files.append(File(agent_paths.VERSIONS, data=json.dumps(versions(view), indent=1).encode() + b"\n"))
+    hosts = []
     if role in ("control-plane", "worker"):
-        files += registries.registry_files(view)
+        files += registries.authorities(view)
+        # Each node has these files with its own order of control planes. They are listed so that they roll back.
+        hosts = registries.listed_hosts(view, 0)
     # A path is no secret, and a rollback must restore it together with its mount and the upload unit's sandbox.
     if cluster.backup_target and cluster.backup_target.path and role in ("control-plane", "etcd"):
         files.append(backup_target.configuration(cluster.backup_target))
-    lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in files]
+    lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in (*files, *hosts)]
     files.append(File(agent_paths.SETTINGS, data="".join(lines).encode()))
     files.append(machine.accounts_file(cluster.users))  # not listed, so that a rollback restores no removed key
     return sorted(files, key=lambda file: file.path)
@@ -168,6 +171,7 @@ def own_files(
         files.append(File(FETCH, data=FETCH_SOURCE.read_bytes(), mode=0o755))
     if node.runs_kubelet:
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
+        files += registries.listed_hosts(cluster, int(node.address))
         files += [registries.default_hosts(cluster, node), *registries.registry_credentials(cluster)]
     if node.role == "control-plane":
         files += _control_plane(cluster, secrets, image, definitions, lineage, packages)

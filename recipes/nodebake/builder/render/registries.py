@@ -21,25 +21,32 @@ from nodebake.protocol.image_names import server_of
 _CERTS = "/etc/containerd/certs.d"
 
 
-def registry_files(cluster: Cluster) -> list[File]:
-    """Return containerd's hosts.toml and CA certificate for each registry. None of them is secret.
+def authorities(cluster: Cluster) -> list[File]:
+    """Return the registries' CA certificates.
 
     Raises:
         BakeError: A CA certificate cannot be read, or is not PEM.
+    """
+    return [File(f"{_CERTS}/{item.host}/ca.crt", data=_pem(item.ca)) for item in cluster.registries if item.ca]
+
+
+def listed_hosts(cluster: Cluster, first: int) -> list[File]:
+    """Return containerd's hosts.toml for each entry of `registries`. None of them is secret.
+
+    Args:
+        first: Index of the control plane that containerd asks first, modulo the number of control planes.
     """
     files = []
     for registry in cluster.registries:
         folder = f"{_CERTS}/{registry.host}"
         ca = f"{folder}/ca.crt" if registry.ca is not None else None
-        if registry.ca is not None and ca is not None:
-            files.append(File(ca, data=_pem(registry.ca)))
         server = server_of(registry.host)
         # containerd tries the registry itself after all mirrors. Its settings are top-level keys, so they have to come
         # before the first TOML table.
         lines = [f"server = {quoted(f'https://{server}')}"]
         if ca:
             lines.append(f"ca = {quoted(ca)}")
-        lines += _control_planes(cluster, 0)
+        lines += _control_planes(cluster, first)
         for url in registry.mirrors:
             lines += ["", f"[host.{quoted(url)}]", '  capabilities = ["pull", "resolve"]']
             if re.search(r"/v2(/|$)", urlsplit(url).path):  # a proxy project: containerd must not append /v2

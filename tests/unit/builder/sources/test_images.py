@@ -439,7 +439,7 @@ def test_registries_are_written_to_hosts_toml(tmp_path: Path) -> None:
             Registry("docker.io", mirrors=("https://one.test.invalid", "https://two.test.invalid/v2/hub")),
         )
     )
-    files = {file.path: file for file in registries.registry_files(cluster)}
+    files = {file.path: file for file in (*registries.authorities(cluster), *registries.listed_hosts(cluster, 0))}
     folder = "/etc/containerd/certs.d/harbor.test.invalid:5000"
     assert files[f"{folder}/ca.crt"].data == ca.read_bytes()
     planes = tomllib.loads((registries.default_hosts(cluster, cluster.workers[0]).data or b"").decode())["host"]
@@ -475,12 +475,12 @@ def test_a_password_is_the_whole_first_line(tmp_path: Path) -> None:
 
 def test_a_registrys_files_must_be_readable(tmp_path: Path) -> None:
     registry = Registry("r.test.invalid", ca=tmp_path / "none", username="u", password_file=tmp_path / "none")
-    for make in (registries.registry_files, registries.registry_credentials):
+    for make in (registries.authorities, registries.registry_credentials):
         with pytest.raises(BakeError, match="No such file"):
             make(samples.ha(registries=(registry,)))
     (tmp_path / "none").write_text("\n")
     with pytest.raises(BakeError, match="not in PEM format"):
-        registries.registry_files(samples.ha(registries=(registry,)))
+        registries.authorities(samples.ha(registries=(registry,)))
     with pytest.raises(BakeError, match="empty"):
         registries.registry_credentials(samples.ha(registries=(registry,)))
 
