@@ -7,7 +7,7 @@ import platform
 import subprocess
 
 from nodebake.builder.util.workers import CORES
-from tests.bench import boot, build, bundles, compare_scale, first_build, flood, rollout, scale, updates
+from tests.bench import boot, build, bundles, compare_scale, first_build, flood, pulls, rollout, scale, updates
 from tests.conftest import ROOT
 
 # Name -> the module, and the optional number that its main() takes
@@ -20,6 +20,7 @@ BENCHMARKS = {
     "bundles": (bundles, None),
     "updates": (updates, "rounds"),
     "rollout": (rollout, "machines"),
+    "pulls": (pulls, "nodes"),
     "flood": (flood, None),
 }
 

@@ -124,6 +124,10 @@ def test_a_compressed_layer_keeps_its_digest_and_can_be_resumed(plane: Layout) -
     assert not plane.path(f"{paths.BLOBS}/{layer.removeprefix('sha256:')}").exists()
     content = node.send("GET", f"/v2/app/blobs/{layer}")
     assert f"sha256:{hashlib.sha256(content).hexdigest()}" == layer
+    node.headers["Accept-Encoding"] = "gzip;q=0"
+    assert node.send("GET", f"/v2/app/blobs/{layer}") == content
+    node.headers["Accept-Encoding"] = "zstd;q=1.0, gzip;q=0.8, deflate;q=0.5"  # as containerd sends it
+    assert gzip.decompress(node.send("GET", f"/v2/app/blobs/{layer}")) == content
     node.headers["Range"] = "bytes=70000-"
     assert node.send("GET", f"/v2/app/blobs/{layer}") == content[70_000:]
 

@@ -136,11 +136,11 @@ def check_architectures(name: str, architectures: Collection[str], machines: Col
         )
 
 
-def parts_at(file: IO[bytes], span: Span) -> Iterator[bytes]:
-    """Yield a blob in parts of 1 MiB. If the file is too short, the blob is too."""
+def parts_at(file: IO[bytes], span: Span, part_bytes: int = 1 << 20) -> Iterator[bytes]:
+    """Yield a blob in parts. If the file is too short, the blob is too."""
     file.seek(span.offset)
     remaining = span.size
-    while part := file.read(min(remaining, 1 << 20)):
+    while part := file.read(min(remaining, part_bytes)):
         remaining -= len(part)
         yield part
 

@@ -1,7 +1,7 @@
 """The catalog of a payload's container images. Nodes import from it, and control planes also serve from it.
 
-Each OCI blob is one part of the payload. An uncompressed layer is stored with gzip, and uncompressed whenever it is
-read. Changing the layer in the image instead would change the image's digest, which pods may name.
+Each OCI blob is one part of the payload. An uncompressed layer is stored with gzip, and uncompressed by whoever reads
+it. Changing the layer in the image instead would change the image's digest, which pods may name.
 """
 
 from __future__ import annotations

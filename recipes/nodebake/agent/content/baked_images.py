@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
+from threading import Lock
 
 from nodebake.protocol import image_catalog, paths
 from nodebake.protocol.image_archive import Span
-from nodebake.protocol.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.image_catalog import Catalog
 
 from .membership import Membership, is_withheld
 from .node_users import NodeUsers
@@ -21,6 +22,9 @@ class BakedImages:
     def __init__(self, nodes: NodeUsers, membership: Membership) -> None:
         self._membership = membership
         self._nodes = nodes
+        self._catalogs: list[Catalog] = []
+        self._merged = Catalog()
+        self._merging = Lock()
 
     @property
     def current(self) -> Catalog:
@@ -30,13 +34,15 @@ class BakedImages:
     @property
     def kept(self) -> Catalog:
         """The names and blobs of all generations. The running generation wins, and then the newest."""
-        names: dict[str, str] = {}
-        blobs: dict[str, BakedBlob] = {}
         trees = sorted(Path(paths.GENERATIONS).glob("[0-9]*/tree"), key=lambda tree: int(tree.parent.name))
-        for catalog in (*map(_catalog_of, trees), self.current):
-            names.update(catalog.names)
-            blobs.update(catalog.blobs)
-        return Catalog(names=names, blobs=blobs)
+        catalogs = [*map(_catalog_of, trees), self.current]
+        with self._merging:  # thousands of requests must not have a copy each
+            if catalogs != self._catalogs:
+                names = {name: digest for catalog in catalogs for name, digest in catalog.names.items()}
+                blobs = {digest: blob for catalog in catalogs for digest, blob in catalog.blobs.items()}
+                self._merged = Catalog(names=names, blobs=blobs)
+                self._catalogs = catalogs
+            return self._merged
 
     def offers(self, digest: str, peer: Peer) -> bool:
         """Return whether a generation has a blob, and the client may pull the blob."""
@@ -58,9 +64,16 @@ class BakedImages:
 
     def send(self, request: Request, digest: str, headers: Mapping[str, str]) -> None:
         """Answer a request with a blob."""
-        catalog = self.kept
-        with catalog.open(digest, Path(paths.BLOBS)) as file:
-            request.answer_span(file, Span(0, catalog.blobs[digest].size), headers)
+        blob = self.kept.blobs[digest]
+        is_compressed = blob.part != digest
+        if not is_compressed or request.accepts_gzip:  # containerd accepts gzip, and checks the uncompressed digest
+            part = Path(paths.BLOBS, blob.part)
+            encoding = {"Content-Encoding": "gzip"} if is_compressed else {}
+            with part.open("rb", buffering=0) as stored:
+                request.answer_span(stored, Span(0, part.stat().st_size), {**headers, **encoding})
+            return
+        with self.kept.open(digest, Path(paths.BLOBS)) as file:
+            request.answer_span(file, Span(0, blob.size), headers)
 
 
 def _catalog_of(tree: Path) -> Catalog:

@@ -37,9 +37,9 @@ class NotFoundError(ContentError):
     """The content service does not have what the request names."""
 
 
-def parts_of(file: IO[bytes]) -> Iterator[bytes]:
-    """Return the rest of a file in parts of 1 MiB."""
-    return iter(partial(file.read, 1 << 20), b"")
+def parts_of(file: IO[bytes], part_bytes: int = 1 << 20) -> Iterator[bytes]:
+    """Return the rest of a file in parts."""
+    return iter(partial(file.read, part_bytes), b"")
 
 
 def client_context(*certificate: str | Path, authority: str | Path = paths.CONTENT_CA) -> ssl.SSLContext:

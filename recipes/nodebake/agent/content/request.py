@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from enum import IntEnum
 from http import HTTPStatus
+from threading import Semaphore
 from typing import IO, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
@@ -22,7 +23,10 @@ from .store import RequestError, Store
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 1 << 17
-_SMALL_BLOB_BYTES = 1 << 20
+# Each download holds one part in memory. Large parts need less processor time, but thousands of them would not fit.
+_SMALL_PART_BYTES = 16 << 10  # one TLS record
+_LARGE_PART_BYTES = 512 << 10
+_LARGE_PARTS = Semaphore(8)
 _JSON = {"Content-Type": "application/json"}
 _OCI_ERROR_CODES = {403: "DENIED", 404: "NAME_UNKNOWN", 413: "DENIED"}  # OCI distribution specification 1.1
 
@@ -108,6 +112,13 @@ class Request:
         """Return the value of a header, or "" if the request does not have the header."""
         return https.header(self._http, name)
 
+    @property
+    def accepts_gzip(self) -> bool:
+        """True if the client wants a whole body, and can decompress gzip (RFC 9110, section 12.5.3)."""
+        codings = self.header("Accept-Encoding").lower().replace(" ", "").split(",")
+        is_accepted = any(re.fullmatch(r"gzip(;q=[0.]*[1-9][\d.]*)?", coding) for coding in codings)
+        return is_accepted and self.method == "GET" and not self.header("Range")
+
     def content(self, limit: int = 4 << 20) -> bytes:
         """Return the whole body.
 
@@ -146,13 +157,14 @@ class Request:
             headers: Further headers of the answer.
             verify: Check the digest while the whole blob is sent. A damaged blob is deleted, and not sent to its end.
         """
-        with store.path(digest).open("rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            if verify and not self._first_byte():
-                parts = store.read(digest)
+        size = store.path(digest).stat().st_size
+        if verify and not self._first_byte():
+            with self._part_size() as part_bytes:
+                parts = store.read(digest, part_bytes)
                 # A small blob is read before the headers are sent, so that the client learns what is wrong.
-                self._send(HTTPStatus.OK, headers, size, list(parts) if size <= _SMALL_BLOB_BYTES else parts)
-            else:
+                self._send(HTTPStatus.OK, headers, size, list(parts) if size <= part_bytes else parts)
+        else:
+            with store.path(digest).open("rb") as file:
                 self.answer_span(file, Span(0, size), headers)
 
     def answer_span(self, file: IO[bytes], span: Span, headers: Mapping[str, str]) -> None:
@@ -168,7 +180,20 @@ class Request:
             status = HTTPStatus.PARTIAL_CONTENT
             headers = {**headers, "Content-Range": f"bytes {start}-{span.size - 1}/{span.size}"}
         rest = Span(span.offset + start, span.size - start)
-        self._send(status, headers, rest.size, parts_at(file, rest))
+        with self._part_size() as part_bytes:
+            self._send(status, headers, rest.size, parts_at(file, rest, part_bytes))
+
+    @contextmanager
+    def _part_size(self) -> Iterator[int]:
+        """Yield the number of bytes that a download may read at once."""
+        is_large = _LARGE_PARTS.acquire(blocking=False)
+        try:
+            part_bytes = _LARGE_PART_BYTES if is_large else _SMALL_PART_BYTES
+            https.limit_send_queue(self._http, part_bytes // 2)
+            yield part_bytes
+        finally:
+            if is_large:
+                _LARGE_PARTS.release()
 
     def _first_byte(self) -> int:
         byte_range = re.fullmatch(r"bytes=(\d{1,15})-", self.header("Range"))
@@ -190,7 +215,6 @@ class Request:
         try:
             for part in parts:
                 http.write(part)
-                del part  # otherwise each download would hold two parts in memory
         except (RequestError, FileNotFoundError) as error:  # an error answer would become a part of this body
             raise ConnectionAbortedError(str(error)) from error
 

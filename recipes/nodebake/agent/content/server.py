@@ -19,6 +19,7 @@ from .request import AccessLevel, Peer, Request, Route, dispatch
 from .store import RequestError
 
 _CHUNK_BYTES = 16 << 20  # cheroot holds each chunk of a body in memory
+_BUFFER_BYTES = 1024  # for the headers of each connection; larger reads bypass the buffer
 
 
 def tls_context(certificate: str | Path, key: str | Path, client_authorities: Iterable[str | Path]) -> ssl.SSLContext:
@@ -64,7 +65,7 @@ class ContentServer(HttpsServer):
     def open_session(self, tls: ssl.SSLSocket, address: str) -> Session:
         peer = self._identify(tls, address)
         confirm_peer = partial(self._confirm, peer)  # a connection may outlast a revocation
-        reader = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, self.limits))
+        reader = _BoundedReader(Input(tls) if peer.is_trusted else UntrustedInput(tls, self.limits), _BUFFER_BYTES)
         node = peer.user if peer.access == AccessLevel.NODE else ""
         return Session(reader, lambda http: dispatch(Request(http, confirm_peer), self._routes), node, peer.user)
 

@@ -82,7 +82,7 @@ class Store:
             raise RequestError(HTTPStatus.BAD_REQUEST, "invalid digest: expected a SHA-256 of 64 hexadecimal digits")
         return self._files / digest
 
-    def read(self, digest: str) -> Iterator[bytes]:
+    def read(self, digest: str, part_bytes: int = 1 << 20) -> Iterator[bytes]:
         """Yield the parts of a blob. The last part comes only if the whole blob has its digest.
 
         Raises:
@@ -90,10 +90,10 @@ class Store:
             FileNotFoundError: The store does not have the blob.
         """
         sha256 = hashlib.sha256()
-        with self.path(digest).open("rb") as file:
+        with self.path(digest).open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
             try:
-                for part in parts_of(file):
+                for part in parts_of(file, part_bytes):
                     sha256.update(part)
                     if file.tell() == size and sha256.hexdigest() != digest:
                         break

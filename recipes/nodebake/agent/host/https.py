@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import io
 import logging
+import socket
 import ssl
 import sys
 import threading
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 
 HEADER_BYTES = 64 << 10
 _HEADER_COUNT = 100  # a parsed header needs about 20 times the memory of a short line
+_TCP_NOTSENT_LOWAT = 25  # from linux/tcp.h; some builds of Python lack the constant
 
 
 class Session(NamedTuple):
@@ -137,6 +139,11 @@ class HttpsServer(HTTPServer):  # type: ignore[misc]
 def header(http: HTTPRequest, name: str) -> str:
     """Return the value of a header, or "" if the request does not have the header."""
     return str(http.inheaders.get(name.title().encode(), b"").decode("latin-1"))
+
+
+def limit_send_queue(http: HTTPRequest, unsent_bytes: int) -> None:
+    """Keep the kernel from queueing megabytes for a slow client. They would count towards the unit's MemoryMax."""
+    http.conn.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, unsent_bytes)
 
 
 def send_headers(http: HTTPRequest, status: int, headers: Mapping[str, str], length: int) -> None:
