@@ -201,6 +201,18 @@ A mirror or registry is malicious:
   - integration/test_debian.py::test_an_expired_index_stops_only_a_request_for_fixes
   - integration/test_debian.py::test_an_index_signed_with_an_unknown_key_is_refused
 
+A chart or manifest is malicious:
+  - integration/test_hostile_charts.py::test_an_image_that_a_chart_looks_up_is_refused_without_its_name
+  - integration/test_hostile_charts.py::test_only_the_isolated_rendering_is_recorded
+  - integration/test_hostile_charts.py::test_errors_omit_what_a_chart_has_looked_up
+  - integration/test_hostile_charts.py::test_warnings_omit_what_a_chart_has_looked_up
+  - integration/test_hostile_charts.py::test_schemas_and_dependencies_reach_no_file_or_server
+  - integration/test_chart_checks.py::test_a_valid_site_passes_with_its_settings_and_no_server_is_called
+  - unit/builder/clusterfile/test_manifest_folders.py::test_a_supplier_cannot_redirect_a_path_of_the_cluster_file
+  - unit/builder/formats/test_helm.py::test_a_link_cannot_add_a_file_of_the_site
+  - unit/builder/formats/test_unsafe_charts.py::test_a_link_must_not_leave_an_archive
+  - unit/builder/sources/test_known_hosts.py::test_an_unknown_registry_is_not_even_looked_up
+
 A signed image or chart is replaced:
   - integration/test_oci_artifacts.py::test_a_release_needs_the_signature_of_its_chart
   - integration/test_oci_artifacts.py::test_a_registry_cannot_serve_another_signed_chart

@@ -265,7 +265,8 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
     site.chart("user", custom("Widget", "user"), job("j", "one:1", "helm.sh/hook: pre-install"))
     site.chart(
         "owner",
-        only_if(f'and ({HAS} "widget.test/v1/Widget") (not ({HAS} "policy/v1beta1"))', job("seen", "seen:1")),
+        only_if(f'{HAS} "widget.test/v1/Widget"', job("seen", "seen:1")),
+        only_if(f'{HAS} "policy/v1beta1"', item("PodSecurityPolicy", "a", version="policy/v1beta1")),
         custom("Widget"),
         job("j", "two:1", "helm.sh/hook: pre-install"),
         job("Test", "test:1", "helm.sh/hook: test"),

@@ -14,9 +14,17 @@ from typing import Final, NamedTuple
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
-from nodebake.builder.checks import definitions, effect, installation, named_images, prerequisites, refusals
+from nodebake.builder.checks import (
+    chart_images,
+    definitions,
+    effect,
+    installation,
+    prerequisites,
+    refusals,
+)
 from nodebake.builder.checks.api_server import ApiServer
 from nodebake.builder.checks.helm import Release
+from nodebake.builder.checks.redactor import Redactor
 from nodebake.builder.clusterfile import fields
 from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.formats.kubeyaml import Manifest
@@ -78,27 +86,32 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
     applied, _ = operator_objects.read(cluster.extra_objects)
     own = _own_objects(cluster, materials, applied)
     manifests = [*own, *applied]
-    with host.cache.temporary_folder() as folder, ExitStack() as stack:
+    redactor = Redactor()
+    with redactor.errors(), host.cache.temporary_folder() as folder, ExitStack() as stack:
         for name, file in materials.programs.items():
             shutil.copyfile(file, folder / name).chmod(0o700)
         server = ApiServer(cluster, folder, stack)
-        crds = {
-            chart.title: definitions.read(server, chart, materials.charts[chart.title]) for chart in cluster.helm_charts
-        }
+        releases = [Release(server, chart, materials.charts[chart.title], redactor) for chart in cluster.helm_charts]
+        crds = {release.chart.title: definitions.read(release) for release in releases}
         added = definitions.merge(manifests, crds)
         applied += added
         manifests += added
         operator_objects.check_size_of_record(applied)
-        releases = [Release(server, chart, materials.charts[chart.title]) for chart in cluster.helm_charts]
+        for release in releases:
+            release.check_values()
+        chart_images.render(releases, manifests)
         outcome = installation.install(server, manifests, releases)
-        examination = _examine(server, cluster, own, applied, outcome, host.accepted)
+        examination = _examine(server, cluster, own, applied, outcome, host.accepted, redactor)
         stack.close()
         if any(materials.previous.get(title, inputs) != inputs for title, inputs in materials.charts.items()):
             known = {kinds.title(manifest.content) for manifest, _ in outcome.refusals}
-            problems = _upgrade_problems(ApiServer(cluster, folder, stack), cluster, manifests, materials)
+            problems = _upgrade_problems(ApiServer(cluster, folder, stack), cluster, manifests, materials, redactor)
             unknown = [problem for problem in problems if kinds.title(problem[0].content) not in known]
             examination.warnings.extend(effect.as_warnings(cluster, unknown))
-    return examination._replace(crds={title: operator_objects.contents(items) for title, items in crds.items()})
+    return examination._replace(
+        warnings=list(map(redactor.warning, examination.warnings)),
+        crds={title: operator_objects.contents(items) for title, items in crds.items()},
+    )
 
 
 def _own_objects(cluster: Cluster, materials: Materials, applied: Sequence[Manifest]) -> list[Manifest]:
@@ -125,6 +138,7 @@ def _examine(
     applied: list[Manifest],
     outcome: installation.Outcome,
     accepted: Collection[str],
+    redactor: Redactor,
 ) -> Examination:
     """Report the outcome of an installation, together with the mistakes that neither the server nor Helm notices."""
     rendered = [manifest for manifests in outcome.rendered.values() for manifest in manifests]
@@ -138,7 +152,7 @@ def _examine(
 
     def reject(key: str, error: BakeError) -> None:
         """Report an error that a running cluster, with its controllers and earlier objects, may not have."""
-        if key in accepted:
+        if redactor.name(key) in accepted:
             warnings.append(BakeWarning(key, error.problem))
         else:
             remedy = f"{error.remedy}\n  -> If this works in the running cluster, add accept={key}"
@@ -150,8 +164,8 @@ def _examine(
         titles = {kinds.title(manifest.content) for manifest in manifests}
         added = [manifest for manifest in upgraded if kinds.title(manifest.content) not in titles]
         outcome.refusals += installation.judge(server, added, keep=False)
-        contents = [manifest.content for manifest in (*manifests, *upgraded)]
-        images[chart.title] = named_images.find(contents, cluster, chart.ignored_images)
+        images[chart.title] = chart_images.find(cluster, release)
+        errors += chart_images.unlisted(cluster, release, [*manifests, *upgraded])
         errors += _invalid_images(chart, images[chart.title])
         has_refusals = any(manifest.release == chart.title for manifest, _ in outcome.refusals)
         errors += _duplicate_addons(cluster, chart, applied, manifests)
@@ -160,7 +174,7 @@ def _examine(
         if _DATA_HOOKS not in accepted:
             errors += _data_hooks([*manifests, *upgraded])
         if release.has_remote_schema:
-            text = f"cannot check the values of the release {chart.title}: the chart's schema refers to a URL"
+            text = f"cannot check the values of the release {chart.title}: its schema refers to a URL or file"
             warnings.append(BakeWarning(f"remote-schema:{chart.title}", text))
     webhooks = [item.content for item in everything if item.content["kind"] == "MutatingWebhookConfiguration"]
     mutated = set(map(str, kinds.values_at(webhooks, ("webhooks", "rules", "apiGroups")))) - operator_objects.OWN_GROUPS
@@ -211,7 +225,7 @@ def _release_errors(
         )
     if release.failure and not is_explained:
         yield release.error()
-    for kind, version in sorted(missing):
+    for kind, version in sorted(missing & used):  # a template can forge the failure, with a secret as the kind
         may_serve = partial(prerequisites.may_serve, cluster, version, kind)
         if may_serve(everything) and not may_serve(others):
             problem = (
@@ -222,11 +236,11 @@ def _release_errors(
 
 
 def _upgrade_problems(
-    server: ApiServer, cluster: Cluster, manifests: Sequence[Manifest], materials: Materials
+    server: ApiServer, cluster: Cluster, manifests: Sequence[Manifest], materials: Materials, redactor: Redactor
 ) -> Iterator[effect.Problem]:
     """Install the charts of the last build, upgrade those that have changed, and yield the refused objects."""
     previous = {**materials.charts, **materials.previous}
-    releases = [Release(server, chart, previous[chart.title]) for chart in cluster.helm_charts]
+    releases = [Release(server, chart, previous[chart.title], redactor) for chart in cluster.helm_charts]
     for installed in installation.install(server, manifests, releases).rendered.values():
         for item in (manifest.content for manifest in installed):  # do what the cluster's controllers have done
             if (item["apiVersion"], item["kind"]) == ("v1", "PersistentVolumeClaim"):  # only a bound claim can grow
@@ -234,7 +248,7 @@ def _upgrade_problems(
             elif item["apiVersion"] == "batch/v1" and list(kinds.values_at(item, ("spec", "ttlSecondsAfterFinished"))):
                 server.request("DELETE", server.path(item), propagationPolicy="Background")
     upgrades = [
-        Release(server, old.chart, materials.charts[old.chart.title], revision=1 if old.record is None else 2)
+        Release(server, old.chart, materials.charts[old.chart.title], redactor, revision=1 if old.record is None else 2)
         for old in releases
         if previous[old.chart.title] != materials.charts[old.chart.title]
     ]

@@ -11,12 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Final
 
-from nodebake.builder.checks.api_server import ApiServer
 from nodebake.builder.checks.helm import Release
-from nodebake.builder.formats.chart_skeleton import ChartSkeleton
-from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.formats.kubeyaml import Manifest
-from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors
@@ -25,23 +21,20 @@ from nodebake.protocol import kubeyaml
 _UNREADABLE_REMEDY: Final = "correct the chart. Or set `skipCrds: true`, and add its definitions to extraObjects"
 
 
-def read(server: ApiServer, chart: HelmChart, inputs: ChartInputs) -> list[Manifest]:
+def read(release: Release) -> list[Manifest]:
     """Return the objects in crds/ of a chart and of its enabled subcharts, except those that skipCrds names.
 
     Raises:
         BakeError: The chart, its values or a file of crds/ is malformed.
     """
+    chart = release.chart
     if "*" in chart.skipped_crds:
         return []
-    try:
-        skeleton = ChartSkeleton(inputs.archive)
-    except ValueError as error:
-        problem = f"cannot install the release {chart.title}: {error}"
-        raise BakeError(problem, where=chart.where, remedy="pack the chart again with `helm package`") from error
+    skeleton = release.skeleton
     if not skeleton.files:
         return []
     manifests: list[Manifest] = []
-    output = Release(server, chart, inputs._replace(archive=skeleton.archive)).template_with_crds()
+    output = release.template_with_crds()
     for path, content in skeleton.selected(output):
         manifests += _parse(content, f"release {chart.title}, {path}")
     operator_objects.check_shapes(manifests)

@@ -10,15 +10,20 @@ import gzip
 import json
 import re
 import subprocess
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Final
 
 from nodebake.builder.checks import refusals
 from nodebake.builder.checks.api_server import DIES_WITH_BUILD, TIMEOUT_S, ApiServer, memory_file
+from nodebake.builder.checks.redactor import Redactor
+from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.formats.kubeyaml import Manifest, read
 from nodebake.builder.model.cluster import HelmChart
-from nodebake.builder.render import operator_objects
+from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import helm_records, kubeyaml
 
@@ -28,28 +33,73 @@ _NO_NETWORK: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), "http://127.0.
 class Release:
     """One revision of a release.
 
+    Args:
+        redactor: Gets everything that Helm renders.
+
     Attributes:
         failure: Helm's error from the last install(), or "". It may quote secret values.
         record: The manifest and the hooks that Helm has stored. None if Helm has failed before it applied any object.
-        has_remote_schema: Whether Helm had to skip values.schema.json, because the schema refers to a URL.
+        has_remote_schema: Whether Helm had to skip values.schema.json, because it refers to a URL or file.
+        isolated_objects: The results of all calls of render_in_isolation().
     """
 
-    def __init__(self, server: ApiServer, chart: HelmChart, inputs: ChartInputs, revision: int = 1) -> None:
+    def __init__(
+        self, server: ApiServer, chart: HelmChart, inputs: ChartInputs, redactor: Redactor, revision: int = 1
+    ) -> None:
         self.chart = chart
         self.failure = ""
         self.record: str | None = None
         self.has_remote_schema = False
+        self.isolated_objects: list[Object] = []
         self._server = server
         self._inputs = inputs
+        self._redactor = redactor
         self._revision = revision
+        self._schema_failure = ""
+        self._printable_failures: set[str] = set()  # those that cannot contain a result of `lookup`
+
+    @cached_property
+    def skeleton(self) -> ChartSkeleton:
+        """The chart without templates. Raises BakeError if the archive is damaged or unsafe."""
+        try:
+            skeleton = ChartSkeleton(self._inputs.archive)
+        except ValueError as error:
+            problem = f"cannot install the release {self.chart.title}: {error}"
+            remedy = "get a chart that its supplier has packed with `helm package`"
+            raise BakeError(problem, where=self.chart.where, remedy=remedy) from error
+        self._redactor.allow(f"{self.chart.title} {skeleton.text}")
+        return skeleton
+
+    def check_values(self) -> None:
+        """Check the values against the chart's schemas, if that works offline. install() reports a mismatch."""
+        self.has_remote_schema = self.skeleton.has_unsafe_schema
+        if self.skeleton.has_schema:
+            _, failure = self._run_in_isolation(self.skeleton.archive)
+            if re.search('failing loading "https?:', failure):
+                self.has_remote_schema = True
+            else:
+                self._schema_failure = failure
+
+    def render_in_isolation(self, others: Sequence[Object], *options: str) -> None:
+        """Add to isolated_objects, unless Helm fails. Call it only while the server serves no custom kind.
+
+        Args:
+            others: Objects that exist by then. The chart learns only the kinds that they define in groups it mentions.
+            *options: Further arguments of `helm template`.
+        """
+        defined = kinds.defined_by(others)
+        mentioned = [(version, kind) for version, kind in defined if version.partition("/")[0] in self.skeleton.text]
+        arguments = ["--skip-tests", helm_records.SKIP_SCHEMA, *_api_versions([*self._server.served, *mentioned])]
+        output, _ = self._run_in_isolation(self._inputs.archive, *arguments, *options)
+        self._redactor.allow(output)
+        with suppress(BakeError):  # objects() reports the mistakes that remain with a server
+            manifests = self._parse(output, kinds.cluster_scoped(others))
+            self.isolated_objects += [manifest.content for manifest in manifests]
 
     def install(self) -> None:
-        """Run Helm as a control plane does, but without hooks, and with the chart's schema if that works offline."""
-        command = [*helm_records.install_command(self._revision), "--no-hooks"]
-        _, self.failure = self._run(*command)
-        if re.search('failing loading "https?:', self.failure):
-            self.has_remote_schema = True
-            _, self.failure = self._run(*command, helm_records.SKIP_SCHEMA)
+        """Run Helm as a control plane does, but without hooks."""
+        command = [*helm_records.install_command(self._revision), "--no-hooks", helm_records.SKIP_SCHEMA]
+        self.failure = self._schema_failure or self._run(self._inputs.archive, *command)[1]
         name = f"sh.helm.release.v1.{self.chart.name}.v{self._revision}"
         secret = self._server.request("GET", f"/api/v1/namespaces/{self.chart.namespace}/secrets/{name}")
         if secret.ok:
@@ -57,6 +107,7 @@ class Release:
             hooks = [hook for hook in stored.get("hooks", ()) if hook["events"] != ["test"]]
             documents = [f"---\n# Source: {hook['path']}\n{hook['manifest']}\n" for hook in hooks]
             self.record = "".join([stored.get("manifest", ""), *documents])
+            self._redactor.watch(self.record)
 
     def objects(self) -> list[Manifest]:
         """Return the objects and hooks after install(), without tests. Raise BakeError if Helm cannot render them."""
@@ -69,9 +120,8 @@ class Release:
         return []
 
     def template_with_crds(self) -> str:
-        """Return the output of `helm template --include-crds`. Raise BakeError if Helm fails."""
-        version = f"--kube-version={self._server.request('GET', '/version').json()['gitVersion']}"
-        output, self.failure = self._run("template", "--include-crds", helm_records.SKIP_SCHEMA, version)
+        """Return the output of `helm template --include-crds` for the skeleton. Raise BakeError if Helm fails."""
+        output, self.failure = self._run_in_isolation(self.skeleton.archive, "--include-crds", helm_records.SKIP_SCHEMA)
         if self.failure:
             raise self.error()
         return output
@@ -80,25 +130,38 @@ class Release:
         """Return Helm's failure without the values that it quotes."""
         for file in self.chart.values_files if self.failure.startswith("failed to parse -") else ():
             read(file)  # raises the error with the operator's file and line
-        reason = refusals.without_values(self.failure, self._inputs.values)
+        reason = refusals.without_values(self._printable_failure(), self._inputs.values)
         if re.search("create: failed to create: .*(Too long|too large|larger than max)", self.failure):
             reason = "its record is larger than 1 MiB, the limit for a Secret"
             remedy = "add unneeded files to the chart's .helmignore, or move large objects to extraObjects"
         problem = f"cannot install the release {self.chart.title}: {reason[:2000]}"
         return BakeError(problem, where=self.chart.where, remedy=remedy)
 
+    def _printable_failure(self) -> str:
+        """Return the failure, unless a template may have written it after a `lookup`, as with `fail`."""
+        if self.record is not None or self.failure in self._printable_failures:  # the redactor knows the record
+            return self.failure
+        for item in self.isolated_objects:
+            title = f'{item["kind"]} "{item["metadata"]["name"]}"'
+            if re.search(f'{re.escape(title)} in namespace ".*" exists and cannot be imported', self.failure):
+                return f"{title} exists and cannot be imported into the release"
+        return (
+            "Helm fails when the chart can read the cluster, as with `lookup`. The message may contain a secret, "
+            "so it is not shown. To see it, run `helm install --dry-run=server` in a test cluster"
+        )
+
     def _render(self, *options: str) -> list[Manifest]:
         source = ["--dry-run=server", "--disable-openapi-validation"]
         if self.record is None:  # with a server, Helm renders nothing if it misses a kind
-            served = {name for version, kind in self._server.served for name in (version, f"{version}/{kind}")}
-            source = [f"--api-versions={name}" for name in served]
-            source.append(f"--kube-version={self._server.request('GET', '/version').json()['gitVersion']}")
-        output, failure = self._run("template", "--skip-tests", helm_records.SKIP_SCHEMA, *source, *options)
+            source = [*_api_versions(self._server.served), self._kube_version()]
+        command = ["template", "--skip-tests", helm_records.SKIP_SCHEMA, *source, *options]
+        output, failure = self._run(self._inputs.archive, *command)
+        self._redactor.watch(output)
         if failure:
             raise self.error()
         return self._parse(output)
 
-    def _parse(self, output: str) -> list[Manifest]:
+    def _parse(self, output: str, cluster_scoped: Iterable[tuple[str, str]] = ()) -> list[Manifest]:
         manifests = []
         for document in re.split(r"(?m)^---\n# Source: ", output)[1:]:
             template, _, text = document.partition("\n")
@@ -109,17 +172,27 @@ class Release:
                 reason = refusals.without_values(error.problem, self._inputs.values)
                 raise BakeError(f"cannot read this YAML: {reason}", where=where, remedy=refusals.CHART_REMEDY) from None
         operator_objects.check_shapes(manifests)
-        unscoped = {
+        unscoped = set(cluster_scoped) | {
             (version.rpartition("/")[0], kind)
             for (version, kind), entry in self._server.served.items()
             if entry["scope"] == "Cluster"
         }
         return [operator_objects.in_namespace(manifest, self.chart.namespace, unscoped) for manifest in manifests]
 
-    def _run(self, *arguments: str) -> tuple[str, str]:
+    def _kube_version(self) -> str:
+        return f"--kube-version={self._server.request('GET', '/version').json()['gitVersion']}"
+
+    def _run_in_isolation(self, chart: bytes, *options: str) -> tuple[str, str]:
+        """Run `helm template` without access to the server."""
+        output, failure = self._run(chart, "template", "--kubeconfig=/dev/null", self._kube_version(), *options)
+        failure = failure.partition("\n\nUse --debug flag")[0].strip()  # `helm install` lacks this hint
+        self._printable_failures.add(failure)
+        return output, failure
+
+    def _run(self, chart: bytes, *arguments: str) -> tuple[str, str]:
         """Return Helm's output, and its error or ""."""
         folder = self._server.folder.absolute()
-        with memory_file(self._inputs.archive) as archive, memory_file(self._inputs.values.encode()) as values:
+        with memory_file(chart) as archive, memory_file(self._inputs.values.encode()) as values:
             release = [self.chart.name, f"/proc/self/fd/{archive.fileno()}", f"--namespace={self.chart.namespace}"]
             try:
                 result = subprocess.run(
@@ -133,7 +206,13 @@ class Release:
                 )
             except subprocess.TimeoutExpired:
                 self.failure = f"Helm did not finish within {TIMEOUT_S} seconds"
+                self._printable_failures.add(self.failure)
                 raise self.error("look for a loop in the chart's templates") from None
         message = re.search(r"(?ms)^Error: (?:\w+ FAILED: )?(.+)", result.stderr.decode(errors="replace"))
         failure = message[1].strip() if message else f"Helm exited with code {result.returncode}"
         return result.stdout.decode(errors="replace"), failure if result.returncode else ""
+
+
+def _api_versions(served: Iterable[tuple[str, str]]) -> list[str]:
+    """Return the arguments that add API versions and kinds to .Capabilities."""
+    return sorted({f"--api-versions={name}" for version, kind in served for name in (version, f"{version}/{kind}")})

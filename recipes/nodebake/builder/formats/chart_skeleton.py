@@ -2,6 +2,7 @@
 
 `helm show crds` also lists disabled subcharts. `helm template --include-crds` does not, but it runs the templates,
 which may fail until the definitions exist. So Helm gets a copy of the chart without templates.
+Helm also checks the values with this copy, which lacks the schemas that refer to the build host.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ import re
 import tarfile
 import zlib
 from typing import Final
+
+from nodebake.builder.formats import values_schema
 
 _MAX_BYTES: Final = 100 << 20  # unpacked; Helm 4 has the same limit (pkg/chart/loader/archive)
 _SUBCHARTS: Final = re.compile(r"^(charts/[^/]+/)*")
@@ -26,13 +29,19 @@ class ChartSkeleton:
         archive: The reduced chart. Each file of crds/ contains only its index in `files`, because the original content
             may have lines that look like Helm's separators.
         files: The original contents of those files, including those of disabled subcharts.
+        text: The names and contents of all original files, including the templates.
+        has_schema: Whether the chart or a subchart has a values.schema.json.
+        has_unsafe_schema: Whether `archive` has an empty schema instead of one of them.
 
     Raises:
-        ValueError: The chart is damaged or too large.
+        ValueError: The chart is damaged or too large, or a link leaves it.
     """
 
     def __init__(self, chart: bytes) -> None:
         self.files: list[bytes] = []
+        self.text = ""
+        self.has_schema = False
+        self.has_unsafe_schema = False
         self._remaining_bytes = _MAX_BYTES
         try:
             self.archive = self._reduce(chart)
@@ -50,6 +59,7 @@ class ChartSkeleton:
         self._remaining_bytes -= len(unpacked)
         if self._remaining_bytes < 0:
             raise ValueError(f"the chart unpacks to more than {_MAX_BYTES >> 20} MiB")
+        self.text += unpacked.decode("ascii", "ignore")
         reduced = io.BytesIO()
         with (
             tarfile.open(fileobj=io.BytesIO(unpacked), mode="r:") as source,
@@ -60,6 +70,8 @@ class ChartSkeleton:
                 path_in_chart = _SUBCHARTS.sub("", path)
                 if member.issparse() or member.size < 0:
                     raise ValueError("the chart contains a sparse or damaged file")
+                if _leaves_chart(member):
+                    raise ValueError(f"the link {member.name} leaves the chart")
                 if member.isfile() and not path_in_chart.startswith("templates/"):
                     content = unpacked[member.offset_data : member.offset_data + member.size]
                     replacement = self._replace(path_in_chart, content)
@@ -72,4 +84,16 @@ class ChartSkeleton:
         if path.startswith("crds/"):
             self.files.append(content)
             return str(len(self.files) - 1).encode()
+        if path == "values.schema.json":
+            self.has_schema = True
+            if values_schema.may_read_host(content):
+                self.has_unsafe_schema = True
+                return b"{}"
         return self._reduce(content) if _PACKED_SUBCHART.fullmatch(path) else content
+
+
+def _leaves_chart(member: tarfile.TarInfo) -> bool:
+    """Return whether a member is a link out of the chart. Helm reads it as an empty file, but tar would create it."""
+    start = posixpath.dirname(member.name) if member.issym() else ""
+    target = posixpath.normpath(posixpath.join(start, member.linkname))
+    return (member.issym() or member.islnk()) and target.partition("/")[0] != member.name.partition("/")[0]

@@ -16,6 +16,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site import inputs, last_build
 from nodebake.builder.site.context import Build
+from nodebake.builder.site.fingerprint import stamp
 from nodebake.builder.sources import binaries, charts, definitions, records
 from nodebake.builder.sources.components import used_components, versions_of
 from nodebake.builder.sources.golang import native_arch
@@ -41,6 +42,7 @@ class Charts(ClusterStep):
     def inputs(self, key: None) -> Mapping[str, object]:
         """Return only what the checks read, so that a change of machines or kubelets starts no server."""
         cluster = self.build.cluster
+        images = [stamp(Path(image)) if image.startswith("/") else image for image in cluster.images]
         return {
             "versions": versions_of(cluster),
             "API server": [cluster.settings.api_server, cluster.settings.pod_security, cluster.service_cidrs],
@@ -49,6 +51,7 @@ class Charts(ClusterStep):
             "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
             "acknowledged": cluster.acknowledged_warnings,
             "entries": [[chart.ignored_images for chart in cluster.helm_charts], cluster.extra_objects],
+            "images": images if cluster.helm_charts else [],  # they may include one that a chart looks up
             "charts": inputs.charts(self.build),
             "objects": inputs.extra_objects(self.build),
         }

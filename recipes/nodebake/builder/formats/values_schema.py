@@ -1,0 +1,25 @@
+"""Recognize a values.schema.json that would make Helm read from the build host.
+
+Helm 4 loads references from files and URLs, and resolves relative ones against file:/// (pkg/chart/common/util).
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final
+
+from nodebake.builder.model.settings import leaves
+
+_KEYWORDS: Final = ("$dynamicRef", "$recursiveRef", "$ref", "$schema")
+# The document itself, or a URL for which Helm uses its dead proxy. Go exempts "localhost" and loopback addresses.
+_HARMLESS: Final = re.compile(r"#|https?://([a-z0-9-]+\.)+[a-z]+/")
+
+
+def may_read_host(content: bytes) -> bool:
+    """Return whether a schema may refer to a file, or to a server on loopback. An unreadable schema may."""
+    try:
+        entries = leaves(json.loads(content.decode("utf-8-sig")))
+        return any(path and path[-1] in _KEYWORDS and not _HARMLESS.match(str(value)) for path, value in entries)
+    except (ValueError, RecursionError):
+        return True
