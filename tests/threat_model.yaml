@@ -41,6 +41,7 @@ An encrypted disk is stolen:
 An administrator's kubeconfig is stolen:
   - integration/test_running_cluster.py::test_apply_on_one_control_plane_revokes_a_stolen_kubeconfig
   - integration/test_running_cluster.py::test_a_stale_control_plane_takes_no_image_from_a_revoked_kubeconfig
+  - integration/test_rotation_access.py::test_a_kubeconfig_works_at_every_moment_and_the_stolen_one_does_not
   - unit/builder/credentials/test_store.py::test_an_administrator_who_returns_gets_a_new_key
 
 An update bundle or a backup is found or changed:

@@ -38,6 +38,10 @@ ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
 NO_ACCESS = re.compile("x509|Forbidden|logged in")
 USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
+WHICH_KUBECONFIG = (
+    "After doit rekey, your old kubeconfig starts the update: see build/*/replaced. Once the plan is confirmed, use\n"
+    "     the new NAME.conf, or NAME.rotation.conf while a CA rotation is unfinished"
+)
 START_S = 120  # for the pod to start, and again for the plug-in to connect
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
 OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
@@ -174,7 +178,7 @@ class Kubectl:
             reason = result.stderr.strip().rpartition("\n")[2]
             remedy = f"check your kubeconfig, or try another --context. If that does not help, {USE_A_LOGIN}"
             if NO_ACCESS.search(reason):
-                remedy += ".\n     After doit rekey, start the update with the old kubeconfig: see build/*/replaced"
+                remedy += f".\n     {WHICH_KUBECONFIG}"
             raise PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
         return result.stdout
 
@@ -393,7 +397,10 @@ def rollout_states(kubectl: Kubectl) -> Iterator[tuple[Any, str]]:
         except PluginError as error:
             refusals = refusals + 1 if NO_ACCESS.search(str(error)) else 0
             if refusals == REFUSALS:
-                log("waiting for access. If this update replaces your kubeconfig, overwrite it with the new file")
+                log(
+                    "waiting for access. If this update replaces your kubeconfig, overwrite it with the new NAME.conf, "
+                    "or with NAME.rotation.conf while a CA rotation is unfinished"
+                )
             elif not is_waiting:
                 log("waiting for the API server. To ask another one: kubectl nodebake update --context NAME")
             is_waiting = True
@@ -440,6 +447,8 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
         log("the rollout has not succeeded. For the next steps, run: kubectl nodebake update")
         return 1
     if state == "finished" and not rollout["is_reboot"]:
+        if len(rollout["rounds"]) > 1:
+            print("The key rotation is complete. If you use NAME.rotation.conf, change to NAME.conf now.")
         print(f"For a smaller bundle next time, run on the build host: doit update since={rollout['generation']}")
     return 0
 

@@ -164,6 +164,11 @@ def test_an_update_has_the_rounds_that_its_base_lacks(rebaking: Project) -> None
     rebaking.doit("rekey", "ca")
     assert rounds() == rounds() == [1, 2, 3]
     assert kubeconfig.read_bytes() != before
+    for_rotation = kubeconfig.with_suffix(".rotation.conf")
+    for_rotation.unlink()
+    assert for_rotation.name in rebaking.doit("update").stdout
+    assert for_rotation.stat().st_mode & 0o777 == 0o600
+    assert for_rotation.name not in kubeconfig.with_name("SHA256SUMS").read_text()
     rebaking.doit("admin", "round=0")
     assert kubeconfig.read_bytes() == before
     rebaking.doit("rekey", "encryption")

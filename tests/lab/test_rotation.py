@@ -66,7 +66,7 @@ class PluginUser(Operator):
         script = f"""
             kubectl nodebake update {bundle} --kubeconfig=used.conf 2>&1 | while read -r line; do
                 echo "$line"
-                if [[ $line == *"waiting for access"* ]]; then cp {lab.admin_conf} used.conf; fi
+                if [[ $line == *"waiting for access"* ]]; then cp {lab.build}/admin.rotation.conf used.conf; fi
             done
         """
         result = lab.namespaces.run(lab.workstation(script), check=False, stdin="y\n", timeout=2 * updates.WHOLE)
@@ -141,7 +141,7 @@ def rotate_while_a_pod_writes(rotation: Rotation) -> None:
     token = lab.machine("worker-1").run(f"ls /var/lib/kubelet/pods/{pod['metadata']['uid']}/volumes/*/*/token").stdout
     containers = checks.web_containers(lab)
     with writing(lab, "worker-1", token.strip()) as load:
-        rotation.project.doit("rekey", "etcd-1", "control-1", f"cluster={lab.cluster.file}")
+        rotation.project.doit("rekey", "etcd-1", "control-1", "admin.conf", f"cluster={lab.cluster.file}")
         PluginUser(lab, rotation.project).follow("replace-the-clusters-keys")
         written = len(stored_writes(lab))
         lab.wait(lambda: len(stored_writes(lab)) > written, 90, "the client writes after the rotation")

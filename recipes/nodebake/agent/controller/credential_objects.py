@@ -6,6 +6,7 @@ import base64
 import hashlib
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from nodebake.protocol.administrators import ADMIN_BINDING, ADMIN_USER
@@ -54,9 +55,15 @@ def renewed(wanted: DesiredState, local: DesiredState, front_proxy_ca: Path) -> 
 
 
 def without_revoked(binding: Json, facts: Facts) -> Json:
-    """Return the administrators' binding, in which each revoked key is replaced by its successor or left out."""
+    """Return the administrators' binding, in which each revoked key is replaced by its successor or left out.
+
+    If nobody would remain, the binding names the administrators in the facts. Otherwise an update that replaces all
+    names would lock everybody out until the first control plane has its new files.
+    """
     old = binding.get("subjects", [])
     new = [subject | {"name": user} for subject in old if (user := _current_user(subject["name"], facts))]
+    if old and not new:
+        new = [old[0] | {"name": user} for user in _administrators(facts)]
     return binding if new == old else binding | {"subjects": new}
 
 
@@ -72,6 +79,13 @@ def _current_user(user: str, facts: Facts) -> str:
         return user
     successor = facts.get(Topic.CREDENTIALS, {}).get(f"{name}.conf")
     return f"{ADMIN_USER}{name}:{successor}" if successor else ""
+
+
+def _administrators(facts: Facts) -> Iterator[str]:
+    for name in sorted(facts.get(Topic.ADMINISTRATORS, {})):
+        fingerprint = facts.get(Topic.CREDENTIALS, {}).get(f"{name}.conf")
+        if fingerprint and not is_revoked(facts, f"{name}.conf", fingerprint):
+            yield f"{ADMIN_USER}{name}:{fingerprint}"
 
 
 def _forms(config_map: Json) -> tuple[str, str]:

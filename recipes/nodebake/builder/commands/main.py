@@ -15,12 +15,13 @@ from nodebake.builder.commands.diff import describe, preview_of
 from nodebake.builder.commands.result import Result
 from nodebake.builder.commands.validate import fetch, run_checks
 from nodebake.builder.commands.verify import Verifier
-from nodebake.builder.credentials import certificates, encryption, recovery, store
+from nodebake.builder.credentials import encryption, recovery, store
 from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.binaries import with_sources
+from nodebake.builder.tasks.steps.admin import kubeconfigs
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.protocol.rotation import CA, KINDS
@@ -66,18 +67,18 @@ def rekey(build: Build, names: Sequence[str]) -> None:
     has_keys = {owner for owner, _ in before.leaf_keys}  # a new administrator has none yet
     for name in build.cluster.admins:
         if admin_owner(name) in has_keys and (CA in kinds or admin_owner(name) in owners):
-            _keep_kubeconfig(build, name)
+            _keep_kubeconfigs(build, name)
     build.rekey(owners, kinds)
     print(report.rekeyed(build, list(owners), before))
 
 
-def _keep_kubeconfig(build: Build, name: str) -> None:
-    """Write an administrator's kubeconfig before its keys are gone. The cluster accepts no other until the update."""
-    config = certificates.admin_conf(build.cluster, build.secrets, name)
-    kept = build.paths.replaced / f"{name}-{hashlib.sha256(config).hexdigest()[:12]}.conf"
-    kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    atomic.write(kept, config, mode=0o600)
-    build.host.progress.note(f"Kept the old kubeconfig of {name} as {kept}. doit clean deletes it.")
+def _keep_kubeconfigs(build: Build, name: str) -> None:
+    """Write an administrator's kubeconfigs before their keys are gone. The update starts with one of them."""
+    build.paths.replaced.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for path, config in kubeconfigs(build, name).items():
+        kept = build.paths.replaced / f"{path.stem}-{hashlib.sha256(config).hexdigest()[:12]}.conf"
+        atomic.write(kept, config, mode=0o600)
+        build.host.progress.note(f"Kept the old {path.name} as {kept}. doit clean deletes it.")
 
 
 def _owner(cluster: Cluster, word: str) -> str:

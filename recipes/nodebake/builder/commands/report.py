@@ -11,7 +11,7 @@ from nodebake.builder import addons
 from nodebake.builder.artifacts import disk, payload
 from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
-from nodebake.builder.credentials import pki, store
+from nodebake.builder.credentials import pki, rotation, store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
 from nodebake.builder.formats import split
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
@@ -104,7 +104,25 @@ def update(build: Build, first: Path, *others: Path) -> str:
         "Its secrets are encrypted.\n"
         f"{security_status(build.host.choices)}\n"
         "Next: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
-        f"{_new_isos(build)}\n{_media_to_keep(build, bundle)}"
+        f"{_rotation_advice(build, bundle)}{_new_isos(build)}\n{_media_to_keep(build, bundle)}"
+    )
+
+
+def _is_complete(build: Build, bundle: Path) -> bool:
+    return bundle in build.paths.update(build.ownership.history().records[-1].generation.number, is_complete=True)
+
+
+def _rotation_advice(build: Build, bundle: Path) -> str:
+    """Return a line that names the kubeconfigs to carry if the bundle has rounds of a CA rotation, otherwise ""."""
+    scope = bundle_scope(build.ownership.history(), is_complete=_is_complete(build, bundle))
+    rounds = rotation.rounds(build.secrets)[scope.finished_rounds + 1 :]
+    if not any(CA in secrets.keys.kinds for secrets in rounds):
+        return ""
+    name = build.cluster.admins[0]
+    return (
+        "The bundle has a CA rotation. Unless the cluster has finished it, bring three kubeconfigs: your old one to "
+        f"start the update, {_short(build.paths.rotation_kubeconfigs[name])} for all rounds, "
+        f"and {name}.conf afterwards.\n"
     )
 
 
@@ -128,9 +146,8 @@ def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
     line = f"To restore the site, keep there: {', '.join(names)}, and an etcd backup."
     if bundle is None:
         return line
-    recorded = build.ownership.history()
-    is_complete = bundle in build.paths.update(recorded.records[-1].generation.number, is_complete=True)
-    base = bundle_scope(recorded, is_complete=is_complete).base
+    is_complete = _is_complete(build, bundle)
+    base = bundle_scope(build.ownership.history(), is_complete=is_complete).base
     if is_complete or base == 1:
         return f"{line}\nEarlier bundles are not needed once this update has finished, unless you roll it back."
     return f"{line}\nKeep the earlier bundles too, unless all ISOs at the site are from generation {base} or later."
@@ -208,10 +225,11 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     if changes:
         changes.append("ConfigMap nodebake-inventory: gets the next generation")
         steps[-1] += ". The update changes these objects:" + "".join(f"\n       {change}" for change in changes)
-    if kinds:
-        steps.append(
-            "Only after the update has finished: use the new ISOs, and replace the administrators' kubeconfigs"
-        )
+    if CA in kinds:
+        steps.append("When the cluster refuses your old kubeconfig, use NAME.rotation.conf, which works in every round")
+        steps.append("Only after the update has finished: use the new ISOs and NAME.conf")
+    elif kinds:
+        steps.append("Only after the update has finished: use the new ISOs")
     elif machines:
         steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
     if CA in kinds and build.cluster.endorsements is not None:
@@ -225,7 +243,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     if machines and CA not in kinds:
         lines.append("The machines' old certificates stay valid until they expire.")
     if len(machines) < len(owners):
-        lines.append("The administrators' old certificates lose their permissions in step 2.")
+        lines.append("The administrators' old certificates lose their permissions when you confirm the plan.")
     return "\n".join(lines)
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from cryptography.x509.verification import VerificationError
 
-from nodebake.builder.credentials import endorsements, pki
+from nodebake.builder.credentials import endorsements, pki, rotation
 from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
@@ -107,6 +107,21 @@ def _public_files(public: PublicCertificate, secrets: Secrets) -> list[File]:
 
 def admin_conf(cluster: Cluster, secrets: Secrets, name: str) -> bytes:
     """Return an administrator's kubeconfig: first the shared endpoint, if there is one, then each control plane."""
+    return _admin_conf(cluster, secrets, name, authorities=secrets.trusted["kubernetes"], chain=b"")
+
+
+def rotation_conf(cluster: Cluster, secrets: Secrets, name: str) -> bytes:
+    """Return a variant of admin_conf() that works in every round of every CA rotation so far.
+
+    The cluster revokes an administrator's old key when a plan is confirmed, while all API servers still have the old
+    CA. The variant therefore trusts all earlier CAs, and presents the chain that leads to them. It is a separate file,
+    because the everyday kubeconfig must not trust a CA that may have been replaced after a theft.
+    """
+    authorities = dict.fromkeys(keys.authorities["kubernetes"].cert_pem for keys in rotation.rounds(secrets))
+    return _admin_conf(cluster, secrets, name, authorities=b"".join(authorities), chain=secrets.chain)
+
+
+def _admin_conf(cluster: Cluster, secrets: Secrets, name: str, *, authorities: bytes, chain: bytes) -> bytes:
     owner = admin_owner(name)
     servers: dict[str, str] = {}
     public = cluster.public_certificate
@@ -118,10 +133,10 @@ def admin_conf(cluster: Cluster, secrets: Secrets, name: str) -> bytes:
         servers[f"{cluster.name}-{node.name}"] = f"https://{node.address}:6443"
     return kubeconfig(
         servers,
-        authority=secrets.trusted["kubernetes"],
+        authority=authorities,
         credential=Credential(
             f"{cluster.name}-{name}",
-            _issue(cluster, owner, replace(_ADMIN, common_name=secrets.admin_user(name)), secrets),
+            _issue(cluster, owner, replace(_ADMIN, common_name=secrets.admin_user(name)), secrets) + chain,
             secrets.leaf_keys[owner, _ADMIN.name],
         ),
         # Administrators ask for the cluster's own certificate, so that they do not depend on the operator's CA.

@@ -142,7 +142,7 @@ class Secrets:
     signing: PlainPair = field(repr=False)
     encryption_keys: Mapping[int, bytes] = field(repr=False)  # by number, 32 bytes each; the first one encrypts
     trusted: Mapping[str, bytes] = field(repr=False)  # by CA, and SERVICE_ACCOUNT: accepted certificates or keys, PEM
-    chain: bytes = field(repr=False)  # leads from the main CA to its predecessors, for pods that have read one of them
+    chain: bytes = field(repr=False)  # leads from the main CA to its predecessors, for peers that trust one of them
     keys: Keys  # the state of the shared keys above
     previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
     backup_key: bytes = field(repr=False)

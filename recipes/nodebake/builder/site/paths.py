@@ -75,6 +75,11 @@ class Paths:
         return {name: self.folder / f"{name}.conf" for name in self.cluster.admins}
 
     @property
+    def rotation_kubeconfigs(self) -> dict[str, Path]:
+        """Administrator -> kubeconfig for an unfinished CA rotation. The files exist only after `doit rekey ca`."""
+        return {name: self.folder / f"{name}.rotation.conf" for name in self.cluster.admins}
+
+    @property
     def ca_requests(self) -> dict[str, Path]:
         """CA -> request for an endorsement."""
         authorities = () if self.cluster.endorsements is None else AUTHORITIES

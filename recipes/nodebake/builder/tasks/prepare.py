@@ -38,7 +38,8 @@ def _remove_temporary_files(build: Build) -> None:
     in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
     paths = build.paths
     site_files = (build.host.choices.path, build.ownership.id_path, build.ownership.history_path)
-    files = (*admin_files(build), *paths.checksums, paths.report, paths.schema, *site_files)
+    for_admins = (*admin_files(build), *paths.rotation_kubeconfigs.values())
+    files = (*for_admins, *paths.checksums, paths.report, paths.schema, *site_files)
     others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
     for path in {*in_folders, *others, *build.paths.folder.glob(".*update-*")}:
         path.unlink()

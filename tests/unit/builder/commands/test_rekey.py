@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.commands import main
-from nodebake.builder.credentials.certificates import admin_conf
+from nodebake.builder.credentials.certificates import admin_conf, rotation_conf
 from tests.support.build_host import Host
 
 
@@ -26,3 +26,17 @@ def test_each_replaced_kubeconfig_is_kept_even_if_no_build_has_written_it(tmp_pa
         assert len(kept) == expected
     assert {path.read_bytes() for path in kept} == earlier
     assert all(path.stat().st_mode & 0o777 == 0o600 and path in paths.artifacts for path in kept)
+
+
+@pytest.mark.slow
+def test_a_rekey_during_a_rotation_keeps_the_kubeconfig_for_that_rotation(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host = Host(tmp_path)
+    file = host.file("ha.yaml")
+    main.rekey(host.record(file), ["ca", "admin.conf"])
+    assert "NAME.rotation.conf" in capsys.readouterr().out
+    build = host.create_build(file)
+    in_use = rotation_conf(build.cluster, build.secrets, "admin")
+    main.rekey(build, ["admin.conf"])
+    assert [path.read_bytes() for path in build.paths.replaced.glob("admin.rotation-*.conf")] == [in_use]

@@ -41,11 +41,16 @@ class AdminFiles(ClusterStep):
     def deliverables(self, key: None) -> Sequence[Path]:
         return [path for path in admin_files(self.build) if path not in self.build.paths.kubeconfigs.values()]
 
+    def is_intact(self, key: None) -> bool:
+        # outputs() cannot list the kubeconfigs for a rotation, because it must not open the secret store.
+        return all(path.exists() for name in self.build.cluster.admins for path in kubeconfigs(self.build, name))
+
     def run(self, key: None) -> None:
         build = self.build
         paths = self.build.paths
-        for name, path in paths.kubeconfigs.items():
-            atomic.write(path, certificates.admin_conf(build.cluster, build.secrets, name), mode=0o600)
+        for name in build.cluster.admins:
+            for path, config in kubeconfigs(build, name).items():
+                atomic.write(path, config, mode=0o600)
         atomic.write(paths.kubectl_plugin, (PACKAGE / "kubectl_plugin.py").read_bytes(), mode=0o755)
         if build.cluster.bake_ssh_host_keys:
             atomic.write(paths.known_hosts, node.known_hosts(build.cluster, build.secrets))
@@ -63,6 +68,17 @@ class Schema(ClusterStep):
 
     def run(self, key: None) -> None:
         atomic.write(self.build.paths.schema, json.dumps(schema.json_schema(), indent=1).encode() + b"\n")
+
+
+def kubeconfigs(build: Build, name: str) -> dict[Path, bytes]:
+    """Return path -> content for an administrator's kubeconfigs."""
+    paths = build.paths
+    configs = {paths.kubeconfigs[name]: certificates.admin_conf(build.cluster, build.secrets, name)}
+    if build.newest_secrets.chain:
+        configs[paths.rotation_kubeconfigs[name]] = certificates.rotation_conf(
+            build.cluster, build.newest_secrets, name
+        )
+    return configs
 
 
 def admin_files(build: Build) -> list[Path]:
