@@ -19,12 +19,13 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from enum import IntEnum
 from itertools import chain, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from textwrap import shorten
 from typing import IO, Any
 
 COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "images")
@@ -35,6 +36,7 @@ WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.13"
 ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
+ROLLOUT = "configmap/nodebake-update"
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
 NO_ACCESS = re.compile("x509|Forbidden|logged in")
 USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
@@ -46,6 +48,8 @@ START_S = 120  # for the pod to start, and again for the plug-in to connect
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
 OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
 REFUSALS = 5  # in a row mean a replaced kubeconfig. A starting API server refuses everybody until it has read the roles
+PAUSE_ATTEMPTS = 5  # the rollout may restart the daemons that carry the command
+PAUSE_RETRY_S = 5
 RESERVED_BYTES = 1 << 30  # uploads may share their disk with etcd
 CHUNK_BYTES = 1 << 20
 HEADER = struct.Struct("!BI")  # a frame's kind and length
@@ -53,6 +57,10 @@ HEADER = struct.Struct("!BI")  # a frame's kind and length
 
 class PluginError(Exception):
     """An error for the operator, with its remedy."""
+
+
+class PodError(PluginError):
+    """The pod has not started, so the command has not run."""
 
 
 class Frame(IntEnum):
@@ -165,10 +173,31 @@ def time_left(done: int, remaining: int, started: float) -> str:
 
 
 class Kubectl:
-    """kubectl with the operator's kubeconfig, in the namespace kube-system."""
+    """kubectl with the operator's kubeconfig, in the namespace kube-system.
+
+    Unless the operator names a context, a failed read is repeated with the cluster's other contexts. Later requests use
+    the context that has answered.
+    """
 
     def __init__(self, options: Sequence[str]) -> None:
-        self.command = ["kubectl", "--namespace=kube-system", *options]
+        self._options = options
+        self._contexts: list[str] = []  # the first is in use
+
+    @property
+    def command(self) -> list[str]:
+        context = [f"--context={name}" for name in self._contexts[:1]]
+        return ["kubectl", "--namespace=kube-system", *self._options, *context]
+
+    def load_contexts(self) -> None:
+        """Read the kubeconfig, and begin with its current context."""
+        self._contexts = []
+        if not any(option.startswith("--context=") for option in self._options):
+            config = self.run("read the kubeconfig", "config", "view", "--raw", "--output=json")
+            self._contexts = cluster_contexts(json.loads(config))
+
+    def avoid(self, machines: Collection[str]) -> None:
+        """Use the API servers of these machines last. A control plane's context is named CLUSTER-MACHINE."""
+        self._contexts.sort(key=lambda context: any(context.endswith(f"-{name}") for name in machines))
 
     def run(self, action: str, *words: str, stdin: str | None = None) -> str:
         """Return kubectl's output, or raise a PluginError that names `action`."""
@@ -176,28 +205,79 @@ class Kubectl:
         result = subprocess.run(command, input=stdin, capture_output=True, text=True)
         if result.returncode:
             reason = result.stderr.strip().rpartition("\n")[2]
-            remedy = f"check your kubeconfig, or try another --context. If that does not help, {USE_A_LOGIN}"
+            remedy = f"check your kubeconfig, or wait if an update is restarting the API server. Or {USE_A_LOGIN}"
             if NO_ACCESS.search(reason):
                 remedy += f".\n     {WHICH_KUBECONFIG}"
             raise PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
         return result.stdout
 
     def get(self, *words: str) -> Any:
-        return json.loads(self.run(f"read {words[0]}", "get", "--output=json", *words))
+        """Return the result of `kubectl get`, or None if it is empty."""
+        errors = []
+        for _ in range(len(self._contexts) or 1):
+            try:
+                return json.loads(self.run(f"read {words[0]}", "get", "--output=json", *words) or "null")
+            except PluginError as error:
+                errors.append(error)
+                self._contexts = self._contexts[1:] + self._contexts[:1]
+        self.load_contexts()  # the operator may replace the file
+        raise next((error for error in errors if NO_ACCESS.search(str(error))), errors[0])
+
+
+def cluster_contexts(config: Any) -> list[str]:
+    """Return a kubeconfig's current context and the others of that cluster, or [] if the cluster has no sure identity.
+
+    Only a client certificate identifies a cluster. Several clusters may share a token and a company's CA.
+    """
+    users = {item["name"]: item["user"] for item in config.get("users") or ()}
+    clusters = {item["name"]: item["cluster"] for item in config.get("clusters") or ()}
+    identities = {}
+    for item in config.get("contexts") or ():
+        certificate = users.get(item["context"]["user"], {}).get("client-certificate-data")
+        authority = clusters.get(item["context"]["cluster"], {}).get("certificate-authority-data")
+        if certificate and authority:
+            identities[item["name"]] = (certificate, authority)
+    current = config.get("current-context")
+    names = [name for name, identity in identities.items() if identity == identities.get(current)]
+    return sorted(names, key=lambda name: name != current)
+
+
+def last_rollout(kubectl: Kubectl) -> Any:
+    """Return the stored rollout, or {}. A damaged ConfigMap must not block the commands that replace it."""
+    config_map = kubectl.get(ROLLOUT, "--ignore-not-found")
+    try:
+        return dict(json.loads(config_map["data"]["rollout"]))
+    except (TypeError, KeyError, ValueError):
+        return {}
 
 
 def condition(node: Any, name: str) -> str:
     return next((item["status"] for item in node["status"].get("conditions", ()) if item["type"] == name), "Unknown")
 
 
-def choose_node(kubectl: Kubectl, name: str | None) -> Any:
-    """Return the named Node, or a control plane. Prefer a Ready control plane that is not being drained."""
+def choose_nodes(kubectl: Kubectl, name: str | None, *, prefers_leader: bool) -> list[Any]:
+    """Return the named Node, or the control planes with the best one first.
+
+    An update may restart a machine's kubelet and API server, and either restart would end `kubectl exec`.
+
+    Args:
+        prefers_leader: The command needs the machine's own API server, which has worked on the rollout's leader.
+    """
     selector = f"--field-selector=metadata.name={name}" if name else "--selector=node-role.kubernetes.io/control-plane"
     nodes = [node for node in kubectl.get("nodes", selector)["items"] if condition(node, "Ready") != "Unknown"]
     if not nodes:
         problem = f"cannot reach {name or 'a control plane'}: no such Node has a running kubelet"
         raise PluginError(f"{problem}\n  -> choose a name from `kubectl get nodes`, or {USE_A_LOGIN}")
-    return min(nodes, key=lambda node: (condition(node, "Ready") != "True", "unschedulable" in node["spec"]))
+    rollout = last_rollout(kubectl)
+    busy = rollout.get("assignments", {})
+    kubectl.avoid(busy)
+
+    def drawbacks(node: Any) -> tuple[bool, ...]:
+        machine = node["metadata"]["name"]
+        is_follower = prefers_leader and machine != rollout.get("leader")
+        return condition(node, "Ready") != "True", machine in busy, "unschedulable" in node["spec"], is_follower
+
+    return sorted(nodes, key=drawbacks)
 
 
 def job(name: str, node: Any, image: str) -> dict[str, Any]:
@@ -243,8 +323,8 @@ def running_pod(kubectl: Kubectl, name: str, node: Any) -> Iterator[str]:
         deadline = time.monotonic() + START_S
         while not (pods := kubectl.get(*running)["items"]):
             if time.monotonic() > deadline:
-                remedy = f"see `kubectl -n kube-system events | grep {name}`. Try another --node, or {USE_A_LOGIN}"
-                raise PluginError(f"cannot start a pod within {START_S} s\n  -> {remedy}")
+                remedy = f"see `kubectl -n kube-system events | grep {name}`. Or {USE_A_LOGIN}"
+                raise PodError(f"cannot start a pod within {START_S} s\n  -> {remedy}")
             time.sleep(0.5)
         yield pods[0]["metadata"]["name"]
     finally:
@@ -288,13 +368,17 @@ class Request:
     Attributes:
         words: The arguments of `nodebake`.
         download: Where to save the file that the command writes, or None.
+        control: The word of CONTROLS that follows `update`, or "".
+        may_ask: Whether the command may read an answer from standard input.
     """
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self.words: list[str] = [arguments.command, *arguments.operands]
         self.download: Path | None = None
+        self.control = next((word for word in CONTROLS if self.words == ["update", word]), "")
+        self.may_ask = arguments.command in ("update", "reboot") and self.control not in ("pause", "resume", "abort")
         self._uploads: dict[str, Path] = {}
-        if arguments.command == "update" and len(self.words) == 2 and self.words[1] not in CONTROLS:
+        if arguments.command == "update" and len(self.words) == 2 and not self.control:
             self.words[1] = self._add_upload(Path(self.words[1]))
         elif self.words[:2] == ["images", "add"]:
             self.words[2:] = [self._add_upload(Path(name)) for name in self.words[2:]]
@@ -393,7 +477,7 @@ def rollout_states(kubectl: Kubectl) -> Iterator[tuple[Any, str]]:
     refusals = 0
     while time.monotonic() - last_answer < OUTAGE_S:
         try:
-            data = kubectl.get("configmap/nodebake-update")["data"]
+            data = kubectl.get(ROLLOUT)["data"]
         except PluginError as error:
             refusals = refusals + 1 if NO_ACCESS.search(str(error)) else 0
             if refusals == REFUSALS:
@@ -402,7 +486,7 @@ def rollout_states(kubectl: Kubectl) -> Iterator[tuple[Any, str]]:
                     "or with NAME.rotation.conf while a CA rotation is unfinished"
                 )
             elif not is_waiting:
-                log("waiting for the API server. To ask another one: kubectl nodebake update --context NAME")
+                log("waiting for the API server")
             is_waiting = True
         else:
             last_answer = time.monotonic()
@@ -446,11 +530,64 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
     if state not in ("finished", "rolled-back") or rollout["counts"].keys() & {"refused", "failed"}:
         log("the rollout has not succeeded. For the next steps, run: kubectl nodebake update")
         return 1
+    if len(rollout["rounds"]) > 1:  # also when `reapply` continues a rollback
+        print("The key rotation is complete. If you use NAME.rotation.conf, change to NAME.conf now.")
     if state == "finished" and not rollout["is_reboot"]:
-        if len(rollout["rounds"]) > 1:
-            print("The key rotation is complete. If you use NAME.rotation.conf, change to NAME.conf now.")
         print(f"For a smaller bundle next time, run on the build host: doit update since={rollout['generation']}")
     return 0
+
+
+def run_command(kubectl: Kubectl, node_name: str | None, request: Request) -> int | None:
+    """Run a command on the first machine where a pod starts. Return the result of receive_result()."""
+
+    def run_on(node: Any) -> int | None:
+        with connected(kubectl, node, request.words) as channel:
+            request.send(channel)
+            if request.may_ask:
+                threading.Thread(target=send_answers, args=[channel], daemon=True).start()
+            return receive_result(channel, request.download)
+
+    *preferred, last = choose_nodes(kubectl, node_name, prefers_leader=bool(request.control))
+    for node in preferred:
+        try:
+            return run_on(node)
+        except PodError:
+            log(f"no pod has started on {node['metadata']['name']}, trying another control plane")
+    return run_on(last)
+
+
+def halt(kubectl: Kubectl, node_name: str | None) -> None:
+    """Pause a running rollout, and wait until no machine is being updated.
+
+    `nodebake update rollback` does the same, but its connection would not survive the restarts that it waits for. This
+    function waits without a pod, so it also works if the cluster has only one control plane.
+    """
+    rollout = last_rollout(kubectl)
+    if rollout.get("state") not in WORKING_STATES and not rollout.get("assignments"):
+        return
+    log("pausing the rollout first. If no rollback follows, run: kubectl nodebake update resume")
+    failures = 0
+    last_names = ""
+    for rollout, _ in rollout_states(kubectl):
+        if rollout["state"] in WORKING_STATES:
+            if failures == PAUSE_ATTEMPTS:
+                raise PluginError(f"cannot pause the rollout: see the errors above\n  -> try again, or {USE_A_LOGIN}")
+            if not try_to_pause(kubectl, node_name):
+                failures += 1
+                time.sleep(PAUSE_RETRY_S)
+        elif not rollout["assignments"]:
+            return
+        elif (names := shorten(", ".join(rollout["assignments"]), 80)) != last_names:
+            log(f"waiting for {names}. If a machine hangs, run first: kubectl nodebake update abort")
+            last_names = names
+
+
+def try_to_pause(kubectl: Kubectl, node_name: str | None) -> bool:
+    try:
+        return run_command(kubectl, node_name, Request(parse(["update", "pause"]))) == 0
+    except PluginError as error:
+        log(str(error))
+        return False
 
 
 def parse(words: Sequence[str]) -> argparse.Namespace:
@@ -484,11 +621,10 @@ def main() -> int:
     kubectl = Kubectl(arguments.kubectl)
     try:
         request = Request(arguments)
-        with connected(kubectl, choose_node(kubectl, arguments.node), request.words) as channel:
-            request.send(channel)
-            if arguments.command in ("update", "reboot"):
-                threading.Thread(target=send_answers, args=[channel], daemon=True).start()
-            exit_code = receive_result(channel, request.download)
+        kubectl.load_contexts()
+        if request.control == "rollback" and not {"--dry-run", "--help"} & set(request.words):
+            halt(kubectl, arguments.node)
+        exit_code = run_command(kubectl, arguments.node, request)
         return follow(rollout_states(kubectl)) if exit_code is None else exit_code
     except PluginError as error:
         log(str(error))

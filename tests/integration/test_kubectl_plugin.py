@@ -18,10 +18,12 @@ from pathlib import Path
 import pytest
 
 from nodebake import kubectl_plugin
-from nodebake.agent.kube.client import MERGE
+from nodebake.agent.kube.client import APPLY
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS, NODES
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
+from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
+from nodebake.builder.model.resources import resource
+from nodebake.protocol.rollout import CONFIG_MAP, Assignment, Rollout, RolloutState
 from tests.support import samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
@@ -29,6 +31,7 @@ from tests.support.plane import Stand, begun, eventually, is_ready
 KUBECTL = """#!/bin/bash
 set -- "${{@/--timeout=20s/--force}}" # no kubelet confirms a deletion
 if [[ " $* " != *" exec "* ]]; then exec {kubectl} "${{@/status.phase=Running/status.phase=Pending}}"; fi
+echo "$*" >~/last-exec
 while [ "$1" != -BIc ]; do shift; done
 cd "$(mktemp -d -p "$HOME")" && exec {python} "$@"
 """
@@ -40,7 +43,7 @@ def stand(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         server.until_true(lambda: is_ready(stand.admin), "ready")
         with stand.daemon(stand.artifact(1)):
             stand.applied(1)
-        for name, status in (("control-1", "Unknown"), ("control-2", "True")):
+        for name, status in (("control-1", "Unknown"), ("control-2", "True"), ("control-3", "True")):
             metadata = {"name": name, "labels": {"node-role.kubernetes.io/control-plane": ""}}
             stand.admin.call("POST", NODES, {"metadata": metadata})
             stand.ready(name, status)
@@ -73,6 +76,23 @@ class Workstation:
         }
         self.install("config", json.dumps(config))
 
+    def use_contexts(self, **servers: str) -> None:
+        """Write a kubeconfig like admin.conf, with a context for each control plane's URL."""
+        pem = (self.folder / "user.pem").read_bytes()
+        contexts = {f"site-{name.replace('_', '-')}": url for name, url in servers.items()}
+        authority = self.stand.authority.certificate.read_bytes()
+        self.install("config", kubeconfig(contexts, authority=authority, credential=Credential("a", pem, pem)).decode())
+
+    def store_rollout(self, state: RolloutState, *busy: str, leader: str = "control-2") -> None:
+        assignments = dict.fromkeys(busy, Assignment.ACTIVATE)
+        rollout = Rollout("a", 2, 0, 10, 600, state=state, assignments=assignments, leader=leader)
+        config_map = resource(
+            "v1", "ConfigMap", CONFIG_MAP, data={"message": state, "rollout": json.dumps(rollout.document())}
+        )
+        self.stand.control_plane.call(
+            "PATCH", f"{CONFIG_MAPS}/{CONFIG_MAP}", config_map, query={"fieldManager": "test"}, kind=APPLY
+        )
+
     def start(self, script: str, nodebake: str = "") -> subprocess.Popen[str]:
         """Start a script. `nodebake` is the shell code that stands for the machine's command."""
         self.install("nodebake", f"#!/bin/sh\n{nodebake}\n")
@@ -93,6 +113,7 @@ def workstation(stand: Stand, binaries: Path, tmp_path: Path) -> Iterator[Workst
     workstation.install("kubectl-nodebake", Path(kubectl_plugin.__file__).read_text())
     workstation.log_in("alice", "system:masters")
     yield workstation
+    stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
     assert not list(stand.admin.items("/apis/batch/v1/jobs"))
     assert not list(stand.admin.items("/api/v1/pods"))
 
@@ -135,11 +156,8 @@ def test_an_interruption_ends_the_machines_command(workstation: Workstation) -> 
 
 
 def test_a_rollout_is_followed_through_an_outage_and_a_new_kubeconfig(workstation: Workstation) -> None:
-    def data(state: RolloutState) -> dict[str, str]:
-        return {"message": state, "rollout": json.dumps(Rollout("a", 2, 0, 10, 600, state=state).document())}
-
     api = workstation.stand.control_plane
-    api.call("POST", CONFIG_MAPS, {"metadata": {"name": CONFIG_MAP}, "data": data(RolloutState.UPDATING)})
+    workstation.store_rollout(RolloutState.UPDATING)
     command = "echo 'Restart the machines? [y/N] The rollout continues if you interrupt'; exec sleep 600"
     with workstation.start("exec kubectl nodebake reboot", command) as process:
         read_until(process, "updating")
@@ -147,11 +165,53 @@ def test_a_rollout_is_followed_through_an_outage_and_a_new_kubeconfig(workstatio
         workstation.log_in("alice", server="https://127.0.0.1:1")
         read_until(process, "waiting for the API server")
         workstation.log_in("revoked")
-        assert "old kubeconfig" in workstation.run("kubectl nodebake status", exit_code=1)
+        advice = workstation.run("kubectl nodebake status", exit_code=1)
+        assert "old kubeconfig" in advice and "NAME.rotation.conf" in advice
         read_until(process, "waiting for access")
-        api.call("PATCH", f"{CONFIG_MAPS}/{CONFIG_MAP}", {"data": data(RolloutState.FINISHED)}, kind=MERGE)
+        workstation.store_rollout(RolloutState.FINISHED)
         workstation.log_in("alice", "system:masters")
         read_until(process, "finished")
+        assert process.wait() == 0
+
+
+@pytest.mark.parametrize("words", ["status", "update", "update resume", "update abort", "update rollback --dry-run"])
+def test_the_machine_that_is_being_updated_is_avoided(workstation: Workstation, words: str) -> None:
+    workstation.use_contexts(control_2=workstation.stand.server, control_3=workstation.stand.server)
+    workstation.store_rollout(RolloutState.UPDATING, "control-2")
+    output = workstation.run(f"kubectl nodebake {words}; cat last-exec")
+    assert "running on control-3" in output and "--context=site-control-3" in output and "paus" not in output
+
+
+def test_a_rollback_avoids_a_control_plane_whose_api_server_is_down(workstation: Workstation) -> None:
+    workstation.use_contexts(control_2="https://127.0.0.1:1", control_3=workstation.stand.server)
+    workstation.store_rollout(RolloutState.ABORTED, leader="control-3")
+    assert "running on control-3" in workstation.run("kubectl nodebake update rollback")
+    assert "refused" in workstation.run("kubectl nodebake update rollback --context site-control-2", exit_code=1)
+
+
+def test_the_next_machine_is_tried_if_no_pod_starts(workstation: Workstation) -> None:
+    workstation.run("sed -i 's/phase=Pending/&,spec.nodeName=control-3/' kubectl")
+    workstation.run("sed -i 's/^START_S = 120/START_S = 10/' kubectl-nodebake")
+    output = workstation.run("echo y | kubectl nodebake update rollback", 'read answer; echo "$answer: $*"')
+    assert "no pod has started on control-2" in output and output.count("y: update rollback") == 1
+
+
+def test_a_rollback_outlasts_the_update_of_its_only_machine(workstation: Workstation) -> None:
+    """The update cuts every connection to the machine, and then stops the API server."""
+    workstation.store_rollout(RolloutState.UPDATING, "control-2")
+    command = '[ -e ~/updated ] || { kill $PPID; exit; }; read answer; echo "$answer: $*"'
+    with workstation.start("exec kubectl nodebake update rollback --node control-2 <<<y", command) as process:
+        read_until(process, "connection has ended")
+        read_until(process, "connection has ended")
+        assert (workstation.folder / "last-exec").read_text().endswith("update pause\n")
+        workstation.store_rollout(RolloutState.PAUSED, "control-2")
+        read_until(process, "waiting for control-2")
+        workstation.log_in("alice", server="https://127.0.0.1:1")
+        read_until(process, "waiting for the API server")
+        (workstation.folder / "updated").touch()
+        workstation.store_rollout(RolloutState.PAUSED)
+        workstation.log_in("alice", "system:masters")
+        read_until(process, "y: update rollback")
         assert process.wait() == 0
 
 
@@ -163,10 +223,10 @@ def test_without_an_api_server_or_a_kubelet_it_names_the_console(workstation: Wo
 
 
 def test_an_editor_of_a_namespace_gets_nothing(workstation: Workstation) -> None:
-    """The editor may even read Nodes and DaemonSets, and tries the plug-in's pod in the own namespace."""
+    """The editor may even read Nodes, DaemonSets and ConfigMaps, and tries the plug-in's pod in the own namespace."""
     workstation.run(
         "kubectl create rolebinding eve --clusterrole=edit --user=eve;"
-        "kubectl create clusterrole look --verb=get,list --resource=nodes,daemonsets;"
+        "kubectl create clusterrole look --verb=get,list --resource=nodes,daemonsets,configmaps;"
         "kubectl create clusterrolebinding look --clusterrole=look --user=eve"
     )
     workstation.log_in("eve")

@@ -114,6 +114,38 @@ def test_a_control_plane_from_its_first_iso_gets_the_new_keys_from_its_peers(bak
         assert lab.kubectl("get", "secret/new", "-ojsonpath={.data.key}", context).stdout == "dmFsdWU="
 
 
+def test_a_rotation_after_a_theft_is_rolled_back_and_finished_without_a_login(bake: Baker) -> None:
+    """The rollback begins while the only control plane installs round 1, where neither admin.conf works."""
+    bake.write("single", "addons: {metricsServer: false}")
+    bake.run("single")
+    with switched_on(bake, "single") as lab:
+        install(lab)
+        wait_healthy(lab.machine("only"))
+        shutil.copyfile(lab.admin_conf, lab.folder / "stolen.conf")
+        bake.project.doit("rekey", "ca", "admin.conf", f"cluster={lab.cluster.file}")
+        bake.project.doit("update", f"cluster={lab.cluster.file}")
+        script = f"""
+            exec 2>&1
+            kubectl nodebake update {last_bundle(lab.build)} --yes --canary=10 --kubeconfig=stolen.conf &
+            trap "kill $!" EXIT
+            export KUBECONFIG={lab.build}/admin.rotation.conf
+            until kubectl -n kube-system get cm/nodebake-update -o jsonpath={{.data.rollout}} 2>&1 |
+                grep -F '"only": "activate"'; do kill -0 $!; sleep 0.5; done
+            until echo y | kubectl nodebake update rollback --canary=10 2>&1 | tee rollback.log; do
+                head -1 rollback.log | grep 'cannot read' # no command starts while the only API server is down
+            done
+            kubectl get nodes --kubeconfig=stolen.conf && exit 1
+            kubectl get nodes --kubeconfig={lab.admin_conf} && exit 1
+            kubectl nodebake update reapply --yes --canary=10
+            kubectl get nodes --kubeconfig={lab.admin_conf}
+        """
+        result = lab.namespaces.run(lab.workstation(script), check=False, timeout=updates.WHOLE)
+        print(result.stdout)
+        assert result.returncode == 0
+        for text in ("waiting for access", "pausing the rollout", "finished rolling back", "change to NAME.conf"):
+            assert text in result.stdout
+
+
 def prepare(lab: Lab, project: Project) -> Rotation:
     """Create a pod, a token and a Secret, and make a backup."""
     secret = resource("v1", "Secret", "lasting", type="kubernetes.io/service-account-token")

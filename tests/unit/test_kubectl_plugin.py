@@ -113,3 +113,40 @@ def test_a_read_error_names_the_file() -> None:
 def test_bad_arguments_are_refused_on_the_workstation(words: str) -> None:
     with pytest.raises((SystemExit, plugin.PluginError)):
         plugin.Request(plugin.parse(words.split()))
+
+
+@pytest.mark.parametrize(("current", "expected"), [("b", ["b", "a"]), ("token-a", []), ("", [])])
+def test_no_context_of_another_cluster_or_user_is_tried(current: str, expected: list[str]) -> None:
+    contexts = {
+        "a": {"cluster": "site", "user": "alice"},
+        "b": {"cluster": "site", "user": "alice"},
+        "other-ca": {"cluster": "other", "user": "alice"},
+        "other-user": {"cluster": "site", "user": "bob"},
+        "token-a": {"cluster": "site", "user": "token"},
+        "token-b": {"cluster": "site", "user": "token"},
+    }
+    users = [{"name": name, "user": {"client-certificate-data": name}} for name in ("alice", "bob")]
+    config = {
+        "current-context": current,
+        "contexts": [{"name": name, "context": context} for name, context in contexts.items()],
+        "clusters": [{"name": name, "cluster": {"certificate-authority-data": name}} for name in ("site", "other")],
+        "users": [*users, {"name": "token", "user": {"token": "shared"}}],
+    }
+    assert plugin.cluster_contexts(config) == expected
+
+
+def test_a_rollback_gives_up_if_the_rollout_cannot_be_paused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.sleep", Mock())
+    monkeypatch.setattr(plugin, "run_command", Mock(return_value=1))
+    config_map = {"data": {"rollout": json.dumps(RUNNING.document()), "message": ""}}
+    with pytest.raises(plugin.PluginError, match="cannot pause the rollout"):
+        plugin.halt(Mock(get=Mock(return_value=config_map)), None)
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+@pytest.mark.parametrize("rounds", [("a",), ("trust", "use", "a")])
+def test_a_finished_rotation_names_the_everyday_kubeconfig(
+    rounds: tuple[str, ...], is_rollback: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    follow(replace(RUNNING, state=RolloutState.FINISHED, rounds=rounds, is_rollback=is_rollback))
+    assert ("change to NAME.conf" in capsys.readouterr().out) == (len(rounds) > 1)
