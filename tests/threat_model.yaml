@@ -207,6 +207,8 @@ A chart or manifest is malicious:
   - integration/test_hostile_charts.py::test_only_the_isolated_rendering_is_recorded
   - integration/test_hostile_charts.py::test_errors_omit_what_a_chart_has_looked_up
   - integration/test_hostile_charts.py::test_warnings_omit_what_a_chart_has_looked_up
+  - integration/test_hostile_charts.py::test_no_object_reaches_the_proxy_for_nodes
+  - integration/test_hostile_charts.py::test_the_server_resolves_no_address_of_a_node
   - integration/test_hostile_charts.py::test_schemas_and_dependencies_reach_no_file_or_server
   - integration/test_chart_checks.py::test_a_valid_site_passes_with_its_settings_and_no_server_is_called
   - unit/builder/clusterfile/test_manifest_folders.py::test_a_supplier_cannot_redirect_a_path_of_the_cluster_file

@@ -6,14 +6,18 @@ import base64
 import json
 import select
 import socket
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from nodebake.builder.checks import api_server
+from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats.helm import ChartInputs
 from tests.conftest import copy_project
 from tests.integration.test_chart_checks import (
     HAS,
+    HOOK,
     Site,
     assert_errors,
     claim,
@@ -23,7 +27,7 @@ from tests.integration.test_chart_checks import (
     item,
     only_if,
 )
-from tests.support.build_host import FILE
+from tests.support.build_host import FILE, NOW, Host
 from tests.support.charts import job, package, publish_helm, publish_image
 from tests.support.image_archives import docker, tar_of
 
@@ -124,6 +128,25 @@ def test_schemas_and_dependencies_reach_no_file_or_server(site: Site) -> None:
         site.chart("parent", files={"Chart.yaml": json.dumps(metadata)})
         assert_errors(site.errors(), [("app/parent", "missing in charts/")])
         assert not select.select([listener], [], [], 0)[0]
+
+
+def test_no_object_reaches_the_proxy_for_nodes(site: Site) -> None:
+    """The proxy would look up a Node's address in DNS, and a chart can make that address from a secret."""
+    site.objects.append(item("Node", "a", "status: {addresses: [{type: Hostname, address: localhost}]}"))
+    site.chart("hook", item("ConfigMap", f"a, namespace: ../nodes/a/proxy, {HOOK}"))
+    site.chart("encoded", item("ConfigMap", f"a, namespace: ..%2Fnodes%2Fa%2Fproxy, {HOOK}"))
+    assert_errors(site.errors(), [(f"app/{name}", "metadata.namespace must not") for name in ("hook", "encoded")])
+
+
+def test_the_server_resolves_no_address_of_a_node(tmp_path: Path, binaries: Path) -> None:
+    for name in api_server.PROGRAMS:
+        (tmp_path / name).symlink_to(binaries / name)
+    cluster = validation.load(Host(tmp_path).file("c.yaml", FILE), now=NOW)
+    node = {"metadata": {"name": "a"}, "status": {"addresses": [{"type": "Hostname", "address": "localhost"}]}}
+    with ExitStack() as stack:
+        server = api_server.ApiServer(cluster, tmp_path, stack)
+        assert server.request("POST", "/api/v1/nodes", node).ok
+        assert "no preferred addresses" in server.request("GET", "/api/v1/nodes/a/proxy/").text
 
 
 def test_doit_neither_pulls_nor_records_a_secret(site: Site, tmp_path: Path) -> None:

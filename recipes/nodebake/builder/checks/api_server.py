@@ -62,6 +62,8 @@ _API_SERVER: Final = (
     "--egress-selector-config-file=egress",
     "--encryption-provider-config=/proc/self/fd/0",
     "--etcd-servers=unix://etcd:0",
+    # The proxy for nodes looks up a Node's address in DNS, despite _EGRESS. A Node can claim any type of address.
+    f"--kubelet-preferred-address-types={secrets.token_hex()}",
     "--permit-port-sharing",
     "--service-account-issuer=check",
     "--service-account-key-file=key",

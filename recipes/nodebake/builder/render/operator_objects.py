@@ -22,6 +22,7 @@ from nodebake.builder.util.warnings import BakeWarning
 
 _API_VERSION = re.compile(r"([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?v[a-z0-9]{1,30}")
 _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")
+_NO_PATH_SEGMENT = re.compile(r"[/%]|^\.\.?$")  # as IsValidPathSegmentName of k8s.io/client-go
 # The cluster's record of applied objects has at most 1 MiB. During an update it lists the objects of two builds.
 _MAX_RECORD_BYTES = 500_000
 _ENTRY_BYTES = 64  # of a compressed entry in the record, without its title
@@ -160,8 +161,9 @@ def _shape_error(candidate: Any) -> str | None:
         return "metadata.name is missing"
     if not isinstance(metadata.get("namespace"), str | None):
         return "metadata.namespace must be a string"
-    if "/" in metadata["name"]:  # the API server would only answer 404
-        return 'metadata.name must not contain "/"'
+    for field in ("name", "namespace"):  # both are parts of a URL, and must not lead to another endpoint
+        if _NO_PATH_SEGMENT.search(metadata.get(field) or ""):
+            return f'metadata.{field} must not contain "/" or "%", or be "." or ".."'
     return None
 
 
