@@ -68,7 +68,8 @@ class ChartSkeleton:
             for member in source:
                 path = posixpath.normpath(member.name.replace("\\", "/").partition("/")[2])
                 path_in_chart = _SUBCHARTS.sub("", path)
-                if member.issparse() or member.size < 0:
+                # A null byte would end the name in the copy, so Helm would see another file than _replace() does.
+                if member.issparse() or member.size < 0 or "\0" in path:
                     raise ValueError("the chart contains a sparse or damaged file")
                 if _leaves_chart(member):
                     raise ValueError(f"the link {member.name} leaves the chart")

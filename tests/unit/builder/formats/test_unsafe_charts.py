@@ -12,6 +12,7 @@ from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 
 def pack(name: str, content: bytes = b"", kind: bytes = tarfile.REGTYPE, target: str = "") -> bytes:
     member = tarfile.TarInfo(f"app/{name}")
+    member.pax_headers = {"path": member.name}
     member.size = len(content)
     member.type = kind
     member.linkname = target
@@ -45,3 +46,8 @@ def test_a_link_must_not_leave_an_archive(kind: bytes, target: str) -> None:
 def test_a_schema_that_refers_to_the_build_host_is_left_out(schema: bytes, is_unsafe: bool) -> None:
     chart = pack("charts/sub.tgz", pack("charts/inner/./values.schema.json", schema))
     assert ChartSkeleton(chart).has_unsafe_schema == is_unsafe
+
+
+def test_a_null_byte_cannot_disguise_a_schema() -> None:
+    with pytest.raises(ValueError, match="damaged file"):
+        ChartSkeleton(pack("values.schema.json\0.txt", b'{"$ref": "file:///root/.docker/config.json"}'))
