@@ -481,3 +481,14 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     output = project.doit(cluster, "diff").stdout
     assert "uninstalls the removed Helm releases, and keeps" in output
     assert output.count("- object CustomResourceDefinition") == 10
+
+
+def test_a_hook_needs_its_image_unless_it_is_only_a_test(site: Site) -> None:
+    hooks = {"install": "post-install,test", "test": "test", "both-spellings": "test, test-success"}
+    spec = "spec: {containers: [{name: a, image: 'NAME:1'}]}"
+    pods = [
+        item("Pod", f"{name}, annotations: {{helm.sh/hook: '{events}'}}", spec.replace("NAME", name))
+        for name, events in hooks.items()
+    ]
+    site.chart("a", *pods)
+    assert images_of(site.check(), "a") == ["install:1"]

@@ -15,6 +15,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
+import yaml
+
 from nodebake.builder.checks import refusals
 from nodebake.builder.checks.api_server import DIES_WITH_BUILD, TIMEOUT_S, ApiServer, memory_file
 from nodebake.builder.checks.redactor import Redactor
@@ -27,6 +29,7 @@ from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import helm_records, kubeyaml
 
+_HOOK: Final = "helm.sh/hook"
 _NO_NETWORK: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), "http://127.0.0.1:0")  # Go exempts loopback
 
 
@@ -89,7 +92,7 @@ class Release:
         """
         defined = kinds.defined_by(others)
         mentioned = [(version, kind) for version, kind in defined if version.partition("/")[0] in self.skeleton.text]
-        arguments = ["--skip-tests", helm_records.SKIP_SCHEMA, *_api_versions([*self._server.served, *mentioned])]
+        arguments = [helm_records.SKIP_SCHEMA, *_api_versions([*self._server.served, *mentioned])]
         output, _ = self._run_in_isolation(self._inputs.archive, *arguments, *options)
         self._redactor.allow(output)
         with suppress(BakeError):  # objects() reports the mistakes that remain with a server
@@ -104,8 +107,7 @@ class Release:
         secret = self._server.request("GET", f"/api/v1/namespaces/{self.chart.namespace}/secrets/{name}")
         if secret.ok:
             stored = json.loads(gzip.decompress(base64.b64decode(base64.b64decode(secret.json()["data"]["release"]))))
-            hooks = [hook for hook in stored.get("hooks", ()) if hook["events"] != ["test"]]
-            documents = [f"---\n# Source: {hook['path']}\n{hook['manifest']}\n" for hook in hooks]
+            documents = [f"---\n# Source: {hook['path']}\n{hook['manifest']}\n" for hook in stored.get("hooks", ())]
             self.record = "".join([stored.get("manifest", ""), *documents])
             self._redactor.watch(self.record)
 
@@ -154,7 +156,7 @@ class Release:
         source = ["--dry-run=server", "--disable-openapi-validation"]
         if self.record is None:  # with a server, Helm renders nothing if it misses a kind
             source = [*_api_versions(self._server.served), self._kube_version()]
-        command = ["template", "--skip-tests", helm_records.SKIP_SCHEMA, *source, *options]
+        command = ["template", helm_records.SKIP_SCHEMA, *source, *options]
         output, failure = self._run(self._inputs.archive, *command)
         self._redactor.watch(output)
         if failure:
@@ -165,6 +167,8 @@ class Release:
         manifests = []
         for document in re.split(r"(?m)^---\n# Source: ", output)[1:]:
             template, _, text = document.partition("\n")
+            if _is_only_a_test(text):
+                continue
             where = f"release {self.chart.title}, {template}"
             try:
                 manifests += [Manifest(item, where, self.chart.title) for _, item in kubeyaml.parse(text).objects]
@@ -211,6 +215,15 @@ class Release:
         message = re.search(r"(?ms)^Error: (?:\w+ FAILED: )?(.+)", result.stderr.decode(errors="replace"))
         failure = message[1].strip() if message else f"Helm exited with code {result.returncode}"
         return result.stdout.decode(errors="replace"), failure if result.returncode else ""
+
+
+def _is_only_a_test(document: str) -> bool:
+    """Return whether only `helm test` applies a document. --skip-tests would also drop a hook "post-install,test"."""
+    if _HOOK in document:
+        with suppress(yaml.YAMLError, LookupError, TypeError, AttributeError, RecursionError):
+            events = yaml.load(document, yaml.BaseLoader)["metadata"]["annotations"][_HOOK]  # noqa: S506 - only text
+            return {event.strip().lower() for event in events.split(",")} <= {"test", "test-success"}
+    return False
 
 
 def _api_versions(served: Iterable[tuple[str, str]]) -> list[str]:
