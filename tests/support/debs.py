@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import tempfile
 from collections.abc import Mapping
@@ -11,8 +12,8 @@ from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.util.hashing import hash_file
 
 
-def build(target: Path, files: Mapping[str, str | bytes | Path], **fields: str) -> Fetched:
-    """Write a package that is named after its file. A Path among the contents is the target of a link."""
+def build(target: Path, files: Mapping[str, str | bytes | Path | None], **fields: str) -> Fetched:
+    """Write a package that is named after its file. Among the contents, a Path is a link, and None is a pipe."""
     control = {"Package": target.stem, "Version": "1.0", "Architecture": "amd64", "Description": "a test", **fields}
     text = "".join(f"{key}: {value}\n" for key, value in control.items())
     with tempfile.TemporaryDirectory() as folder:
@@ -21,6 +22,8 @@ def build(target: Path, files: Mapping[str, str | bytes | Path], **fields: str) 
             path.parent.mkdir(parents=True, exist_ok=True)
             if isinstance(content, Path):
                 path.symlink_to(content)
+            elif content is None:
+                os.mkfifo(path)
             else:
                 path.write_bytes(content.encode() if isinstance(content, str) else content)
         command = ["dpkg-deb", "--build", "--nocheck", "-Zgzip", "--root-owner-group", folder, str(target)]

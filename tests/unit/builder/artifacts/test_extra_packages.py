@@ -8,6 +8,7 @@ import pytest
 
 from nodebake.builder.artifacts.operating_system import image, tree
 from nodebake.builder.artifacts.operating_system.extras import ExtraPackage
+from nodebake.builder.model.files import File
 from tests.support import debs
 from tests.support.cluster_files import cluster, errors, load
 
@@ -76,6 +77,24 @@ def test_a_packages_link_packs_no_file_of_the_build_host(tmp_path: Path) -> None
     second = debs.build(tmp_path / "second.deb", {f"{folder}/own": key})
     with pytest.raises(tree.UnusablePackage, match="replaces the file"), tree.extra_packages([second], root):
         pass
+
+
+def test_a_link_that_leaves_the_image_only_later_is_refused(tmp_path: Path) -> None:
+    """The initrd gets a copy of /etc/mke2fs.conf after all links are back."""
+    (tmp_path / "key").write_text("secret")
+    root = tmp_path / "root"
+    tree.write(root, File("etc/mke2fs.conf", data=b""))
+    links = {"etc/mke2fs.conf": Path("resolv.conf"), "run/stub": tmp_path / "key"}
+    deb = debs.build(tmp_path / "agent.deb", {"etc/resolv.conf": "", **links})
+    with pytest.raises(tree.UnusablePackage, match="replaces the file /etc/mke2fs"), tree.extra_packages([deb], root):
+        tree.write(root, File("etc/resolv.conf", link="../run/stub"))
+
+
+def test_a_package_cannot_add_a_pipe_or_device(tmp_path: Path) -> None:
+    (tmp_path / "root").mkdir()
+    deb = debs.build(tmp_path / "agent.deb", {"a.crt": None})
+    with pytest.raises(tree.UnusablePackage, match="is a device or pipe"):
+        tree.add_package(deb, tmp_path / "root")
 
 
 def test_lvm_activates_only_listed_volume_groups(tmp_path: Path) -> None:

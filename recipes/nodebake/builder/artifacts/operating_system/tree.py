@@ -90,21 +90,29 @@ def extra_packages(debs: Sequence[Fetched], root: Path) -> Iterator[dict[Path, s
     own_files = {path for path in root.rglob("*") if not path.is_symlink()}
     own_links = _links(root)
     added = {path: deb.name for deb in debs for path in add_package(deb, root)}
+    new_links = _links(root) - own_links
     withheld = {
         path: target
-        for path, target in sorted(_links(root) - own_links)
+        for path, target in sorted(new_links)
         if not stays_in(path, root) or str(target) != os.path.normpath(target)  # "a/.." changes with the link "a"
     }
     for path in withheld:
         if path in own_files or path in added:
-            reason = f"a package replaces the file /{path.relative_to(root)} with a link that may leave the image"
-            raise UnusablePackage("extraPackages", reason, "remove that package. `dpkg-deb --contents` lists links")
+            raise _replaced_by_link(path.relative_to(root))
         path.unlink()
     yield added
     for path, target in withheld.items():
         if stays_in(path.parent, root) and not os.path.lexists(path):
             path.symlink_to(target)
     _remove_documentation(root)
+    for path, _ in sorted(new_links & _links(root)):  # the block may have replaced a link's target with another link
+        if path in own_files and not stays_in(path, root):
+            raise _replaced_by_link(path.relative_to(root))
+
+
+def _replaced_by_link(name: Path) -> UnusablePackage:
+    reason = f"a package replaces the file /{name} with a link that may leave the image"
+    return UnusablePackage("extraPackages", reason, "remove that package. `dpkg-deb --contents` lists links")
 
 
 def _remove_documentation(root: Path) -> None:
@@ -125,6 +133,8 @@ def add_package(deb: Fetched, root: Path) -> list[Path]:
         name = source.relative_to(staging)
         target = Path(os.path.realpath(root / name.parent), name.name)
         is_folder = source.is_dir() and not source.is_symlink()
+        if not (is_folder or source.is_symlink() or source.is_file()):  # root would read the build host's disk
+            raise UnusablePackage(deb.name, f"/{name} is a device or pipe", "repack it without that file, or remove it")
         is_blocked = os.path.lexists(target) and target.is_dir() != is_folder and not source.is_symlink()
         is_hidden = target.is_relative_to(root / "usr/local") and not is_folder
         if is_blocked or is_hidden or not stays_in(root / name.parent, root):
