@@ -51,15 +51,19 @@ class MachineRules:
         spec: The settings of the cluster.
         find_file: Called with a name from the cluster file and the steps to its place. It returns the path of the
             readable file, or reports an error and returns None.
+        check_links: Called like find_file. It reports an error if a supplier may have redirected the name.
 
     Attributes:
         findings: The errors and warnings so far.
     """
 
-    def __init__(self, spec: OperatingSystem, find_file: Callable[..., Path | None]) -> None:
+    def __init__(
+        self, spec: OperatingSystem, find_file: Callable[..., Path | None], check_links: Callable[..., None]
+    ) -> None:
         self.findings: list[Finding] = []
         self._spec = spec
         self._find_file = find_file
+        self._check_links = check_links
         self._total_bytes = 0
         self._shared = self._merged(MachineSettings(), spec, ("operatingSystem",))
 
@@ -185,6 +189,7 @@ class MachineRules:
             self.findings.append(
                 Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), warning=f"ignored-file:{entry.path}")
             )
+        self._check_links(entry.source, *loc, "source")
         data = self._read(entry.source, (*loc, "source"))
         if data is not None:
             yield OperatorFile(entry.path, data, entry.permissions or 0o644, tuple(entry.restart))

@@ -114,7 +114,7 @@ class _Rules:
         self.denied = frozenset(spec.access.denied)
         self.errors: dict[Hashable, BakeError] = {}
         self.warnings: list[BakeWarning] = []
-        self.machine_rules = MachineRules(spec.operating_system, self._file)
+        self.machine_rules = MachineRules(spec.operating_system, self._file, self._check_links)
 
     def error(self, problem: str, remedy: str, *loc: str | int, key: bool = False) -> None:
         """Report an error. The same remedy is given once at each place: thousands of machines may share a mistake."""

@@ -96,6 +96,7 @@ def registry_credentials(cluster: Cluster) -> list[File]:
 
 
 def _pem(path: Path) -> bytes:
+    """Return only the certificates of a file. It may also contain a key, or be a supplier's link to a secret."""
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -104,10 +105,11 @@ def _pem(path: Path) -> bytes:
             where=path,
             remedy="correct `ca` of the registry in the cluster file",
         ) from None
-    if b"-----BEGIN CERTIFICATE-----" not in data:
+    certificates = re.findall(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----\s*", data)
+    if not certificates:
         raise BakeError(
             "the registry's CA certificate is not in PEM format",
             where=path,
             remedy=f"convert it: openssl x509 -inform der -in {shlex.quote(path.name)} -out ca.pem",
         )
-    return data
+    return b"".join(certificates)

@@ -76,6 +76,7 @@ def test_no_link_is_left_out_silently(target: str, message: str, tmp_path: Path)
         "[vendor/folder/a.tgz]",
         "[]\nhelmCharts: [{name: a, chart: vendor/link.tgz}]",
         "[]\nhelmCharts: [{name: a, chart: private/a.tgz, valuesFile: vendor/link.tgz}]",
+        "[]\noperatingSystem: {files: [{path: /etc/agent.conf, source: vendor/link.tgz}]}",
     ],
 )
 def test_a_supplier_cannot_redirect_a_path_of_the_cluster_file(entries: str, tmp_path: Path) -> None:
