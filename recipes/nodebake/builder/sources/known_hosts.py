@@ -42,7 +42,7 @@ def require(host: str, build_host: BuildHost, where: Location) -> None:
     """Raise BakeError unless HOST[:PORT] is public or named by the operator, or the site downloads nothing."""
     if not build_host.imported and _server(host) not in map(_server, (*PUBLIC, *build_host.named_hosts)):
         raise BakeError(
-            f"cannot contact {host}: only the chart's supplier names this host",
+            f"cannot contact {host}: the cluster file does not name this host",
             where=where,
             remedy=f'add the line `- host: "{host}"` to downloads.hosts if you trust the host with the chart\'s values',
         )
