@@ -26,7 +26,6 @@ from nodebake.builder.sources import binaries, images
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.components import Component, used_components
 from nodebake.builder.sources.debian.packages import Request
-from nodebake.builder.sources.debian.runtime import requests as runtime_requests
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.oci.signatures import key_id
 from nodebake.builder.util.hashing import sha256_of
@@ -59,7 +58,9 @@ def outline(
     files = overlays.payload(cluster, role)
     files += [*payload.wanted_links(files), *payload.runbook()]
     packages = overlays.packages(cluster, role)
-    runtime = layers.debian_digest(digest({"paths": packages, "versions": debian(runtime_requests(packages, arch))}))
+    runtime = layers.debian_digest(
+        digest({"paths": packages, "versions": debian([Request.of(packages, "whole", arch)])})
+    )
     tools = Request.of(layers.TOOLS, "whole", native_arch() or arch)
     known = {f"package {name}": "" for name in packages}
     unbuilt: dict[str, object] = {

@@ -60,7 +60,7 @@ def _possible_payloads(cluster: Cluster) -> Iterator[Request]:
     for load_balancer, vip, target, collector in product(get_args(LoadBalancer), vips, targets, collectors):
         variant = replace(cluster, load_balancer=load_balancer, vip=vip, backup_target=target, log_collector=collector)
         for role, (_, arch) in product(get_args(Role), cluster.payloads):
-            yield from runtime.requests(overlays.packages(variant, role), arch)
+            yield Request.of(overlays.packages(variant, role), "whole", arch)
 
 
 def _lock(build: Build, others: list[Request], command: str | None) -> None:
@@ -101,7 +101,7 @@ def _lock(build: Build, others: list[Request], command: str | None) -> None:
 def _shipped(cluster: Cluster) -> list[Request]:
     requests = []
     for role, arch in cluster.payloads:
-        requests += runtime.requests(overlays.packages(cluster, role), arch)
+        requests.append(Request.of(overlays.packages(cluster, role), "whole", arch))
         requests += images.debian_requests(cluster, arch)
         if cluster.has_os_image:
             requests += image.debian_requests(cluster, arch)

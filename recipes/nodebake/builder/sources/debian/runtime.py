@@ -23,7 +23,6 @@ from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, packages
-from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.sources.golang import TRIPLETS, native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
@@ -42,16 +41,6 @@ _FOLDERS = {"usr/bin": "bin", "usr/sbin": "bin", "usr/lib": "lib"}  # in a packa
 # Libraries that programs load without naming them in their headers. glibc needs libgcc_s to end a thread.
 _LOADED_LATER = ("libgcc_s.so.1",)
 _LOADER: Mapping[Arch, str] = {"amd64": "ld-linux-x86-64.so.2", "arm64": "ld-linux-aarch64.so.1"}
-# Package -> the dependencies that the rest of its payload lacks. Another name in a payload's main request would
-# discard the versions that lock files of Nodebake 0.2.0 have for that request.
-_LOCKED_SEPARATELY = {"python3-yaml": ["libyaml-0-2"]}
-
-
-def requests(selection: Selection, arch: Arch) -> list[Request]:
-    """Return the lock file's requests for the selected packages and their dependencies."""
-    main = Request.of(selection.keys() - _LOCKED_SEPARATELY.keys(), "whole", arch)
-    groups = [[name, *libraries] for name, libraries in _LOCKED_SEPARATELY.items() if name in selection]
-    return [main, *(Request.of(names, "only", arch) for names in groups)]
 
 
 def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) -> list[Fetched]:
@@ -63,7 +52,7 @@ def obtain(selection: Selection, arch: Arch, cluster: Cluster, host: BuildHost) 
     Raises:
         BakeError: The packages cannot be obtained, or a package lacks a selected file or library.
     """
-    debs = [deb for request in requests(selection, arch) for deb in packages.obtain_request(request, cluster, host)]
+    debs = packages.obtain(list(selection), arch, cluster, host)
     inputs = json.dumps([_VERSION, selection, [deb.sha256 for deb in debs]], sort_keys=True)
     key = hashlib.sha256(inputs.encode()).hexdigest()
     entry = LockEntry(host, SECTION, key)

@@ -14,6 +14,7 @@ from nodebake.builder.site.fingerprint import digest_of_files, stamp
 from nodebake.builder.sources import binaries, definitions, images, records
 from nodebake.builder.sources.components import load_components, used_components, versions_of
 from nodebake.builder.sources.debian import packages, runtime
+from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from nodebake.builder.util.installation import PACKAGE
@@ -65,8 +66,7 @@ class Packages(PayloadStep):
     def inputs(self, key: PayloadKey) -> Mapping[str, object]:
         cluster = self.build.cluster
         names = overlays.packages(cluster, key.role)
-        versions = [request.entry(self.build.host).claimed() for request in runtime.requests(names, key.arch)]
-        return {"packages": names, "versions": versions}
+        return {"packages": names, "versions": Request.of(names, "whole", key.arch).entry(self.build.host).claimed()}
 
     def outputs(self, key: PayloadKey) -> Sequence[Path]:
         return [self.build.paths.record("packages", self.name(key))]

@@ -11,10 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util.errors import BakeError
-from tests.support import samples
 from tests.support.artifacts import Parts
 
 TRIPLET = "usr/lib/x86_64-linux-gnu"
@@ -124,12 +122,3 @@ def test_the_archive_depends_only_on_names_and_contents(tmp_path: Path) -> None:
     archive.path.write_bytes(archive.path.read_bytes().replace(b"same", b"other"))
     with pytest.raises(BakeError, match="it is damaged"):
         runtime.extract(archive, tmp_path / "out")
-
-
-def test_a_control_plane_keeps_the_versions_in_a_lock_file_of_0_2_0() -> None:
-    main, added = runtime.requests(overlays.packages(samples.ha(), "control-plane"), "amd64")
-    assert main.key == (
-        "amd64 whole age chrony conntrack ethtool iptables nftables python3 python3-cheroot python3-cryptography "
-        "python3-zstandard"
-    )
-    assert added.scope == "only", "dependencies could conflict with the locked versions"
