@@ -35,7 +35,7 @@ from nodebake.protocol import disk_layout, os_image
 SECTION = "os"  # of the lock file
 LARGEST_SLOT = disk_layout.ESP_SIZE // 2 - (32 << 20)  # bytes; the rest is for the boot loaders and FAT's tables
 _COMPONENT = "operating-system"
-_LAYOUT = 1  # increase it if this package's code writes other bytes, so that images in caches are built again
+_LAYOUT = 2  # increase it if this package's code writes other bytes, so that images in caches are built again
 MTIME = 1_754_697_600  # of all files, in seconds since 1970: the release of Debian 13
 TOOLS = ("apparmor", "kmod", "mtools", "systemd", runtime.PYTHON, squashfs.PACKAGE)
 
