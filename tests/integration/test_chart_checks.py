@@ -451,8 +451,9 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     image = "ghcr.io/stefanprodan/podinfo:6.9.2"
     migration = project.clusters / "podinfo/templates/job.yaml"
     migration.write_text(job("migrate", image))
-    large = [str(upstream.file("charts/kube-prometheus-stack-88.5.3.tgz")), "kube-prometheus-stack/charts/crds/crds"]
-    subprocess.run(["tar", "--strip-components=3", "-xf", *large], cwd=project.clusters / "podinfo", check=True)
+    subchart = [f"kube-prometheus-stack/charts/crds/{name}" for name in ("Chart.yaml", "crds")]
+    large = [str(upstream.file("charts/kube-prometheus-stack-88.5.3.tgz")), *subchart]
+    subprocess.run(["tar", "--strip-components=1", "-xf", *large], cwd=project.clusters / "podinfo", check=True)
     output = project.doit(cluster, "validate", "--fetch", f"mirror={mirror}").stdout
     assert "passed objects" in " ".join(output.split()) and not file.with_suffix(".yaml.secrets").exists()
     assert "Checking the objects" in project.doit(cluster, "charts").stdout
