@@ -128,7 +128,11 @@ CHANGES = {
         "restarts kube-proxy",
         "restarts kube-proxy",
     ),
-    "scale": ({"scale": 1000}, f"restarts {API}", "restarts nothing; reloads api-balancer"),
+    "scale": (
+        {"scale": 1000},
+        "restarts kube-apiserver, kube-controller-manager, kube-scheduler, kubelet, nodebake-controller",
+        "restarts kubelet; reloads api-balancer",
+    ),
     "ntp": (
         {"ntp": ("192.168.10.2",)},
         "restarts chrony, chronyd, systemd-timesyncd; stops nodebake-time",
