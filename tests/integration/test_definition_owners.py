@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.sources import definitions
-from tests.integration.test_chart_checks import HAS, Site, assert_errors, only_if
+from tests.support.chart_site import HAS, Site, assert_errors, only_if
 from tests.support.charts import package
 from tests.support.widgets import NEW, OLD, definition, red_widget
 

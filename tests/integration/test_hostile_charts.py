@@ -15,7 +15,8 @@ from nodebake.builder.checks import api_server
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.formats.helm import ChartInputs
 from tests.conftest import copy_project
-from tests.integration.test_chart_checks import (
+from tests.support.build_host import FILE, NOW, Host
+from tests.support.chart_site import (
     HAS,
     HOOK,
     Site,
@@ -27,7 +28,6 @@ from tests.integration.test_chart_checks import (
     item,
     only_if,
 )
-from tests.support.build_host import FILE, NOW, Host
 from tests.support.charts import job, package, publish_helm, publish_image
 from tests.support.image_archives import docker, tar_of
 

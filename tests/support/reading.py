@@ -39,7 +39,8 @@ def content(file: File) -> Any:
     text = file.data.decode("utf-8", "surrogateescape")
     if file.path.endswith((".key", ".sig", ".pub", "ssh_host_ed25519_key")):
         return "a key or a signature"
-    if file.path.endswith((".crt", "/machine.pem", "/machine-ca.pem")) and "/certs.d/" not in file.path:  # not a registry's
+    is_of_registry = "/certs.d/" in file.path
+    if file.path.endswith((".crt", "/machine.pem", "/machine-ca.pem")) and not is_of_registry:
         return certificate(file.data)
     if file.path.endswith(".json"):
         return of_json(json.loads(text, object_pairs_hook=_unique))
