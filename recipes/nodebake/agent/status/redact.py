@@ -40,6 +40,7 @@ _SECRET_FILES = (
     "etc/kubernetes/*.conf",
     "etc/kubernetes/encryption.yaml",
     "etc/nodebake/*.key",
+    "etc/nodebake/machine.pem",
     "etc/nodebake/rclone.conf",
     "etc/nodebake/objects/*",
     "etc/nodebake/charts/releases.json",
