@@ -1002,6 +1002,20 @@ def test_objects_stay_readable_after_the_accepted_loss_of_their_stored_version(s
     assert widget_spec(stand, "stored.test/v1") == red["spec"]
 
 
+def test_objects_keep_their_version_until_a_new_webhook_can_convert_them(stand: Stand) -> None:
+    path = f"{DEFINITIONS}/widgets.later.test"
+    red = widgets.red_widget("later.test/v2")
+    stand.admin.call("POST", DEFINITIONS, widgets.definition("later.test", v1=widgets.NEW, v2=widgets.NEW))
+    definitions.wait_until_established(stand.admin, ["widgets.later.test"])
+    live = stand.admin.call("PATCH", f"{path}/status", {"status": {"storedVersions": ["v1", "v2"]}}, kind=MERGE)
+    stand.admin.call("POST", "/apis/later.test/v2/namespaces/default/widgets", red)
+    wanted = widgets.definition("later.test", v2=widgets.NEW, v3=widgets.OLD)
+    wanted["spec"]["conversion"] = widgets.WEBHOOK
+    definitions.prepare(stand.admin, wanted, {f"{LOSS}widgets.later.test": live["metadata"]["uid"]})
+    assert widget_spec(stand, "later.test/v2") == red["spec"]
+    assert stand.admin.call("GET", path)["status"]["storedVersions"] == ["v2"]
+
+
 def test_objects_are_not_moved_to_a_version_that_their_webhook_cannot_know(stand: Stand) -> None:
     item = widgets.definition("hooked.test", v1=widgets.NEW)
     item["spec"]["conversion"] = widgets.WEBHOOK

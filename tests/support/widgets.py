@@ -57,6 +57,9 @@ CHANGES: list[tuple[Json, Json, object, list[str]]] = [  # the old and the new s
     (_LIST, _LIST | {"items": OLD} | PRESERVE, [_RED], []),
     (_LIST, PRESERVE | {"description": "anything"}, [_RED], []),
     (_LIST, NEW, [_RED], [".spec (array becomes object)"]),
+    (PRESERVE, TEXT, _RED, [".spec (any type becomes string)"]),
+    (PRESERVE, _LIST | PRESERVE, [_RED], []),
+    (_OPEN, fields(a={"type": "array", "items": TEXT}) | PRESERVE, {"a": ["b"]}, []),
     (TEXT, {"x-kubernetes-int-or-string": True}, "a", []),
     ({"type": "integer"}, {"type": "number"}, 1, []),
     (

@@ -14,7 +14,7 @@ _PRESERVE = "x-kubernetes-preserve-unknown-fields"
 _EMBEDDED = "x-kubernetes-embedded-resource"
 _RESOURCE_FIELDS = ("apiVersion", "kind", "metadata")  # a resource keeps them, whatever its schema says
 _OTHER_FIELDS = "*"
-_ANYTHING: Json = {_PRESERVE: True}
+_ANYTHING: Json = {_PRESERVE: True}  # this very object stands for a field that is kept although no schema declares it
 
 
 def between(live: Json, wanted: Json) -> list[str]:
@@ -27,6 +27,8 @@ def between(live: Json, wanted: Json) -> list[str]:
     if storage and not has_webhook(wanted) and (has_webhook(live) or storage != storage_version(live)):
         pairs += [(name, storage) for name in stored]  # the next write only changes an object's apiVersion
     losses = [f"the stored version {name}" for name in stored if name not in new]
+    if storage and losses and not has_webhook(live):
+        pairs += [(name, migration_version(live, wanted)) for name in stored]
     for source, target in pairs:
         paths = _lost_fields(_root(live, source), _root(wanted, target), "")
         losses += [f"the field {path} of {source}" for path in paths]
@@ -41,6 +43,19 @@ def versions(definition: Json) -> dict[str, Json]:
 def storage_version(definition: Json) -> str:
     """Return the version in which the API server writes objects, or "" for an invalid definition."""
     return next((name for name, version in versions(definition).items() if version.get("storage")), "")
+
+
+def migration_version(live: Json, wanted: Json) -> str:
+    """Return the version in which all objects are rewritten before a stored version is removed.
+
+    The live definition converts the objects. Its webhook cannot know a new version, and a new webhook does not run yet.
+    """
+    storage = storage_version(wanted)
+    if not has_webhook(live) and not has_webhook(wanted):
+        return storage
+    preferred = storage if has_webhook(live) else storage_version(live)
+    common = [name for name in versions(live) if name in versions(wanted)]
+    return preferred if preferred in common else next(iter(common), storage)
 
 
 def has_webhook(definition: Json) -> bool:
@@ -73,6 +88,8 @@ def _lost_fields(old: Json | None, new: Json | None, path: str) -> Iterator[str]
         names = {*(old.get("properties") or ()), *(new.get("properties") or ()), _OTHER_FIELDS}
         for name in sorted(names.union(_RESOURCE_FIELDS) if old.get(_EMBEDDED) else names):
             yield from _lost_fields(_field(old, name), _field(new, name), f"{path}.{name}")
+    elif "type" not in old and old.get(_PRESERVE) and old is not _ANYTHING:
+        yield f"{path} (any type becomes {new['type']})"
 
 
 def _changes_type(old: Json, new: Json) -> bool:
@@ -81,6 +98,8 @@ def _changes_type(old: Json, new: Json) -> bool:
 
 
 def _items(schema: Json) -> Json:
+    if schema is _ANYTHING:
+        return _ANYTHING
     items = schema.get("items") or {}
     return items | _ANYTHING if schema.get(_PRESERVE) else items
 

@@ -104,15 +104,14 @@ def _retire_versions(api: Api, wanted: Json, heartbeat: Callable[[], None]) -> N
     live = api.call("GET", path)
     old = definition_losses.versions(live)
     new = definition_losses.versions(wanted)
-    storage = definition_losses.storage_version(wanted)
+    storage = definition_losses.migration_version(live, wanted)
     if not storage or set(live["status"]["storedVersions"]) <= new.keys():
         return
     group = f"/apis/{live['spec']['group']}"
     plural = live["spec"]["names"]["plural"]
     if definition_losses.has_webhook(live) and storage not in old:  # the running webhook cannot know that version
-        storage = next((name for name in old if name in new), storage)
         objects = api.items(f"{group}/{definition_losses.storage_version(live)}/{plural}", accept=METADATA_LIST)
-        if storage not in old and any(objects):
+        if any(objects):
             problem = f"the webhook of {live['metadata']['name']} cannot convert the objects to {storage}"
             raise AgentError(problem, "First update to a definition that has both versions, or delete the objects")
     versions = {name: version | {"storage": False} for name, version in old.items()}

@@ -35,3 +35,8 @@ def test_a_new_storage_version_needs_all_fields_or_a_webhook() -> None:
     assert between(first, with_webhook(second)) == []
     assert between(live(with_webhook(second), "v1", "v2"), second) == ["the field .spec.colour of v1"]
     assert between(live(second, "v1", "v2"), second) == []
+
+
+def test_a_new_webhook_does_not_save_the_fields_of_a_removed_version() -> None:
+    losses = between(live(definition(v1=NEW), "v1"), with_webhook(definition(v2=OLD)))
+    assert losses == ["the stored version v1", "the field .spec.colour of v1"]
