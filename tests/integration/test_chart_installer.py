@@ -358,7 +358,9 @@ def test_a_failure_is_reported_without_values_and_delays_no_other_release(stand:
 def test_helm_runs_on_one_control_plane_and_stops_when_it_loses_the_lock(stand: Stand, tmp_path: Path) -> None:
     folder = artifact(stand, chart(stand, "lock", package(tmp_path / "a.tgz", WAITING_HOOK), "wait: true"))
     with controller(stand, folder) as first, controller(stand, folder, "control-2") as second:
-        eventually(lambda: ledger.get(stand.admin).renewals >= 3, "the holder has renewed the lock")
+        eventually(lambda: statuses(stand, "lock") == ["pending-install"], "Helm waits for the hook")
+        renewals = ledger.get(stand.admin).renewals
+        eventually(lambda: ledger.get(stand.admin).renewals > renewals, "the holder has renewed the lock")
         assert len(children(first)) + len(children(second)) == 1
         assert (first.said + second.said).count("installing the Helm release") == 1
         ledger.put(stand.control_plane, replace(ledger.get(stand.admin), holder="control-3"))
