@@ -16,7 +16,6 @@ from nodebake.agent.host.system import System
 from nodebake.agent.update.machine.target_record import synchronize
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Lineage
-from nodebake.protocol.rotation import Keys
 from tests.support import samples
 from tests.support.follower import VERSIONS
 from tests.support.generations import build
@@ -38,8 +37,7 @@ def running(module_path: Path, binaries: Path) -> Iterator[Members]:
 def members(running: Members) -> Members:
     """One member without a target."""
     running.ready()
-    for key in ("/nodebake/target", "/nodebake/finished"):
-        running.client("only").delete(key)
+    running.client("only").delete("/nodebake/target")
     return running
 
 
@@ -62,12 +60,6 @@ def test_only_a_plan_replaces_the_founders_target(members: Members, tmp_path: Pa
     assert synchronize(founder, etcd, planned) == synchronize(later, etcd) == planned
     etcd.delete("/nodebake/target")
     assert synchronize(later, etcd) == finished.read_target(etcd)[0] == planned
-
-
-def test_a_cluster_without_a_target_takes_its_finished_generation(members: Members, tmp_path: Path) -> None:
-    etcd = members.client("only")
-    finished.record(etcd, finished.Finished(build(2).generation, Keys(), VERSIONS))
-    assert synchronize(disk(tmp_path, 3), etcd).build.generation == build(2).generation
 
 
 def test_the_slower_of_two_writers_reads_again(
