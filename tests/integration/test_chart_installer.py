@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import gzip
+import io
 import itertools
 import json
 import os
@@ -21,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -34,10 +36,10 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update.command import removal_plan
+from nodebake.agent.update.command import control, removal_plan
 from nodebake.agent.update.command.release_plan import render
 from nodebake.agent.update.command.removal_plan import RemovalPlan
-from nodebake.agent.update.coordinator import commit, removals, transitions
+from nodebake.agent.update.coordinator import commit, removals, scheduler, transitions
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
@@ -48,7 +50,7 @@ from nodebake.protocol.consent import LOSS
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
+from nodebake.protocol.rollout import CONFIG_MAP, Phase, Rollout, Trigger
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support import samples, upstream, widgets
@@ -395,6 +397,115 @@ def test_a_pending_revision_of_an_administrator_yields_only_to_a_rollback(
     assert statuses(stand, "manual") == ["deployed", "pending-upgrade"]
     helm.install(HelmRelease("manual/app", "", archive, ""), is_rollback=True)
     assert statuses(stand, "manual") == ["superseded", "failed", "deployed"]
+
+
+# ---- hooks
+
+MIGRATION = (
+    job("dump", "app:1", "helm.sh/hook: pre-upgrade, helm.sh/hook-weight: '1'"),
+    job("migrate", "app:1", "helm.sh/hook: pre-upgrade, helm.sh/hook-delete-policy: 'before-hook-creation,hook-failed'")
+    .replace("annotations: {", "annotations: { helm.sh/hook-weight: '2',"),
+)  # fmt: skip
+
+
+class Migration:
+    """An upgrade with the hooks `dump` and `migrate`. The test does the work of the Job controller."""
+
+    def __init__(self, stand: Stand, namespace: str) -> None:
+        self.stand = stand
+        self.jobs = f"/apis/batch/v1/namespaces/{namespace}/jobs"
+        archive = package(stand.folder / f"{namespace}.tgz", SECRET, *MIGRATION)
+        converge(stand, chart(stand, namespace, archive))
+        self.folder = artifact(stand, chart(stand, namespace, archive, "word: new"))
+
+    def uid(self, name: str) -> str:
+        return str((self.stand.found(f"{self.jobs}/{name}") or {}).get("metadata", {}).get("uid", ""))
+
+    def end(self, name: str, *conditions: str) -> None:
+        eventually(lambda: bool(self.uid(name)), f"the hook {name} exists")
+        now = "2030-01-01T00:00:00Z"
+        status: Json = {"startTime": now, "conditions": [{"type": kind, "status": "True"} for kind in conditions]}
+        if "Complete" in conditions:
+            status |= {"completionTime": now, "succeeded": 1}
+        self.stand.admin.call("PATCH", f"{self.jobs}/{name}/status", {"status": status}, kind=MERGE)
+
+    def succeed(self, name: str) -> None:
+        self.end(name, "SuccessCriteriaMet", "Complete")
+
+    def step(self, elapsed: float = 0) -> Rollout:
+        """Return the next state of the rollout, as the coordinator decides it."""
+        rollout = transitions.move(stored_rollout(self.stand), Trigger.DONE, "")
+        progress = commit.helm_progress(self.stand.admin, rollout)
+        seen = scheduler.Observation(pending=update_waits_for(self.stand), helm=progress, can_skip=True)
+        rollout = scheduler.advance(rollout, seen)
+        return scheduler.advance(rollout, replace(seen, elapsed=elapsed)) if rollout.is_active else rollout
+
+    def resume(self, answer: str) -> None:
+        paused = stored_rollout(self.stand)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("sys.stdin", io.StringIO(answer))
+            patch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(self.stand.admin))
+            patch.setattr(control, "connect", lambda _: nullcontext(Mock(confirmed=paused)))
+            patch.setattr(control, "modify", lambda _, change: store(self.stand, change(paused)))
+            control.resume(System(self.stand.folder), force=False)
+
+
+def test_a_failed_hook_pauses_the_update_and_only_an_answer_repeats_the_others(
+    stand: Stand, capsys: pytest.CaptureFixture[str]
+) -> None:
+    migration = Migration(stand, "failed-hook")
+    with controller(stand, migration.folder) as running:
+        migration.succeed("dump")
+        dump = migration.uid("dump")
+        migration.end("migrate", "FailureTarget", "Failed")
+        running.until_true(lambda: not migration.step().is_active, "the update pauses")
+        assert "the hook Job failed-hook/migrate has failed" in store(stand, migration.step()).message
+        with pytest.raises(UpdateError, match="nobody has confirmed that its hooks run again"):
+            migration.resume("")
+        assert "runs again: the hook Job failed-hook/dump, which has succeeded" in capsys.readouterr().out
+        assert migration.uid("dump") == dump
+        migration.resume("y\n")
+        running.until_true(lambda: migration.uid("dump") not in ("", dump), "the first hook runs again")
+        migration.succeed("dump")
+        migration.succeed("migrate")
+        running.until_true(lambda: not update_waits_for(stand), "the release is upgraded")
+
+
+@pytest.mark.parametrize("cause", ["timeout", "crash"])
+def test_a_slow_hook_outlives_helm_and_resume_waits_for_it(stand: Stand, cause: str) -> None:
+    migration = Migration(stand, f"slow-{cause}")
+    with controller(stand, migration.folder) as running:
+        migration.succeed("dump")
+        running.until_true(lambda: "/migrate" in migration.step(elapsed=121).message, "the second hook has started")
+        uids = migration.uid("dump"), migration.uid("migrate")
+        [helm_process] = [pid for pid in children(running) if b"upgrade" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+        assert b"--timeout=48h" in Path(f"/proc/{helm_process}/cmdline").read_bytes()
+        if cause == "timeout":
+            store(stand, migration.step(elapsed=121))
+            running.until("paused or ended while Helm ran")
+        else:
+            os.kill(running.process.pid, signal.SIGKILL)
+            os.kill(helm_process, signal.SIGKILL)
+    with controller(stand, migration.folder) as running:
+        if cause == "crash":
+            running.until_true(lambda: not migration.step().is_active, "the update pauses")
+            store(stand, migration.step())
+        migration.resume("y\n")
+        running.until_true(lambda: "waiting until its hook has ended" in update_waits_for(stand), "Helm waits")
+        assert (migration.uid("dump"), migration.uid("migrate")) == uids
+        migration.succeed("migrate")
+        running.until_true(lambda: migration.uid("dump") not in ("", uids[0]), "the first hook runs again")
+
+
+def test_helm_waits_until_the_machines_have_had_their_turns(stand: Stand, tmp_path: Path) -> None:
+    folder = artifact(stand, chart(stand, "turns", package(tmp_path / "a.tgz", SECRET)))
+    rollout = store(stand, replace(stored_rollout(stand), counts={Phase.READY: 1}))
+    with controller(stand, folder) as running:
+        running.until_true(lambda: bool(remaining(stand, folder)), "the release is due")
+        time.sleep(2)
+        assert "installing the Helm release" not in running.said
+        store(stand, rollout, Trigger.DONE)
+        running.until("installed the Helm release turns/app")
 
 
 # ---- release records

@@ -22,6 +22,7 @@ from nodebake.agent.kube.resources import NODES
 from nodebake.agent.update.coordinator import readiness, transitions
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.coordinator.scheduler import HelmProgress
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.util.errors import Location
 from nodebake.protocol.generation import Generation
@@ -143,7 +144,7 @@ def site(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
         install(stand)
         stand.register("worker", ready=True)
         stand.admin.call("PATCH", f"{NODES}/worker", {"spec": {"taints": None}}, kind=MERGE)
-        commit = Mock(unapplied_objects=Mock(return_value=""))
+        commit = Mock(unapplied_objects=Mock(return_value=""), helm_progress=Mock(return_value=HelmProgress()))
         for step in (commit.revoke, commit.finish_keys, commit.run):
             step.return_value = iter(())
         package = "nodebake.agent.update.coordinator"

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 from nodebake.agent.host.system import System
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.coordinator.scheduler import HelmProgress
 from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
@@ -47,7 +48,7 @@ class Cluster:
         }
         self.commit = Mock(unapplied_objects=Mock(return_value=""), run=Mock(side_effect=lambda *_: iter(())))
         self.commit.configure_mock(NOT_TRIED="not tried", revoke=Mock(side_effect=lambda *_: iter(())))
-        self.commit.finished_releases.return_value = 0
+        self.commit.helm_progress.return_value = HelmProgress()
         self.content = Mock(poll=lambda *_, **__: {name: asdict(report) for name, report in self.reports.items()})
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:

@@ -165,7 +165,7 @@ class Rollout:
         tried_impacts: MachineReport.impact of each canary in this attempt and round.
         workloads: "RESOURCE/NAMESPACE/NAME" -> available replicas before the drain, for workloads with evicted pods.
         blocked_drains: The machines whose drain has passed its deadline.
-        has_blocked_objects: Whether the wait for refused objects or unfinished Helm releases has passed its deadline.
+        has_blocked_objects: Whether refused objects or unfinished Helm releases have paused the rollout.
         has_unready_workloads: Whether the wait for the target's workloads has passed its deadline.
         is_forced: Whether the operator has allowed deleting these machines' pods, or skipping these two waits.
         most_completed: Kind of wait -> the most machines, releases, pods or parts of work that were complete in this
@@ -262,6 +262,11 @@ class Rollout:
         return f"{self.started}/{self.attempt}"
 
     @property
+    def deployment_id(self) -> str:
+        """Like attempt_id, but the same in all rounds. It changes only with a plan or with `resume`."""
+        return f"{self.target.sequence if self.target else 0}/{self.attempt}"
+
+    @property
     def title(self) -> str:
         """The name of the rollout for operators."""
         if self.is_rollback and self.target:
@@ -308,6 +313,12 @@ class Rollout:
     def is_running(self) -> bool:
         """True while the rollout changes machines or objects. No other rollout may replace it then."""
         return self.is_active and self.state != RolloutState.OFFERED
+
+    @property
+    def has_turns_left(self) -> bool:
+        """True while online machines are being changed, or are next."""
+        is_complete = self.counts.keys() <= {Phase.DONE, Phase.SKIPPED, Phase.OFFLINE} and not self.assignments
+        return self.state == RolloutState.UPDATING and not (is_complete or self.restores_objects)
 
     @property
     def skips_objects(self) -> bool:

@@ -52,7 +52,7 @@ def update(
             case "pause":
                 control.pause(system)
             case "resume":
-                control.resume(system, force=force)
+                control.resume(system, force=force, yes=yes)
             case "abort":
                 control.abort(system)
             case "rollback":

@@ -229,7 +229,7 @@ class Api:
 
     def text(self, path: str) -> str:
         """Return a response that is not JSON."""
-        return self._request("GET", path, None, {}).decode()
+        return self._request("GET", path, None, {}).decode(errors="replace")
 
     def ready(self) -> None:
         """Return only if the API server is ready."""

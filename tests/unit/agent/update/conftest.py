@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -41,6 +41,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(f"{package}.coordinator.main.events", Mock())
     monkeypatch.setattr(f"{package}.coordinator.main.commit", cluster.commit)
     monkeypatch.setattr(f"{package}.coordinator.main.WorkloadCheck.observe", Mock(return_value=Readiness()))
+    monkeypatch.setattr(f"{package}.command.control.masters", MagicMock())
+    monkeypatch.setattr(f"{package}.command.control.hooks.repeated", Mock(return_value=[]))
     config_map = RolloutConfigMap(System(tmp_path), tmp_path)
     config_map.write(STARTED)
     return cluster

@@ -15,7 +15,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import ApiError
 from nodebake.agent.update.coordinator import key_rotation
 from nodebake.agent.update.coordinator.main import Coordinator
-from nodebake.agent.update.coordinator.scheduler import Observation, advance
+from nodebake.agent.update.coordinator.scheduler import HelmProgress, Observation, advance
 from nodebake.agent.update.machine.follower import Follower
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
@@ -87,7 +87,7 @@ def test_each_helm_release_has_the_whole_timeout(cluster: Cluster, clock: Clock)
     coordinator = Coordinator(cluster.system, "control-1", cluster.content)
     for finished in (*range(37), 36, 36):
         assert cluster.rollout.is_active
-        cluster.commit.finished_releases.return_value = finished
+        cluster.commit.helm_progress.return_value = HelmProgress(finished)
         clock.sleep(40)
         coordinator.reconcile()
     assert cluster.rollout.state == RolloutState.PAUSED

@@ -40,7 +40,8 @@ log = logging.getLogger(__name__)
 USER = "nodebake:helm"  # unlike nodebake:apply, this user cannot write Nodebake's own ConfigMaps
 HEARTBEAT_S = 2.0
 _STOP_S = 5.0
-_LONGEST_RUN = timedelta(minutes=30)  # Helm itself waits five minutes for each hook
+_LONGEST_RUN = timedelta(hours=24)  # the heartbeat ends Helm earlier, when the rollout pauses
+_NO_TIMEOUT = "--timeout=48h"  # after its own timeout, Helm deletes a running hook that has the policy hook-failed
 _SCALAR = re.compile(r"""(?:^|: |- )\s*["']?([^\s"']{6,}?)["']?,?\s*(?:$|[,}#])""", re.MULTILINE)
 
 
@@ -220,7 +221,7 @@ class Helm:
             environment["OPENSSL_CONF"] = "/dev/null"  # the post-renderer must not read the distribution's settings
             with (folder / "errors").open("wb") as errors, (folder / "output").open("wb") as output:
                 process = subprocess.Popen(
-                    [self.program, *arguments],
+                    [self.program, *arguments, _NO_TIMEOUT],
                     cwd=folder,
                     env=environment,
                     stdin=subprocess.DEVNULL,
@@ -241,7 +242,7 @@ class Helm:
                     return process.wait(HEARTBEAT_S)
                 except subprocess.TimeoutExpired:
                     self.heartbeat()
-            raise HelmError(f"Helm did not finish within {_LONGEST_RUN.seconds // 60} minutes")
+            raise HelmError(f"Helm did not finish within {_LONGEST_RUN // timedelta(hours=1)} hours")
         finally:
             process.terminate()  # Helm marks its revision as failed. A pending revision would block an administrator
             with suppress(subprocess.TimeoutExpired):
@@ -270,10 +271,15 @@ class Helm:
         return kubeconfig
 
 
+def without_values(text: str, values: str) -> str:
+    """Return a text without the longer scalars of a release's values, which may be secret."""
+    for scalar in sorted(set(_SCALAR.findall(values)), key=len, reverse=True):
+        text = text.replace(scalar, "...")
+    return text
+
+
 def _reason(output: str, values: str) -> str:
     """Return Helm's error in one line, without the values that it quotes. The API server may quote a whole pod."""
     error = re.search(r"^Error: (.*)", output, re.MULTILINE | re.DOTALL)
-    reason = " ".join(error[1].split()) if error else ""
-    for scalar in sorted(set(_SCALAR.findall(values)), key=len, reverse=True):
-        reason = reason.replace(scalar, "...")
+    reason = without_values(" ".join(error[1].split()), values) if error else ""
     return printable(re.sub(r"(Invalid value: ).{80,}(: )", r"\1...\2", reason), 400)

@@ -2,6 +2,7 @@
 
 Helm runs after the target's objects were applied: during the cluster's installation, and later only while a confirmed
 rollout runs. A revision that an administrator has made since the first try of an entry stands until the entry changes.
+In an update, Helm waits until the machines have had their turns, because a drain or a restart would interrupt a hook.
 
 Helm has no lock, so the ledger has one. The holder rewrites the ledger while Helm runs, and kills Helm as soon as a
 write fails. Another control plane takes over after it has seen no write for a minute. No clocks are compared.
@@ -13,6 +14,7 @@ import json
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -30,9 +32,9 @@ from ...kube.client import Api, ApiError
 from .. import object_record, stored_consent
 from ..applier import ControllerConfig
 from ..deployment import Deployment
-from . import ledger, leftovers, releases
+from . import hooks, ledger, leftovers, releases
 from .helm import Helm
-from .ledger import Attempt, Ledger, Outcome
+from .ledger import Attempt, HookRun, Ledger, Outcome
 from .records import HelmError, ReleaseRecords, blocks_upgrades, has_succeeded, last_manual
 from .releases import HelmRelease
 from .stored_release import StoredRelease
@@ -41,9 +43,10 @@ log = logging.getLogger(__name__)
 
 _TAKE_OVER_S = 60.0
 _WRITE_TIMEOUT_S = 10.0  # a holder must notice a failed write long before another control plane takes over
-_POLL_S = 2.0  # while something remains to be done
+_POLL_S = 1.0  # while something remains to be done
 _RESYNC_S = 30.0
 _OBJECTS_FIRST_S = 40.0
+_FIRST_TRY_S = 300.0  # in the first installation, a hook may need a later release. Each further try lasts twice as long
 
 
 class _Interrupted(Exception):
@@ -73,6 +76,7 @@ class ChartInstaller:
         self._unchanged_since = time.monotonic()
         self._unconfirmed_at = time.monotonic()
         self._pauses = KeyedBackoff(initial=10, maximum=600)  # by plan, attempt and title
+        self._tries: Counter[str] = Counter()  # by title
         self._revisions: dict[str, list[Json]] = {}  # title -> ReleaseRecords.trusted()
         self._revisions_read_at = time.monotonic()
 
@@ -109,17 +113,38 @@ class ChartInstaller:
         self._report(deployment, due, removed)
         if not changed and not removed:
             return _RESYNC_S
-        if self._is_held_by_another():
+        if self._is_held_by_another() or (rollout and rollout.has_turns_left):
             return _POLL_S
         for title in (*self._confirmed(deployment, rollout, removed), *due):
             key = f"{deployment.target.sequence} {rollout.attempt if rollout else 0} {title}"
-            if not self._pauses.remaining(key):
-                release = releases.read(deployment.folder, document)[title] if title in digests else None
+            release = releases.read(deployment.folder, document)[title] if title in digests else None
+            if not self._hooks_allow(rollout, title, release):
+                if release and rollout and not rollout.skips_objects:
+                    break  # the rollout may pause, which would interrupt the hooks of the next release
+            elif not self._pauses.remaining(key):
                 self._operate(deployment, rollout, title, release)
                 if self._ledger.releases.get(title, Outcome()).error:
                     self._pauses.extend(key)
                 return 0.0
         return _POLL_S
+
+    def _hooks_allow(self, rollout: Rollout | None, title: str, release: HelmRelease | None) -> bool:
+        """Return whether Helm would neither kill nor repeat a hook. Otherwise record the reason in the ledger."""
+        with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
+            started = hooks.of_unfinished_run(api, title)
+            run = hooks.judge(started, self._ledger.hooks.get(title, HookRun()), rollout)
+            if not (run.is_stopped or hooks.must_wait(started, rollout)):
+                self._ledger = replace(self._ledger, hooks={**self._ledger.hooks, title: run})  # stored with the lock
+                return True
+            run = hooks.follow(api, started, run, release.values if release else "")
+            error = f"the Helm release {title} is waiting until its hook has ended"
+            if run.is_stopped:
+                error = self._ledger.releases.get(title, Outcome()).error or f"the Helm release {title} was interrupted"
+            outcomes = {**self._ledger.releases, title: Outcome(error=error)}
+            blocked = replace(self._ledger, holder="", releases=outcomes, hooks={**self._ledger.hooks, title: run})
+            if blocked != self._ledger:
+                self._ledger = ledger.put(api, blocked)
+        return False
 
     def _is_first_installation(self, deployment: Deployment, title: str, digest: str) -> bool:
         """Return whether a release needs no plan. Only a plan replaces what somebody else has installed."""
@@ -178,7 +203,8 @@ class ChartInstaller:
             if rollout and rollout.is_rollback and rollout.consent:
                 for name in outcomes:
                     with suppress(AgentError):  # Helm reports what still blocks it
-                        leftovers.clear_the_way(api, StoredRelease(api, name), rollout.consent)
+                        if not hooks.must_wait(hooks.of_unfinished_run(api, name), rollout):
+                            leftovers.clear_the_way(api, StoredRelease(api, name), rollout.consent)
             if outcome := self._run_helm(api, deployment, rollout, title, release):
                 outcomes[title] = outcome
             else:
@@ -203,7 +229,7 @@ class ChartInstaller:
             else:
                 attempts[title] = Attempt(digest, last_manual(revisions).get("uid", ""))
                 error = ""
-        outcomes[title] = Outcome(error=error)
+        outcomes[title] = Outcome(error="" if self._ledger.hooks.get(title, HookRun()).confirmed else error)
         generation = deployment.inventory.generation
         taken = replace(self._ledger, holder=self._config.node, releases=outcomes, attempts=attempts)
         try:
@@ -224,13 +250,25 @@ class ChartInstaller:
     ) -> Outcome | None:
         """Return the release's new entry of the ledger, or None if the release was uninstalled."""
         target = deployment.target
+        deadline = time.monotonic() + _FIRST_TRY_S * 2 ** min(self._tries[title], 8)
+        self._tries[title] += 1
 
         def heartbeat() -> None:
-            self._ledger = ledger.put(api, self._ledger)
+            running = stored_consent.running(api, target)
+            run = self._ledger.hooks.get(title, HookRun())
+            with suppress(AgentError, OSError):  # Helm has to go on, even if its progress is unknown
+                started = hooks.of_unfinished_run(api, title)
+                if started and started[0].started != run.confirmed:
+                    run = hooks.follow(api, started, run, release.values if release else "")
+            if running:  # Helm may outlast a short pause
+                run = run._replace(attempt=running.deployment_id)
+            self._ledger = ledger.put(api, replace(self._ledger, hooks={**self._ledger.hooks, title: run}))
             current = self._deployed()
             is_installation = current is not None and current.target.sequence == target.sequence == 0
-            if not (is_installation or stored_consent.running(api, target)):
+            if not (is_installation or running):
                 raise _Interrupted("the update was paused or ended while Helm ran")
+            if not running and time.monotonic() > deadline:
+                raise _Interrupted("a hook has not ended yet")
             if release and self._correction(api, release):
                 raise _Interrupted("an administrator has run Helm at the same time")
 

@@ -5,6 +5,7 @@
     data.renewals     counts the writes, so that other control planes see that the holder is alive
     data.releases     JSON: NAMESPACE/NAME -> digest of what is installed, and the last error
     data.attempts     JSON: NAMESPACE/NAME -> Attempt
+    data.hooks        JSON: NAMESPACE/NAME -> HookRun
 
 Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
 the ConfigMap.
@@ -49,6 +50,33 @@ class Attempt(NamedTuple):
     overwrites: str = ""
 
 
+class HookRun(NamedTuple):
+    """The Jobs and pods among a release's hooks, in one attempt of a rollout. hooks.py maintains the entry.
+
+    Attributes:
+        attempt: Rollout.deployment_id, or "" during the cluster's installation.
+        confirmed: Hook.started of the first hook that had started before this attempt, or "".
+        started: The number of hooks that this attempt has started.
+        is_stopped: Whether Helm has ended unsuccessfully after a hook had started, so that an operator has to decide.
+        hook: Title of the last hook that has started, or "".
+        state: That hook's hooks.State.
+        log: That hook's last log lines.
+    """
+
+    attempt: str = ""
+    confirmed: str = ""
+    started: int = 0
+    is_stopped: bool = False
+    hook: str = ""
+    state: str = ""
+    log: str = ""
+
+    def describe(self) -> str:
+        """Return the state of the last hook for operators, or ""."""
+        log = f". Its last log lines: {self.log}" if self.log else ""
+        return f"the hook {self.hook} {self.state}{log}" if self.hook else ""
+
+
 @dataclass(frozen=True, slots=True)
 class Ledger:
     """The content of the ConfigMap.
@@ -63,6 +91,7 @@ class Ledger:
     releases: Mapping[str, Outcome] = field(default_factory=dict)
     version: str | None = None
     attempts: Mapping[str, Attempt] = field(default_factory=dict)
+    hooks: Mapping[str, HookRun] = field(default_factory=dict)
 
     def differing(self, digests: Mapping[str, str]) -> list[str]:
         """Return the releases that are not installed with these digests: NAMESPACE/NAME -> HelmRelease.digest."""
@@ -90,7 +119,8 @@ def get(api: Api) -> Ledger:
     releases = {title: Outcome(**entry) for title, entry in json.loads(data["releases"]).items()}
     attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data["attempts"]).items()}
     version = config_map["metadata"]["resourceVersion"]
-    return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version, attempts)
+    hooks = {title: HookRun(*values) for title, values in json.loads(data.get("hooks", "{}")).items()}
+    return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version, attempts, hooks)
 
 
 def put(api: Api, ledger: Ledger) -> Ledger:
@@ -107,6 +137,7 @@ def put(api: Api, ledger: Ledger) -> Ledger:
         "renewals": str(ledger.renewals),
         "releases": json.dumps({title: outcome._asdict() for title, outcome in ledger.releases.items()}),
         "attempts": json.dumps({title: entry for title, entry in ledger.attempts.items() if title in ledger.releases}),
+        "hooks": json.dumps({title: entry for title, entry in ledger.hooks.items() if title in ledger.releases}),
     }
     config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
     if ledger.version is None:

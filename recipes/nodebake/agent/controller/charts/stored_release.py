@@ -54,7 +54,7 @@ class StoredRelease:
         revisions = self._records.trusted()
         deployed = [revision for revision in revisions if revision["labels"]["status"] == "deployed"]
         secrets = dict.fromkeys(revision["name"] for revision in deployed[-1:] + revisions[-1:])
-        self._revisions = [_Revision(self._records, secret) for secret in secrets]
+        self._revisions = [Revision(self._records, secret) for secret in secrets]
         self.objects = {title(item): item for revision in self._revisions for item in revision.objects}
         self.title = release
         self.titles = titles_of(self.objects.values())
@@ -83,11 +83,11 @@ class StoredRelease:
         return [item for item in hooks if title(item).startswith(("Job.batch ", "Pod "))]
 
     @cached_property
-    def _failed_revisions(self) -> list[_Revision]:
+    def _failed_revisions(self) -> list[Revision]:
         revisions = []
         for secret in self._failed:
             with suppress(HelmError):  # Helm does not read this record, so the record must not stop the release
-                revisions.append(_Revision(self._records, secret))
+                revisions.append(Revision(self._records, secret))
         return revisions
 
     def hooks(self, operation: Operation) -> list[Json]:
@@ -117,13 +117,13 @@ class StoredRelease:
         status = {"status": "failed"}
         self._rewrite(last, {"info": last.content["info"] | status}, status)
 
-    def _rewrite(self, revision: _Revision, fields: Json, labels: Json) -> None:
+    def _rewrite(self, revision: Revision, fields: Json, labels: Json) -> None:
         content = pack(json.dumps(revision.content | fields).encode())
         patch = {"metadata": {"labels": labels}, "stringData": {"release": content}}
         self._records.api.call("PATCH", revision.path, patch, kind=MERGE, accept=METADATA)
 
 
-class _Revision:
+class Revision:
     """The content of one record (Helm 4, pkg/storage/driver/util.go), with its objects and (event, hook) pairs."""
 
     def __init__(self, records: ReleaseRecords, secret: str) -> None:

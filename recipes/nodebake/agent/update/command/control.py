@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -14,9 +15,11 @@ from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import Assignment, Rollout, RolloutState
 from nodebake.protocol.target import latest
 
+from ...controller.charts import hooks
 from ...host import generations
 from ...host.log import abbreviate
 from ...host.system import System
+from ...kube import masters
 from ...kube.client import ApiError
 from ..coordinator import drain, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
@@ -45,8 +48,28 @@ def halt(system: System, config_map: RolloutConfigMap) -> None:
             rollout = config_map.read()
 
 
-def resume(system: System, *, force: bool) -> None:
-    """Continue a paused rollout. Machines that failed try again. `force` overrides what has blocked it."""
+def resume(system: System, *, force: bool, yes: bool = False) -> None:
+    """Continue a paused rollout. Machines that failed try again.
+
+    Args:
+        force: Override what has blocked the rollout.
+        yes: Repeat hooks without asking, even if they have succeeded.
+    """
+    with connect(system) as config_map:
+        paused = config_map.confirmed
+    is_deploying = paused and paused.state == RolloutState.PAUSED and paused.provisional_generation
+    if paused and is_deploying and not (force and paused.has_blocked_objects):
+        with masters.connect(system) as api:
+            repeated = hooks.repeated(api)
+        for hook in repeated:
+            print(f"runs again: the hook {hook.title}, which {hook.state}")
+        needs_answer = not yes and any(hook.state != hooks.State.FAILED for hook in repeated)
+        if needs_answer and ask("Run these hooks again? [y/N] ") not in ("y", "yes"):
+            raise UpdateError(
+                "cannot resume the update: nobody has confirmed that its hooks run again",
+                "Answer y, or add --yes. To leave out the hooks, complete the release yourself with"
+                " `helm upgrade --no-hooks`, and then resume",
+            )
 
     def change(rollout: Rollout) -> Rollout:
         target = latest([generations.target(system), rollout.target])
@@ -75,6 +98,12 @@ def abort(system: System) -> None:
                 log.warning("cannot uncordon the Node %s: %s. Run: kubectl uncordon %s", name, error, name)
         while (stored := config_map.read()) and stored.state == RolloutState.ABORTED and stored.assignments:
             config_map.write(replace(stored, assignments={}))
+
+
+def ask(prompt: str) -> str:
+    """Return the operator's answer in lower case, or "" if the input has ended."""
+    print(prompt, end="", flush=True)
+    return sys.stdin.readline().strip().lower()
 
 
 @contextmanager

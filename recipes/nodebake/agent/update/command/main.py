@@ -6,7 +6,6 @@ The commands print their progress to standard output, and return whether the rol
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -262,7 +261,7 @@ def _propose(
             print("The checks have passed. This was a dry run, so no machine was updated.")
             return None
         needs_id = proposal.fast_forward is not None and proposal.fast_forward.id_to_type
-        typed_id = _ask(descent.PROMPT) if needs_id else ""
+        typed_id = control.ask(descent.PROMPT) if needs_id else ""
         if objects.returning:
             _ask_to_restore(action)
         elif not (options.yes or needs_id):
@@ -283,13 +282,8 @@ def _propose(
         return control.modify(config_map, begin)  # this write moves the target
 
 
-def _ask(prompt: str) -> str:
-    print(prompt, end="", flush=True)
-    return sys.stdin.readline().strip().lower()
-
-
 def _ask_for_confirmation(action: str) -> None:
-    if _ask(f"{action.capitalize()}? [y/N] ") not in ("y", "yes"):
+    if control.ask(f"{action.capitalize()}? [y/N] ") not in ("y", "yes"):
         raise UpdateError(
             f"cannot {action}: the plan was not confirmed",
             "Run the command again, and answer y or add --yes",
@@ -297,7 +291,7 @@ def _ask_for_confirmation(action: str) -> None:
 
 
 def _ask_to_restore(action: str) -> None:
-    if _ask(f"This plan brings back Secrets or permissions. To {action}, type {_RESTORE}: ") != _RESTORE:
+    if control.ask(f"This plan brings back Secrets or permissions. To {action}, type {_RESTORE}: ") != _RESTORE:
         raise UpdateError(
             f"cannot {action}: nobody has confirmed the Secrets and permissions that return",
             f"Run the command again, and type {_RESTORE}. --yes is not enough",

@@ -13,7 +13,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ...controller import data_objects, prune
-from ...controller.charts import kept_data, ledger, leftovers, releases
+from ...controller.charts import hooks, kept_data, ledger, leftovers, releases
 from ...controller.charts.helm import Helm
 from ...controller.charts.records import ReleaseRecords, last_manual
 from ...controller.charts.stored_release import HOOK, StoredRelease, annotations_of, titles_of
@@ -93,8 +93,10 @@ class ReleasePlan:
         if stays:
             self._add_leftovers(stored, stored.untracked(), stored.used)
             return
-        hooks = ", ".join(kept_data.reasons(self._data, stored.hooks("upgrade")))
-        detail = f". It recreates hooks, and MAY DELETE DATA: {hooks}" if hooks else ""
+        for hook in hooks.of_unfinished_run(self._api, stored.title):
+            self.lines.append(f"{name}: the hook {hook.title} {hook.state}. An upgrade runs all hooks again")
+        owners = ", ".join(kept_data.reasons(self._data, stored.hooks("upgrade")))
+        detail = f". It recreates hooks, and MAY DELETE DATA: {owners}" if owners else ""
         verb = "rolled back" if self._rollback else "upgraded"
         self.lines.append(f"{verb}: {name}. Helm deletes what the chart no longer renders, except data{detail}")
         self._add_leftovers(stored, stored.untracked(), stored.settled, ", unless the chart renders it")
@@ -118,10 +120,10 @@ class ReleasePlan:
                 self.lines.append(f"BROUGHT BACK: {title(item)}, by the {name}")
 
     def _add_uninstallation(self, name: str, stored: StoredRelease) -> None:
-        hooks = ", ".join(map(title, stored.hooks("delete")))
+        names = ", ".join(map(title, stored.hooks("delete")))
         for object_name, reason in kept_data.reasons(self._data, stored.objects.values()).items():
             self.lines.append(f"kept: {data_objects.describe_kept(object_name, reason)}")
-        self.removals[name] = "", f". Its delete hooks run, and MAY DELETE DATA: {hooks}" if hooks else ""
+        self.removals[name] = "", f". Its delete hooks run, and MAY DELETE DATA: {names}" if names else ""
         self._add_leftovers(stored, [*stored.deployed, *stored.untracked()], titles_of(stored.last))
         if self._rollback:
             self._add_leftovers(stored, stored.extensions, (), _EARLIER)

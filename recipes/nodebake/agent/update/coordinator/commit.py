@@ -11,7 +11,7 @@ from nodebake.protocol.update_round import UpdateRound
 
 from ...controller import inventory_configmap, stored_consent
 from ...controller.apply_report import describe_refusal
-from ...controller.charts import ledger, releases
+from ...controller.charts import hooks, ledger, releases
 from ...controller.inventory_configmap import InventoryRecord
 from ...etcd.member import removal
 from ...host.log import abbreviate, printable
@@ -21,6 +21,7 @@ from ...kube import masters
 from ...kube.client import Api
 from ..machine import catch_up
 from . import key_rotation, removals
+from .scheduler import HelmProgress
 
 log = logging.getLogger(__name__)
 
@@ -53,11 +54,18 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
     return reasons[0] if reasons else ""
 
 
-def finished_releases(api: Api) -> int:
-    """Return how many of the deployed Helm releases are installed. Raise like unapplied_objects()."""
+def helm_progress(api: Api, rollout: Rollout) -> HelmProgress:
+    """Return how far Helm has come in this attempt of a rollout. Raise like unapplied_objects()."""
     record = inventory_configmap.get(api)
     digests = releases.digests(record.deployed.document) if record and record.deployed else {}
-    return len(digests) - len(ledger.get(api).differing(digests))
+    installed = ledger.get(api)
+    runs = {title: run for title, run in installed.hooks.items() if run.attempt == rollout.deployment_id}
+    completed = len(digests) - len(installed.differing(digests)) + sum(run.started for run in runs.values())
+    for title, run in runs.items():
+        if run.hook and not installed.releases[title].digest:
+            failure = installed.describe_unfinished(title) if run.is_stopped and not rollout.skips_objects else ""
+            return HelmProgress(completed, run.describe(), run.state == hooks.State.RUNNING, failure)
+    return HelmProgress(completed)
 
 
 def _unapplied(api: Api, record: InventoryRecord) -> dict[str, str]:

@@ -273,7 +273,8 @@ class Coordinator:
             self._zones = None
             return seen
         if rollout.restores_objects and self._manifest:
-            return replace(seen, pending=commit.unapplied_objects(self._api, rollout, self._manifest[1]))
+            pending = commit.unapplied_objects(self._api, rollout, self._manifest[1])
+            return replace(seen, pending=pending, helm=commit.helm_progress(self._api, rollout))
         if self._zones is None:
             self._zones = drain.zones(self._api)
         seen = replace(seen, zones=self._zones)
@@ -316,7 +317,7 @@ class Coordinator:
             return replace(seen, pending=unapplied)
         pending = self._continue("revoke", lambda: commit.revoke(self._system, rollout))
         if unapplied and not rollout.skips_objects:
-            return replace(seen, pending=unapplied, completed=commit.finished_releases(self._api), can_skip=True)
+            return replace(seen, pending=unapplied, helm=commit.helm_progress(self._api, rollout), can_skip=True)
         if pending := pending or key_rotation.blocker(self._api, manifest.keys, seen.reports):
             return replace(seen, pending=pending)
         readiness = self._workloads.observe(rollout)

@@ -60,6 +60,7 @@ _SKIP_REMEDY = (
     "To continue without the unapplied objects, and still run the removals: sudo nodebake update resume --force"
 )
 _UNDO_REMEDY = "To undo the update: sudo nodebake update rollback"
+_REPEAT_REMEDY = "To run the hooks again: sudo nodebake update resume"
 _FINISH_REMEDY = "To finish without these workloads, and still run the removals: sudo nodebake update resume --force"
 _MAX_WARNINGS = 1000  # characters
 _RECOVERY_S = 30  # a server that is only briefly unhealthy, as after a restart of etcd, keeps its place in the order
@@ -80,6 +81,22 @@ class Readiness:
     ready_pods: int = 0
 
 
+class HelmProgress(NamedTuple):
+    """The state of the target's Helm releases.
+
+    Attributes:
+        completed: The number of finished releases and started hooks.
+        hook: The state and the log of an unfinished release's last hook, or "".
+        is_hook_running: Whether a container of that hook is running.
+        failure: Why Helm has stopped after that hook had started, or "". Only an operator lets Helm try again.
+    """
+
+    completed: int = 0
+    hook: str = ""
+    is_hook_running: bool = False
+    failure: str = ""
+
+
 @dataclass(frozen=True)
 class Observation:
     """The cluster, as the leader sees it in one step.
@@ -93,7 +110,8 @@ class Observation:
         new_workloads: The workloads that drains are about to evict, like Rollout.workloads.
         recovered: The keys of Rollout.workloads that have their replicas again.
         pending: What is left of the work in the states VERIFYING and COMMITTING, or "".
-        completed: The number of finished Helm releases, or parts of the work, that `pending` is about.
+        completed: The number of finished parts of the work that `pending` is about.
+        helm: Observed while `pending` is about objects and Helm releases.
         can_skip: Whether `pending` is about refused objects or unfinished Helm releases.
         readiness: Observed last in the state VERIFYING. With unready workloads, `pending` is about the round's keys.
         warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
@@ -111,6 +129,7 @@ class Observation:
     recovered: Collection[str] = ()
     pending: str = ""
     completed: int = 0
+    helm: HelmProgress = field(default_factory=HelmProgress)
     can_skip: bool = False
     readiness: Readiness = field(default_factory=Readiness)
     warning: str = ""
@@ -161,7 +180,7 @@ def _count_completed(rollout: Rollout, seen: Observation) -> int:
         return rollout.counts.get(Phase.READY, 0)
     if (rollout.state, rollout.waiting_for) == (RolloutState.VERIFYING, WaitingFor.WORKLOADS):
         return seen.readiness.ready_pods + 1  # the end of the wait for the objects is progress too
-    return seen.completed
+    return seen.completed + seen.helm.completed
 
 
 def is_drained(report: MachineReport, roles: Mapping[str, str]) -> bool:
@@ -198,6 +217,8 @@ def _count_phases(rollout: Rollout, seen: Observation) -> Rollout:
 def _step(rollout: Rollout, seen: Observation) -> Rollout:
     if rollout.assignments:
         return _continue_batch(rollout, seen)
+    if seen.helm.failure:
+        return _pause_for_objects(rollout, f"paused: {seen.helm.failure}", seen)
     match rollout.state:
         case RolloutState.OFFERED:
             return replace(rollout, waiting_for=WaitingFor.CONFIRMATION)
@@ -246,6 +267,10 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     if rollout.state == RolloutState.OFFERED:
         message = f"aborted: the update was not started within {rollout.deadline} s of the machines' last progress"
         return move(rollout, Trigger.PROBLEM, message)
+    if rollout.restores_objects and seen.helm.is_hook_running and not rollout.skips_objects:  # a drain would kill it
+        if rollout.waited <= rollout.timeout:
+            return rollout
+        return _pause_for_objects(rollout, f"paused after {rollout.timeout} s: {rollout.message}", seen)
     if rollout.restores_objects:  # the state VERIFYING waits for them again
         return replace(rollout, restores_objects=False, waited=0)
     reason = f"paused after {rollout.deadline} s without progress: {rollout.message}"
@@ -264,8 +289,7 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
         remedy = f"To delete the remaining pods of {abbreviate(blocked)} {_FORCE_REMEDY}"
         return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
     if seen.can_skip:
-        rollout = replace(rollout, blocked_drains=(), has_blocked_objects=True, is_forced=False)
-        return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_SKIP_REMEDY}")
+        return _pause_for_objects(rollout, reason, seen)
     given_up = rollout.assigned(Assignment.RELEASE)
     remaining = [name for name in rollout.assignments if name not in given_up]
     if rollout.state in WORKING_STATES:
@@ -273,6 +297,13 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     if given_up:  # no later step releases these Nodes
         rollout = _warn(rollout, f"{abbreviate(given_up)} may still be cordoned. Run: kubectl uncordon NAME")
     return replace(rollout, assignments=dict.fromkeys(remaining, Assignment.RELEASE), waited=0)
+
+
+def _pause_for_objects(rollout: Rollout, reason: str, seen: Observation) -> Rollout:
+    if seen.helm.hook:
+        reason += f"; {seen.helm.hook}. {_REPEAT_REMEDY}"
+    rollout = replace(rollout, blocked_drains=(), has_blocked_objects=True, is_forced=False)
+    return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_SKIP_REMEDY}")
 
 
 def _warn(rollout: Rollout, warning: str) -> Rollout:

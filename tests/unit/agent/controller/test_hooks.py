@@ -1,0 +1,61 @@
+"""Test when Helm may run again after a hook has started, and what operators see of the hook's log."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.controller.charts import hooks
+from nodebake.agent.controller.charts.hooks import Hook, State
+from nodebake.agent.controller.charts.ledger import HookRun
+from nodebake.agent.update.coordinator.scheduler import HelmProgress, Observation, advance
+from nodebake.protocol.rollout import RolloutState
+from tests.support.coordinator import STARTED
+
+FAILED = Hook("Job shop/migrate", "10:00", State.FAILED, [])
+RESUMED = replace(STARTED, attempt=1)
+
+
+def test_each_attempt_of_a_rollout_starts_the_hooks_once() -> None:
+    before = hooks.judge([], HookRun(), STARTED)
+    assert not hooks.judge([], before, STARTED).is_stopped, "a failure without a hook is retried"
+    stopped = hooks.judge([FAILED], before, STARTED)
+    assert stopped.is_stopped and hooks.judge([FAILED], stopped, replace(STARTED, started=2.0)).is_stopped
+    resumed = hooks.judge([FAILED], stopped, RESUMED)
+    assert not resumed.is_stopped and not hooks.judge([FAILED], resumed, RESUMED).is_stopped
+    assert hooks.judge([FAILED._replace(started="10:05")], resumed, RESUMED).is_stopped
+    assert hooks.judge([FAILED], stopped, replace(RESUMED, is_forced=True, has_blocked_objects=True)).is_stopped
+    assert not hooks.judge([FAILED], HookRun(), None).is_stopped, "the first installation retries"
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [(State.RUNNING, [True, True, True]), (State.WAITING, [True, True, False]), (State.FAILED, [False, False, False])],
+)
+def test_only_a_new_plan_replaces_a_hook_that_has_not_ended(state: State, expected: list[bool]) -> None:
+    started = [FAILED._replace(state=state)]
+    assert [hooks.must_wait(started, rollout) for rollout in (None, RESUMED, STARTED)] == expected
+
+
+def test_the_log_has_no_secrets_and_outlives_the_job() -> None:
+    container = {"name": "main", "state": {"terminated": {"exitCode": 1}}}
+    pod = {"metadata": {"namespace": "shop", "name": "migrate-a"}, "status": {"containerStatuses": [container]}}
+    api = Mock()
+    api.text.return_value = "login generated from-values postgres://app:pw@db\nerror: dirty\x1b database\n"
+    api.items.return_value = [{"data": {"password": base64.b64encode(b"generated").decode()}}]
+    run = hooks.follow(api, [FAILED._replace(pods=[pod])], HookRun(), "token: from-values")
+    assert hooks.follow(api, [FAILED], run, "").describe() == (
+        "the hook Job shop/migrate has failed."
+        " Its last log lines: login ... ... postgres://app:...@db | error: dirty? database"
+    )
+
+
+def test_a_rollback_changes_no_machine_while_a_hook_runs() -> None:
+    rollout = replace(STARTED, timeout=600, is_rollback=True, restores_objects=True)
+    seen = Observation(pending="waiting for Helm", helm=HelmProgress(0, "the hook runs", True), elapsed=400)
+    waiting = advance(rollout, seen)
+    assert waiting.restores_objects and waiting.is_active
+    assert advance(waiting, seen).state == RolloutState.PAUSED
