@@ -805,7 +805,7 @@ def test_a_failed_closure_check_keeps_the_old_payload(rebaking: Project) -> None
 
 def test_a_failed_closure_check_stops_only_its_machine(rebaking: Project) -> None:
     """The payload is not packed again, because its record lists its contents."""
-    template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
+    template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.identity.j2"
     template.write_text(template.read_text() + "{% if node.name == 'worker-2' %}EXTRA=/srv/absent{% endif %}\n")
     names = ("nodes/worker-1.tar", "nodes/worker-2.tar", "seeds/worker-2.iso", "payloads/worker-amd64.json")
     before = {name: (ha(rebaking) / name).stat() for name in names}
@@ -955,7 +955,7 @@ def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> 
     )
     assert sha256(ha(rebaking) / "payloads" / "worker-amd64.json") == before
     overlay_file.unlink()
-    template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.j2"
+    template = rebaking.root / "overlays/per-node/etc/nodebake/node.env.identity.j2"
     template.write_text(template.read_text() + f"{{% if node.name == 'worker-1' %}}A={token}{{% endif %}}\n")
     errors += rebaking.doit("node:worker-1", fails=True).stdout
     assert (

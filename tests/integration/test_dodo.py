@@ -459,7 +459,7 @@ def test_a_changed_manifest_rebuilds_only_control_planes(editing: BuildHost) -> 
 
 def test_a_changed_template_of_node_files_rebuilds_no_payload(editing: BuildHost) -> None:
     before = editing.times()
-    template = editing.project.root / "overlays/per-node/etc/nodebake/node.env.j2"
+    template = editing.project.root / "overlays/per-node/etc/nodebake/node.env.identity.j2"
     with edited(template, lambda text: f"{text}# edited\n"):
         editing.doit()
     assert changed(before, editing.times()) == {name for name in before if not name.startswith("payloads/")}

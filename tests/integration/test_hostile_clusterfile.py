@@ -435,7 +435,7 @@ def contents(cluster: Cluster, secrets: store.Secrets) -> dict[str, Any]:
 
 
 # The cluster file does not affect the programs, and the list of settings has only digests.
-NOT_COMPARED = ("/usr/local/", "/etc/nodebake/settings")
+NOT_COMPARED = ("/usr/local/", "/etc/nodebake/settings", "/etc/nodebake/node-settings")
 
 
 def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:

@@ -36,7 +36,7 @@ nodes:
 
 def test_the_kubelet_gets_no_label_of_a_role(tmp_path: Path) -> None:
     loaded = load(tmp_path, TEXT)
-    assert "NODE_LABELS='rack=a'\n" in texts(loaded, loaded.node(WORKER))["/etc/nodebake/node.env"]
+    assert "NODE_LABELS='rack=a'\n" in texts(loaded, loaded.node(WORKER))["/etc/nodebake/settings.env"]
 
 
 def test_a_worker_cannot_have_the_label_of_a_control_plane(tmp_path: Path) -> None:

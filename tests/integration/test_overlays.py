@@ -262,7 +262,7 @@ def test_shell_programs_are_clean(cluster: Cluster, node: Node) -> None:
     results = {
         path: shellcheck(text)
         for path, text in texts(cluster, node).items()
-        if text.startswith("#!/bin/sh") or path.endswith((".sh", "node.env"))
+        if text.startswith("#!/bin/sh") or path.endswith((".sh", ".env"))
     }
     assert results
     assert {path: result.stdout for path, result in results.items() if result.returncode} == {}
@@ -377,7 +377,7 @@ def test_what_the_cluster_file_says_arrives() -> None:
         {"key": "x", "value": "y", "effect": "NoExecute"},
         {"key": "z", "effect": "NoSchedule"},
     ]
-    assert "NODE_LABELS='a=b,c.d/e=f'\n" in files["/etc/nodebake/node.env"]
+    assert "NODE_LABELS='a=b,c.d/e=f'\n" in files["/etc/nodebake/settings.env"]
     manager = flags(units(cluster, plane)["kube-controller-manager.service"])
     assert (manager["--cluster-signing-duration"], manager["--node-cidr-mask-size"]) == ("720h", "25")
 
@@ -809,7 +809,8 @@ needs_haproxy = pytest.mark.needs("haproxy")
 def test_haproxy_finds_the_live_api_server(machine: Layout, api_server: Running, tmp_path: Path) -> None:
     """Run HAProxy with the rendered configuration. Only one of the three API servers runs."""
     cluster = on_loopback(samples.balanced())
-    text = texts(cluster, cluster.with_role("load-balancer")[0])["/etc/nodebake/haproxy.cfg"]
+    files = texts(cluster, cluster.with_role("load-balancer")[0])
+    text = files["/etc/nodebake/haproxy.cfg"] + files["/etc/nodebake/haproxy-servers.cfg"]
     front = cluster.with_role("load-balancer")[0].address
     live = cluster.control_planes[1].address
     config = tmp_path / "haproxy.cfg"
@@ -840,13 +841,17 @@ def test_haproxy_finds_the_live_api_server(machine: Layout, api_server: Running,
 @pytest.mark.parametrize(("cluster", "node"), having("/etc/nodebake/haproxy.cfg"))
 def test_haproxy_takes_its_configuration(cluster: Cluster, node: Node, tmp_path: Path) -> None:
     text = texts(cluster, node)["/etc/nodebake/haproxy.cfg"]
+    servers = tmp_path / "servers.cfg"
+    servers.write_text(texts(cluster, node)["/etc/nodebake/haproxy-servers.cfg"])
     ca = tmp_path / "ca.crt"
     certificate = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=x"]
     where = ["-keyout", str(tmp_path / "ca.key"), "-out", str(ca)]
     subprocess.run(["openssl", "req", "-x509", *certificate, *where], check=True, capture_output=True)
     config = tmp_path / "haproxy.cfg"
     config.write_text(text.replace("/etc/kubernetes/pki/kubernetes-ca.crt", str(ca)))
-    result = subprocess.run(["/usr/sbin/haproxy", "-c", "-V", "-f", config], capture_output=True, text=True)
+    result = subprocess.run(
+        ["/usr/sbin/haproxy", "-c", "-V", "-f", config, "-f", servers], capture_output=True, text=True
+    )
     assert (result.returncode, "WARNING" in result.stderr + result.stdout) == (0, False), result.stderr
 
 
@@ -862,6 +867,9 @@ def test_keepalived_takes_its_configuration(cluster: Cluster, node: Node, tmp_pa
     card = next((name for _, name in socket.if_nameindex() if name != "lo"), None)
     if card is None:
         pytest.skip("needs a network card")
+    addresses = "keepalived-addresses.conf"
+    (tmp_path / addresses).write_text(texts(cluster, node)[f"/etc/nodebake/{addresses}"])
+    text = text.replace("/etc/nodebake", str(tmp_path))
     config = tmp_path / "keepalived.conf"
     config.write_text(text.replace("@INTERFACE@", card).replace("/usr/local/lib/nodebake/check-api", "/usr/bin/true"))
     result = subprocess.run(["/usr/sbin/keepalived", "--config-test", "-f", config], capture_output=True, text=True)

@@ -51,7 +51,7 @@ def test_containerd_uses_the_proxy_only_for_outside_registries(
     machine = Layout(tmp_path_factory.mktemp("p") / "m", cluster, node, binaries)
     hosts = registries.default_hosts(cluster, node)
     write_atomic(machine.path(hosts.path), machine.moved((hosts.data or b"").decode()))
-    for file in map(machine.path, (hosts.path, "/usr/local/lib/nodebake/bypass-proxy")):
+    for file in map(machine.path, (hosts.path, "/etc/nodebake/cluster-addresses")):
         file.write_text(file.read_text().replace(str(node.address), "0.0.0.0"))  # noqa: S104
     write_atomic(machine.path(paths.KUBELET_CERTIFICATE), content.certificate(machine, "node").read_bytes())
     with machine.running("containerd.service") as containerd:

@@ -28,6 +28,7 @@ from nodebake.builder.credentials import certificates, machine_certificates, sto
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import objects, overlays
+from nodebake.protocol.restarts import ENVIRONMENT_FILES
 from tests.support import samples
 
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
@@ -154,7 +155,7 @@ class Layout:
 
     @property
     def environment(self) -> dict[str, str]:
-        lines = self.path("/etc/nodebake/node.env").read_text().splitlines()
+        lines = [line for path in ENVIRONMENT_FILES for line in self.path(path).read_text().splitlines()]
         return dict(word.split("=", 1) for line in lines for word in shlex.split(line, comments=True))
 
     def command(self, unit: str) -> list[str]:

@@ -23,6 +23,7 @@ from nodebake.agent.install import generation_store, layers, main
 from nodebake.agent.install.artifact import Artifact, Reason
 from nodebake.agent.install.preflight import PROGRAMS
 from nodebake.agent.status import etcd_disk
+from nodebake.protocol import paths
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.paths import BLOBS, CURRENT_PAYLOAD, FIRST_BOOT, GENERATIONS, HELD_ARTIFACT, INSTALLED
 from nodebake.protocol.payload import NODE_FILES, Payload, mount_point
@@ -30,6 +31,8 @@ from nodebake.protocol.payload import NODE_FILES, Payload, mount_point
 Files = Mapping[str, str | Path]  # path on the machine -> content, or target of a symbolic link
 UNITS = "/etc/systemd/system"
 WANTS = f"{UNITS}/multi-user.target.wants"
+# The builder would list the node files with these paths as settings.
+_SETTINGS = (paths.NODE_JSON, paths.GENERATION, paths.SETTINGS_PART, UNITS, "/etc/kubernetes/kubelet.conf.d")
 _HOST = {
     "/proc/meminfo": "MemTotal:        4000000 kB\nMemFree:         3000000 kB\n",
     "/proc/swaps": "Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority\n",
@@ -97,6 +100,8 @@ class Machine:
             "/etc/kubernetes/pki/node.key": f"key {release}",
             **(node or {}),
         }
+        listed = [path for path in node_files if path.startswith(_SETTINGS)]
+        node_files = {paths.NODE_SETTINGS: "".join(f"- {path}\n" for path in listed), **node_files}
         role_files = {f"/files{path}": content for path, content in payload_files.items()}
         parts = [
             self.layer("debian", {"/bin/python3": "", "/lib/libc.so": ""}),

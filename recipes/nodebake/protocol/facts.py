@@ -44,6 +44,7 @@ NODEBAKE = "version of Nodebake"  # the topic with "nodebake" -> version. Older 
 _ATTRIBUTES = (Topic.ADDRESSES, Topic.CREDENTIALS, Topic.KEYS)  # they come and go with a machine or an administrator
 _SECRETS = (Topic.CREDENTIALS, Topic.KEYS)
 _SOFTWARE = (Topic.PROGRAMS, Topic.IMAGES, Topic.ARTIFACTS, Topic.PACKAGES)
+_API_ADDRESS = ("control plane endpoint", "vip", "load balancer")  # names in Topic.SETTINGS
 _HIDDEN = {"has helm"}  # not a key of the cluster file; PROGRAMS shows that Helm comes or goes
 
 
@@ -104,7 +105,10 @@ def _difference(topic: Topic, old: str | None, new: str | None) -> tuple[Verb, s
 def describe(changes: Iterable[Change]) -> list[str]:
     """Return one line for each topic and action, such as "removed users: bob". Only lists of software are cut."""
     groups: dict[tuple[Topic, Verb], list[str]] = {}
+    warnings = []
     for change in changes:
+        if change.topic == Topic.SETTINGS and change.action == Verb.CHANGED and set(change.names) & {*_API_ADDRESS}:
+            warnings = ["WARNING: the API's address changes, and no rollback undoes that"]
         values = " -> ".join(filter(None, (change.old, change.new)))
         names = ", ".join(ranges(change.names))
         groups.setdefault((change.topic, change.action), []).append(f"{names} ({values})" if values else names)
@@ -113,7 +117,13 @@ def describe(changes: Iterable[Change]) -> list[str]:
         if topic in _SOFTWARE and len(items) > _MAX_SOFTWARE_NAMES:
             items[_MAX_SOFTWARE_NAMES:] = ["and more"]
         lines.append(f"{action} {topic}: {', '.join(items)}")
-    return lines
+    return lines + warnings
+
+
+def without_api_address(facts: Facts) -> Facts:
+    """Return the facts without the settings that decide the API's address, which a rollback keeps."""
+    settings = {name: value for name, value in facts.get(Topic.SETTINGS, {}).items() if name not in _API_ADDRESS}
+    return {**facts, Topic.SETTINGS: settings}
 
 
 def built_with(facts: Facts) -> str:

@@ -15,14 +15,19 @@ FIRST_BOOT = "/opt/nodebake/first-boot"
 # Node files
 
 NODE_JSON = "/etc/nodebake/node.json"
-NODE_ENV = "/etc/nodebake/node.env"
+NODE_ENV = "/etc/nodebake/node.env"  # belongs to the identity
+SETTINGS_ENV = "/etc/nodebake/settings.env"
 GENERATION = "/etc/nodebake/generation.json"  # with its ancestors
 # Only after a rollback: digest and generation of the later node files from which the machine has its credentials
 CREDENTIALS_SOURCE = "/etc/nodebake/credentials-source.json"
 FACTS = "/etc/nodebake/facts.json"  # of that generation; only on control planes and etcd machines
 INVENTORY = "/etc/nodebake/inventory.json"  # only on control planes
 API_SERVERS = "/etc/nodebake/api-servers"  # one line "NAME ADDRESS" for each control plane
-SETTINGS = "/etc/nodebake/settings"  # one line "SHA-256 PATH" for each node file that all machines of the role share
+SETTINGS = "/etc/nodebake/settings"  # one line "SHA-256 PATH" for each settings file that a role's machines share
+NODE_SETTINGS = "/etc/nodebake/node-settings"  # the same for the settings files that are rendered for each machine
+SETTINGS_PART = "/etc/nodebake/settings-part.json"  # see protocol/parts.py
+IDENTITY_PART = "/etc/nodebake/identity-part.json"
+REGISTRY_PIECES = "/etc/nodebake/registries"  # the settings in each registry's hosts.toml
 # One line "SHA-256 PATH [UNIT ...]" for each file of the machine's own settings, with the units that it restarts
 MACHINE_SETTINGS = "/etc/nodebake/machine-settings"
 SYSCTLS = "/etc/sysctl.d/99-zz-nodebake.conf"  # the last name wins, and Debian has 99-sysctl.conf

@@ -6,7 +6,7 @@ The inputs of a unit are:
 - its unit file and drop-ins, and the files that _UNNAMED_INPUTS lists for it
 - systemd's defaults for all services
 - every file, folder and program that one of its inputs names. The agent counts only for its own daemons
-- the variables of node.env that it gets
+- the variables of node.env and settings.env that it gets
 - the operator's files that name the unit under `restart`
 
 A missed restart is worse than a needless one. So a changed file that nothing here accounts for restarts all units.
@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from . import netplan, paths, versions
 from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
+from .parts import LISTINGS, PartDescription
 
 # In paths.PROGRAM_DIGESTS, these keys have the IDs of two layers. Processes keep loading files from both layers.
 AGENT = f"{paths.CURRENT_PAYLOAD}/nodebake"
@@ -46,8 +47,10 @@ READ_AT_EACH_USE = (
     paths.NODE_JSON,
     paths.KEY_STATE,
     paths.VERSIONS,
-    paths.SETTINGS,
-    paths.MACHINE_SETTINGS,
+    *LISTINGS,
+    paths.SETTINGS_PART,
+    paths.IDENTITY_PART,
+    f"{paths.REGISTRY_PIECES}/*",
     paths.ACCOUNTS,
     paths.NETWORK,  # impact() has a rule for this file
     paths.PROGRAM_DIGESTS,
@@ -71,6 +74,9 @@ READ_AT_EACH_USE = (
     f"{paths.RUNBOOK}/*",
     paths.FIRST_BOOT,
 )
+ENVIRONMENT_FILES = (paths.NODE_ENV, paths.SETTINGS_ENV)
+# Identity files that a machine has even if its settings do not read them, because earlier settings may.
+SPARE_FILES = ("/etc/nodebake/api.env", "/etc/nodebake/chrony-servers.conf")
 # Units of the operating system -> the files with which an artifact configures them. Some may not be installed.
 HOST_UNITS: Mapping[str, Sequence[str]] = {
     "systemd-modules-load.service": ("/etc/modules-load.d/*",),
@@ -99,7 +105,7 @@ _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     "kube-scheduler.service": (paths.KUBERNETES_CA,),
     NETWORK_POLICIES: (paths.KUBERNETES_CA, paths.KUBE_PROXY_KUBECONFIG),
     CONTENT: (paths.CONTENT_CA, paths.MACHINE_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
-    CONTROLLER: (paths.SIGNING_PUBLIC_KEY, paths.FRONT_PROXY_CA),
+    CONTROLLER: (paths.SIGNING_PUBLIC_KEY,),
     METRICS: (paths.API_SERVERS,),
     "nodebake-update.service": (
         f"{paths.KUBERNETES_PKI}/*-ca.*",
@@ -121,7 +127,7 @@ _RESTARTS_WITH = {
 }
 # Units that read their configuration again without an interruption, as long as their unit and program stay the same
 _RELOADABLE = (BALANCER, "systemd-logind.service", "ssh.service", "sshd.service")
-# Variables of node.env that no program reads from its environment. They are inputs only of units that name them.
+# Variables of ENVIRONMENT_FILES that no program reads by itself. They are inputs only of units that name them.
 NAMED_VARIABLES = re.compile(
     r"NODE_IP6|NODE_LABELS|NODE_ADDRESSES|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
 )
@@ -160,6 +166,7 @@ class Impact(NamedTuple):
         needs_drain: Whether the machine's pods have to be evicted first.
         host_files: The changed files with the operator's settings for the host, sorted.
         host_digest: Differs between machines whose changed machine settings get different contents.
+        loosened: Texts about what the API server may permit only after the change, sorted.
     """
 
     restarted: Sequence[str] = ()
@@ -168,6 +175,7 @@ class Impact(NamedTuple):
     needs_drain: bool = False
     host_files: Sequence[str] = ()
     host_digest: str = ""
+    loosened: Sequence[str] = ()
 
     @property
     def is_empty(self) -> bool:
@@ -226,11 +234,12 @@ def impact(before: Files, after: Files) -> Impact:
         needs_drain=_needs_drain(before, after),
         host_files=tuple(sorted(path for path in changed_files if path in listed or _matches(path, _HOST_SETTINGS))),
         host_digest=hashlib.sha256(repr(contents).encode()).hexdigest()[:8] if contents else "",
+        loosened=tuple(_settings_part(after).permitted_beyond(_settings_part(before))),
     )
 
 
 def inputs(files: Files) -> dict[str, Files]:
-    """Return unit -> its inputs. A variable of node.env has the key "$NAME"."""
+    """Return unit -> its inputs. A variable of the ENVIRONMENT_FILES has the key "$NAME"."""
     tracked = {path: content for path, content in files.items() if not _matches(path, READ_AT_EACH_USE)}
     with suppress(KeyError, ValueError, AttributeError):  # without the digests, the programs count as changed
         tracked |= {path: Content(digest) for path, digest in json.loads(files[paths.PROGRAM_DIGESTS].text).items()}
@@ -248,12 +257,12 @@ def unaccounted(files: Files, by_unit: Mapping[str, Files]) -> set[str]:
         files: The files of a machine.
         by_unit: The result of inputs() for these files.
     """
-    patterns = (*READ_AT_EACH_USE, paths.NODE_ENV)
+    patterns = (*READ_AT_EACH_USE, *ENVIRONMENT_FILES, *SPARE_FILES)
     return {path for path in set(files).difference(_listed(files), *by_unit.values()) if not _matches(path, patterns)}
 
 
 def listed_files(listing: str) -> dict[str, list[str]]:
-    """Return path -> units to restart, for the text of paths.SETTINGS or paths.MACHINE_SETTINGS."""
+    """Return path -> units to restart, for the text of one of the LISTINGS."""
     return {words[1]: words[2:] for words in map(str.split, listing.splitlines()) if len(words) > 1}
 
 
@@ -264,6 +273,10 @@ def _enabled(files: Files) -> set[str]:
 
 def _listed(files: Files) -> dict[str, list[str]]:
     return listed_files(files.get(paths.MACHINE_SETTINGS, Content("")).text)
+
+
+def _settings_part(files: Files) -> PartDescription:
+    return PartDescription.parse(files.get(paths.SETTINGS_PART, Content("")).text)
 
 
 def _needs_drain(before: Files, after: Files) -> bool:
@@ -282,14 +295,14 @@ def _needs_drain(before: Files, after: Files) -> bool:
 def _own_inputs(unit: str, files: Files) -> Files:
     """Return the inputs of one of the artifact's own units."""
     patterns = (f"{_UNITS}/{unit}", f"{_UNITS}/{unit}.d/*", *_SYSTEMD_DEFAULTS, *_UNNAMED_INPUTS.get(unit, ()))
-    variables = dict(_ASSIGNMENT.findall(files.get(paths.NODE_ENV, Content("")).text))
+    variables = dict(_ASSIGNMENT.findall("\n".join(files[path].text for path in ENVIRONMENT_FILES if path in files)))
     waiting = [path for path in files if _matches(path, patterns)]
     collected: dict[str, Content] = {}
     while waiting:
         name = waiting.pop()
         if name in collected:
             continue
-        if name == paths.NODE_ENV:
+        if name in ENVIRONMENT_FILES:
             collected[name] = files[name]._replace(text="")
             waiting += [f"${variable}" for variable in variables if not NAMED_VARIABLES.fullmatch(variable)]
             continue

@@ -384,6 +384,7 @@ class MachineReport:
         needs_reboot: Whether the activation restarts the whole machine.
         is_optional: Whether the activation only brings the credentials of a withdrawn update.
         is_downloading: Whether the machine has recently received a new part of the update.
+        loosened: What the API server may permit again after a rollback, or "".
     """
 
     attempt_id: str = ""
@@ -396,6 +397,7 @@ class MachineReport:
     needs_reboot: bool = False
     is_optional: bool = False
     is_downloading: bool = False
+    loosened: str = ""
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
@@ -421,6 +423,7 @@ class MachineReport:
             needs_reboot=bool(fields["needs_reboot"]),
             is_optional=bool(fields["is_optional"]),
             is_downloading=bool(fields.get("is_downloading")),
+            loosened=_printable(fields["loosened"]),
         )
 
 

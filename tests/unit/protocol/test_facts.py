@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nodebake.builder.sources.debian import versions
-from nodebake.protocol.facts import REQUESTED, Facts, Topic, between, describe
+from nodebake.protocol.facts import REQUESTED, Facts, Topic, between, describe, without_api_address
 
 
 def test_dependencies_do_not_hide_the_requested_packages() -> None:
@@ -26,3 +26,11 @@ def test_the_build_says_which_packages_come_and_go() -> None:
 
 def test_the_first_chart_changes_no_setting() -> None:
     assert not between({Topic.SETTINGS: {"has helm": "false"}}, {Topic.SETTINGS: {"has helm": "true"}})
+
+
+def test_a_plan_says_that_no_rollback_undoes_a_new_address() -> None:
+    before: Facts = {Topic.SETTINGS: {"vip": "10.0.0.1", "swap": "off"}}
+    after: Facts = {Topic.SETTINGS: {"vip": "10.0.0.2", "swap": "refuse"}}
+    assert "no rollback undoes that" in describe(between(before, after))[-1]
+    back = between(without_api_address(after), without_api_address(before))
+    assert describe(back) == ["changed settings: swap (refuse -> off)"]

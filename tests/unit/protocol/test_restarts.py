@@ -349,7 +349,7 @@ def agent_code(files: Files) -> Iterator[tuple[str, Module]]:
 
 def missed_files(files: Files, inputs: Mapping[str, Files]) -> set[tuple[str, str]]:
     """Return (unit, path) for each file that a unit's Python code names, but that is not among the unit's inputs."""
-    tracked = files.keys() - {*restarts.READ_AT_EACH_USE, paths.NODE_ENV}
+    tracked = files.keys() - {*restarts.READ_AT_EACH_USE, *restarts.ENVIRONMENT_FILES, *restarts.SPARE_FILES}
     return {
         (unit, path)
         for unit, module in agent_code(files)

@@ -219,8 +219,7 @@ class Applier:
             self._on_new_artifact()
         wanted = None
         if self._deployment and plan.is_running:
-            front_proxy_ca = config.authority.certificate.with_name(Path(paths.FRONT_PROXY_CA).name)
-            objects = credential_objects.renewed(self._deployment.desired, local, front_proxy_ca)
+            objects = credential_objects.renewed(self._deployment.desired, local)
             wanted = replace(self._deployment.desired, objects=objects)
         work = ApplyRound(record, plan, local, wanted, self._backoff)
         if not work.delay:

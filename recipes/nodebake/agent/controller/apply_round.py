@@ -6,11 +6,12 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from nodebake.protocol.parts import ACCESS
 from nodebake.protocol.types import Json
 
 from ..kube.backoff import KeyedBackoff
 from ..kube.client import Api, is_unavailable
-from . import access_objects, credential_objects, inventory_configmap
+from . import credential_objects, inventory_configmap
 from .deployment import Plan
 from .inventory import DesiredState
 from .inventory_configmap import InventoryRecord
@@ -42,13 +43,13 @@ class ApplyRound:
     ) -> None:
         newest = record.inventory or local.inventory
         target = wanted.inventory if wanted else record.deployed or newest
-        local = access_objects.restricted(local, newest, target)
-        wanted = access_objects.restricted(wanted, newest, target) if wanted else None
+        local = credential_objects.restricted(local, newest, target)
+        wanted = credential_objects.restricted(wanted, newest, target) if wanted else None
         self._plan = plan
         self._local = local
         self._wanted = wanted
         self._is_newest = record.holds(local.inventory)
-        self._credentials = credential_objects.of(local) | access_objects.of(local) if self._is_newest else {}
+        self._credentials = credential_objects.of(local) | local.marked(ACCESS) if self._is_newest else {}
         self._superseded = credential_objects.of(wanted) if wanted and not self._is_newest else {}
         self._objects = {**self._credentials, **(wanted.objects if wanted else {})}
         self._has_new_credentials = self._is_newest and not record.applied

@@ -1,57 +1,61 @@
-"""Nodebake's objects with credentials or members. They follow the newest inventory, need no plan, and never go back."""
+"""Choose between the newest generation's objects and the target's, by the builder's labels (protocol/parts.py)."""
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import json
-import re
 from collections.abc import Iterator
-from pathlib import Path
+from dataclasses import replace
 
+from nodebake.protocol import parts
 from nodebake.protocol.administrators import ADMIN_BINDING, ADMIN_USER
-from nodebake.protocol.daemons import REGISTRY_SERVICE
 from nodebake.protocol.facts import Facts, Topic, is_revoked
 from nodebake.protocol.types import Json
 
 from ..host import generations
 from ..host.system import System
-from .inventory import DesiredState
+from .inventory import DesiredState, Inventory
 
-_BINDING = "ClusterRoleBinding.rbac.authorization.k8s.io"
-_KUBELET_CA = "ConfigMap kube-system/kubelet-serving-ca"
-_METRICS_API = "APIService.apiregistration.k8s.io v1beta1.metrics.k8s.io"
-_REGISTRY_CA = f"ConfigMap kube-system/{REGISTRY_SERVICE}"
-_TITLES = re.compile(
-    f"{_BINDING} {ADMIN_BINDING}|{_KUBELET_CA}|{_METRICS_API}|ConfigMap .*/(kubelet-ca|nodebake-metrics)"
-    f"|{_REGISTRY_CA}|EndpointSlice.discovery.k8s.io kube-system/{REGISTRY_SERVICE}"
-)
+_ADMINISTRATORS = f"ClusterRoleBinding.rbac.authorization.k8s.io {ADMIN_BINDING}"
 
 
 def of(desired: DesiredState) -> dict[str, Json]:
-    """Return title -> object for these objects of a build, without the administrators that were revoked later."""
-    objects = {name: desired.objects[name] for name in desired.own_titles if _TITLES.fullmatch(name)}
-    admins = f"{_BINDING} {ADMIN_BINDING}"
-    if admins in objects:
-        objects[admins] = without_revoked(objects[admins], read_facts())
+    """Return title -> object for the identity of a build, without the administrators that were revoked later."""
+    objects = desired.marked(parts.IDENTITY)
+    if _ADMINISTRATORS in objects:
+        objects[_ADMINISTRATORS] = without_revoked(objects[_ADMINISTRATORS], read_facts())
     return objects
 
 
-def renewed(wanted: DesiredState, local: DesiredState, front_proxy_ca: Path) -> dict[str, Json]:
-    """Return the objects of a build with the credentials and members of this machine's artifact."""
+def renewed(wanted: DesiredState, local: DesiredState) -> dict[str, Json]:
+    """Return the objects of a build with the identity and the CAs of this machine's artifact."""
     objects = dict(wanted.objects)
-    current = of(local)
-    outdated = of(wanted)
-    if _KUBELET_CA in current and _KUBELET_CA in outdated:  # the artifact may lack an add-on that has a copy
-        for old, new in zip(_forms(outdated[_KUBELET_CA]), _forms(current[_KUBELET_CA]), strict=True):
-            if old != new:
-                objects |= {name: json.loads(json.dumps(objects[name]).replace(old, new)) for name in wanted.own_titles}
-    if _METRICS_API in outdated.keys() - current.keys():
-        spec = objects[_METRICS_API]["spec"] | {"caBundle": base64.b64encode(front_proxy_ca.read_bytes()).decode()}
-        objects[_METRICS_API] = objects[_METRICS_API] | {"spec": spec}
-    if _REGISTRY_CA in outdated.keys() - current.keys():
-        objects[_REGISTRY_CA] = objects[_REGISTRY_CA] | {"data": {"ca.crt": front_proxy_ca.read_text()}}
-    return objects | {name: item for name, item in current.items() if name in outdated}
+    for name, old in wanted.authorities.items():
+        if (new := local.authorities[name]) != old:
+            for title in wanted.own_titles:
+                objects[title] = json.loads(json.dumps(objects[title]).replace(json.dumps(old), json.dumps(new)))
+    outdated = wanted.marked(parts.IDENTITY)
+    return objects | {title: item for title, item in of(local).items() if title in outdated}
+
+
+def with_stricter_approval(newest: Inventory, target: Inventory) -> Inventory:
+    """Return the newest inventory, with `approval: group` only if the target has that setting too."""
+    return replace(newest, approval=target.approval) if newest.approval == "group" else newest
+
+
+def restricted(desired: DesiredState, newest: Inventory, target: Inventory) -> DesiredState:
+    """Return a build with the stricter approval, and with placement policies for the control planes of both."""
+    if newest.document == target.document:
+        return desired
+    # Like its Node, a control plane has the target's taints, unless the target lacks the machine.
+    kubelets = (*newest.kubelets.values(), *target.kubelets.values())
+    taints = {kubelet.name: kubelet.taints for kubelet in kubelets if kubelet.role == "control-plane"}
+    objects = dict(desired.objects)
+    for title, item in desired.marked(parts.ACCESS).items():
+        if title in desired.forms:
+            objects[title] = parts.fill_placement(desired.forms[title], taints)
+        elif with_stricter_approval(newest, target).approval != "group":
+            objects[title] = item | {"subjects": []}
+    return replace(desired, objects=objects)
 
 
 def without_revoked(binding: Json, facts: Facts) -> Json:
@@ -86,9 +90,3 @@ def _administrators(facts: Facts) -> Iterator[str]:
         fingerprint = facts.get(Topic.CREDENTIALS, {}).get(f"{name}.conf")
         if fingerprint and not is_revoked(facts, f"{name}.conf", fingerprint):
             yield f"{ADMIN_USER}{name}:{fingerprint}"
-
-
-def _forms(config_map: Json) -> tuple[str, str]:
-    """Return a CA as objects quote it in JSON, and the digest that restarts the pods which read the CA."""
-    certificate = config_map["data"]["ca.crt"]
-    return json.dumps(certificate), hashlib.sha256(certificate.encode()).hexdigest()

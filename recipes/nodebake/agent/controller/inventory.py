@@ -105,6 +105,8 @@ class DesiredState:
         tokens: Token ID -> Secret.
         digests: Title -> keyed digest of the content, for the operator's objects.
         sequence: ClusterTarget.sequence of the plan that applies the objects.
+        authorities: Name -> a text with which Nodebake's own objects quote a CA.
+        forms: Title -> placement policy with blanks.
     """
 
     inventory: Inventory
@@ -112,11 +114,18 @@ class DesiredState:
     tokens: Mapping[str, Json] = field(repr=False)
     digests: Mapping[str, str]
     sequence: int = 0
+    authorities: Mapping[str, str] = field(default_factory=dict, repr=False)
+    forms: Mapping[str, Json] = field(default_factory=dict, repr=False)
 
     @property
     def own_titles(self) -> list[str]:
         """The titles of Nodebake's own objects, including those of add-ons."""
         return [name for name in self.objects if name not in self.digests]
+
+    def marked(self, label: Mapping[str, str]) -> dict[str, Json]:
+        """Return title -> object for Nodebake's own objects with a label of protocol/parts.py."""
+        own = {name: self.objects[name] for name in self.own_titles}
+        return {name: item for name, item in own.items() if label.items() <= item["metadata"].get("labels", {}).items()}
 
     def revision(self, name: str) -> str:
         """Return a text that changes when the object with this title has to be applied again.
@@ -208,6 +217,8 @@ def parse_artifact(read: Callable[[str], bytes], *, has_tokens: bool) -> Desired
         objects={title(item): item for item in (*items[_RBAC_FILE], *cluster)},  # the last duplicate wins
         tokens={secret["stringData"]["token-id"]: secret for secret in items[TOKENS_FILE]} if has_tokens else {},
         digests=lists[_OBJECTS_FILE].get("digests", {}),
+        authorities=lists[_OBJECTS_FILE].get("authorities", {}),
+        forms={title(item): item for item in lists[_OBJECTS_FILE].get("forms", ())},
     )
 
 

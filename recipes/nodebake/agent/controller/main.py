@@ -21,7 +21,7 @@ from ..kube.client import METADATA, METADATA_LIST, Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.informer import Informer
 from ..kube.resources import CONFIG_MAPS, NODES
-from . import access_objects, inventory_configmap, quotas
+from . import credential_objects, inventory_configmap, quotas
 from .applier import CONTROLLER_USER, Applier, ControllerConfig
 from .bootstrap_tokens import SECRETS, TOKEN_SELECTOR, CachedToken, TokenManager, cache_token
 from .charts.installer import ChartInstaller
@@ -194,7 +194,7 @@ class Controller:
         inventory = self._inventory()
         record = self._latest_record
         if inventory and record and record.deployed:
-            return access_objects.with_stricter_approval(inventory, record.deployed)
+            return credential_objects.with_stricter_approval(inventory, record.deployed)
         return inventory
 
     def _labelled(self, name: str) -> Kubelet | None:

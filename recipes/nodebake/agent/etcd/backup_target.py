@@ -132,12 +132,6 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     """Return a line about the target for `nodebake status`, and warnings."""
     result = _last_result(system)
     line = f"the newest upload is {result.newest}" if result.newest else "nothing uploaded yet"
-    if system.exists(paths.BACKUP_TARGET) is False:
-        warning = (
-            "cannot upload backups: a rollback does not restore a removed backup target."
-            " Check backupTarget in the cluster file, and update the cluster"
-        )
-        return line, [warning]
     problem = result.problem
     last = last_time(system)
     if not problem and last and abs(now - last) > backups.OVERDUE:

@@ -1,4 +1,4 @@
-"""Read which machine this is from its node files. No other module of the agent parses node.json and node.env."""
+"""Read which machine this is from its node files. No other module of the agent parses node.json or *.env."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from nodebake.protocol import paths
+from nodebake.protocol.restarts import ENVIRONMENT_FILES
 
 from . import generations
 from .system import System
@@ -56,9 +57,10 @@ def release(system: System) -> str:
 
 
 def environment(system: System) -> dict[str, str]:
-    """Return the variables of node.env, without those that are damaged."""
+    """Return the variables of node.env and settings.env, without those that are damaged."""
     variables = {}
-    for name, value in re.findall(r"^(\w+)=(.*)$", system.text(paths.NODE_ENV) or "", re.MULTILINE):
+    text = "\n".join(system.text(path) or "" for path in ENVIRONMENT_FILES)
+    for name, value in re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE):
         try:
             variables[name] = " ".join(shlex.split(value))
         except ValueError:

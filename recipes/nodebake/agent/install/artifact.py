@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -89,11 +90,15 @@ class Artifact:
         """Return the units that the artifact enables."""
         return enabled_units("\n".join(self.files()))
 
-    def copy_to(self, folder: Path) -> Artifact:
-        """Copy the manifest and the node files into a new folder. Only root can read the node files."""
+    def copy_to(self, folder: Path, sources: Mapping[str, Path] | None = None) -> Artifact:
+        """Copy the manifest and the node files into a new folder. Only root can read the node files.
+
+        Args:
+            sources: Path on the machine -> source, to use instead of this artifact's node files.
+        """
         copy = Artifact(self.system, folder, self.manifest)
         copy.node_files.root.mkdir(mode=0o700, parents=True)
-        for path, source in files_below(self.node_files.root).items():
+        for path, source in (sources or files_below(self.node_files.root)).items():
             files.copy(source, copy.node_files.path(path))
         (folder / manifest.FILE_NAME).write_bytes(self.manifest.encode())
         return copy

@@ -157,7 +157,6 @@ def _roll_back(system: System, folder: Path | None, *, force: bool) -> None:
     if pending is None:
         with suppress(InstallError):  # a damaged layer may be the reason for the rollback
             generation_store.refresh(newest)
-    rollback.check_public_certificate(previous, newest)
     artifact = rollback.stage(previous, newest, system.path(paths.STAGED_ARTIFACT))
     disks.check_rollback(system, artifact.node_files)
     if not force:
@@ -268,6 +267,8 @@ def _plan_restarts(system: System, artifact: Artifact) -> Impact:
     impact = changes.impact_of(system, artifact)
     if system.exists(paths.ETCD_DATA_OWNER):
         log.info("this installation %s", impact.describe())
+        if impact.loosened and generation_store.reason_of(artifact) == Reason.ROLLBACK:
+            log.warning("WARNING: this rollback brings back: %s", "; ".join(impact.loosened))
     else:  # on a new machine, only the operating system's units are running
         units = artifact.units()
         impact = impact._replace(restarted=[unit for unit in impact.restarted if unit not in units])

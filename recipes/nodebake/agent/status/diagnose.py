@@ -36,12 +36,13 @@ _MAX_FILE_BYTES = 4 << 20  # of any other file, and of a program's output
 # Paths without the leading slash. Which of these files exist depends on the machine's role and configuration.
 FILES = (
     "etc/nodebake/node.env",
+    "etc/nodebake/settings.env",
     "etc/nodebake/node.json",
     "etc/nodebake/files",
     "opt/nodebake/current/images.json",
     "etc/nodebake/inventory.json",
-    "etc/nodebake/haproxy.cfg",
-    "etc/nodebake/keepalived.conf",
+    "etc/nodebake/haproxy*.cfg",
+    "etc/nodebake/keepalived*.conf",
     "etc/kubernetes/admission.yaml",
     "etc/kubernetes/audit-policy.yaml",
     "etc/kubernetes/authentication.yaml",

@@ -1,7 +1,7 @@
 """Build the node tarball of a machine: the payload of its role, and the node files.
 
-The node files are the settings, which all machines of a role share, and the files that only this machine has, such as
-certificates, tokens and addresses.
+Some node files are shared by all machines of a role, and others belong to one machine. Each node file is either a
+setting, which a rollback restores, or identity. A file is identity unless a listing names it (see protocol/parts.py).
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from nodebake.builder.model.cluster import Cluster, HelmChart, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import File
 from nodebake.builder.render import (
+    admission,
     backup_target,
     machine,
     monitoring,
@@ -34,6 +35,7 @@ from nodebake.builder.render import (
     objects,
     operator_objects,
     overlays,
+    parts,
     registries,
 )
 from nodebake.builder.util import compact_json
@@ -104,21 +106,19 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
         image: Name -> reference of the images in the payload.
     """
     view = cluster.payload_view
-    files = overlays.settings(view, role, image)
+    rendered = overlays.settings(view, role, image)
+    settings_part, identity_part = parts.descriptions(view, role)
+    identity = [file for file in rendered if not file.is_setting]
+    identity += [identity_part, machine.accounts_file(cluster.users)]
+    files = [file for file in rendered if file.is_setting]
     files += wanted_links(files)
-    files.append(File(agent_paths.VERSIONS, data=json.dumps(versions(view), indent=1).encode() + b"\n"))
-    hosts = []
+    files += [settings_part, File(agent_paths.VERSIONS, data=json.dumps(versions(view), indent=1).encode() + b"\n")]
     if role in ("control-plane", "worker"):
-        files += registries.authorities(view)
-        # Each node has these files with its own order of control planes. They are listed so that they roll back.
-        hosts = registries.listed_hosts(view, 0)
+        files += [*registries.authorities(view), *registries.pieces(view)]
     # A path is no secret, and a rollback must restore it together with its mount and the upload unit's sandbox.
     if cluster.backup_target and cluster.backup_target.path and role in ("control-plane", "etcd"):
         files.append(backup_target.configuration(cluster.backup_target))
-    lines = [f"{hashlib.sha256(file.data or b'').hexdigest()} {file.path}\n" for file in (*files, *hosts)]
-    files.append(File(agent_paths.SETTINGS, data="".join(lines).encode()))
-    files.append(machine.accounts_file(cluster.users))  # not listed, so that a rollback restores no removed key
-    return sorted(files, key=lambda file: file.path)
+    return sorted([*files, parts.listing(agent_paths.SETTINGS, files), *identity], key=lambda file: file.path)
 
 
 def own_files(
@@ -159,11 +159,14 @@ def own_files(
             generation=lineage.generation.number,
         ),
         File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
-        sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.release, life.generated),
         network.node_file(cluster, node),
+    ]
+    records = [
+        sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.release, life.generated),
         File(agent_paths.GENERATION, data=lineage.to_json().encode()),
         File(ABOUT, data=_about(cluster, node, secrets, payload)),
     ]
+    files += [*records, parts.listing(agent_paths.NODE_SETTINGS, [file for file in files if file.is_setting], records)]
     if node.system is not None:
         is_plane = node.role == "control-plane"
         files += machine.settings_files(node.system, runs_kubelet=node.runs_kubelet, runs_api_server=is_plane)
@@ -330,6 +333,8 @@ def _control_plane(
             digests=operator_objects.digests(
                 [*operator_objects.load(cluster.extra_objects), *crds], secrets.serial_seed
             ),
+            authorities=objects.authority_texts({"kubelet": kubelet_ca, "front proxy": inputs.front_proxy_ca}),
+            forms=admission.placement_forms(cluster.kubernetes),
         ),
     }
     # Only nodebake-controller may read them, because the operator's objects may be secret.

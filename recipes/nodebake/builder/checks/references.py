@@ -56,6 +56,7 @@ _NOT_SEARCHED = (
     "/etc/nodebake/rclone.conf",
     "/etc/ssh",
     "/etc/nodebake/node.json",
+    "/etc/nodebake/node-settings",
     "/etc/nodebake/settings",
     "/etc/nodebake/node.cdx.json",
     # These also name paths on machines of other roles.

@@ -61,6 +61,8 @@ class _Change:
 
 
 _UNCHANGED = _Change("unchanged")
+# These files change only together with others.
+_DERIVED = {paths.SETTINGS, paths.NODE_SETTINGS, paths.SETTINGS_PART, paths.IDENTITY_PART, paths.PROGRAM_DIGESTS}
 
 
 def describe(build: Build, other: Cluster | None) -> Result:
@@ -151,7 +153,7 @@ def _change(old: Machine | None, new: Machine | None, *, is_mixed: bool) -> _Cha
         return _UNCHANGED
     before = old.software | old.node_files
     after = new.software | new.node_files
-    different = {name for name, _ in before.items() ^ after.items()} - {paths.SETTINGS, paths.PROGRAM_DIGESTS}
+    different = {name for name, _ in before.items() ^ after.items()} - _DERIVED
     unknown = sorted(name.removeprefix(UNBUILT) for name in different & after.keys() if name.startswith(UNBUILT))
     names = sorted(name for name in different if not name.startswith(UNBUILT))
     modified = [name for name in names if name in before and name in after]

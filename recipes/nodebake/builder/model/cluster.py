@@ -462,6 +462,14 @@ class Cluster:
         return self.operating_system != "none"
 
     @property
+    def has_public_certificate(self) -> bool:
+        return self.public_certificate is not None
+
+    @property
+    def has_several_control_planes(self) -> bool:
+        return len(self.control_planes) > 1
+
+    @property
     def pulled_registries(self) -> tuple[str, ...]:
         """The registries whose images the artifacts leave out, because the machines pull them."""
         return tuple(registry.host for registry in self.registries if registry.pull_all)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,6 +49,7 @@ class File:
         owner: A key of USERS. The group has the same name.
         sha256: Expected digest (hex) of the content, checked while the file is packed. None if it is unknown.
         origin: Where the file came from.
+        is_setting: True for a node file that a rollback restores. Other node files belong to the identity.
     """
 
     path: str
@@ -59,6 +60,7 @@ class File:
     owner: str = "root"
     sha256: str | None = None
     origin: Origin | None = None
+    is_setting: bool = field(default=False, compare=False)
 
     @property
     def size(self) -> int:

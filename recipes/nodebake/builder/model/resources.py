@@ -23,6 +23,11 @@ def resource(
     return {"apiVersion": api, "kind": kind, "metadata": metadata, **fields}
 
 
+def labelled(item: Object, labels: Mapping[str, str]) -> Object:
+    """Return a result of resource() with more labels."""
+    return item | {"metadata": item["metadata"] | {"labels": {**item["metadata"]["labels"], **labels}}}
+
+
 def rule(group: str, resources: str, verbs: str, **names: list[str]) -> Object:
     """Return a rule of a role.
 

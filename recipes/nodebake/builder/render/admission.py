@@ -17,11 +17,12 @@ import yaml
 
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.kubernetes import MinorVersion
-from nodebake.builder.model.resources import resource
+from nodebake.builder.model.resources import labelled, resource
 from nodebake.builder.render.overlays import OVERLAYS
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
+from nodebake.protocol.parts import ACCESS, TAINT_KEYS, TAINTED_NODES, fill_placement
 from nodebake.protocol.rollout import PROBE_LABEL
 
 GROUP = "admissionregistration.k8s.io"
@@ -182,18 +183,16 @@ def placement(cluster: Cluster) -> list[Object]:
     drivers and node monitors need a privileged namespace anyway, so the policies do not affect these programs.
 
     A cluster without tainted control planes gets the policies too, with empty lists. They replace earlier versions.
-    agent/controller/access_objects.py rewrites the lists while the target is not the newest generation.
     """
-    names = []
-    keys = set()
-    for node in cluster.control_planes:
-        taints = [taint for taint in node.taints if not taint.endswith(":PreferNoSchedule")]
-        if taints:
-            names.append(node.name)
-            keys |= {"", *(taint.partition("=")[0] for taint in taints)}  # an empty key tolerates every taint
-    nodes = json.dumps(sorted(names))
-    tolerates = f"spec.?tolerations.orValue([]).exists(item, item.?key.orValue('') in {json.dumps(sorted(keys))})"
-    return [*_add_affinity(cluster.kubernetes, nodes, tolerates), *_refuse_bypasses(nodes, tolerates)]
+    taints = {node.name: node.taints for node in cluster.control_planes}
+    return [fill_placement(form, taints) for form in placement_forms(cluster.kubernetes)]
+
+
+def placement_forms(kubernetes: MinorVersion) -> list[Object]:
+    """Return placement() with blanks. The controller fills them while the target is not the newest generation."""
+    tolerates = f"spec.?tolerations.orValue([]).exists(item, item.?key.orValue('') in {TAINT_KEYS})"
+    forms = [*_add_affinity(kubernetes, TAINTED_NODES, tolerates), *_refuse_bypasses(TAINTED_NODES, tolerates)]
+    return [form if form["kind"].endswith("Binding") else labelled(form, ACCESS) for form in forms]
 
 
 def _add_affinity(kubernetes: MinorVersion, nodes: str, tolerates: str) -> list[Object]:

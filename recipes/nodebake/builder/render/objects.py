@@ -15,7 +15,7 @@ from typing import Any
 from nodebake.builder.credentials.profiles import CONTENT_API_USER
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.model.resources import ADDON_LABEL, LOW_PORTS, RBAC, grant, resource, rule
+from nodebake.builder.model.resources import ADDON_LABEL, LOW_PORTS, RBAC, grant, labelled, resource, rule
 from nodebake.builder.render import admission, operator_objects
 from nodebake.builder.util import portable_yaml
 from nodebake.builder.util.compact_json import Object
@@ -23,6 +23,7 @@ from nodebake.builder.util.quoting import word
 from nodebake.protocol import rollout
 from nodebake.protocol.administrators import ADMIN_BINDING
 from nodebake.protocol.daemons import CONTENT_PORT, REGISTRY_SERVICE
+from nodebake.protocol.parts import ACCESS, IDENTITY
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
@@ -77,9 +78,22 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
     namespace = "kube-system"
     rules = [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get"]}]
     return [
-        resource("v1", "ConfigMap", name, namespace=namespace, data={"ca.crt": certificate.decode()}),
+        resource("v1", "ConfigMap", name, namespace=namespace, labels=IDENTITY, data={"ca.crt": certificate.decode()}),
         *grant(name, _subject("Group", "system:serviceaccounts"), rules, namespace),
     ]
+
+
+def authority_texts(authorities: Mapping[str, bytes]) -> dict[str, str]:
+    """Return name -> text for each form in which an object may quote one of these CAs (name -> PEM).
+
+    When the objects of an earlier generation return, the controller exchanges that generation's texts for the newest.
+    """
+    texts = {}
+    for name, certificate in authorities.items():
+        texts[name] = certificate.decode()
+        texts[f"{name} base64"] = base64.b64encode(certificate).decode()
+        texts[f"{name} sha256"] = hashlib.sha256(certificate).hexdigest()
+    return texts
 
 
 def public_registry(cluster: Cluster, certificate: bytes) -> list[Object]:
@@ -94,12 +108,12 @@ def public_registry(cluster: Cluster, certificate: bytes) -> list[Object]:
     owner = {"kubernetes.io/service-name": REGISTRY_SERVICE, "endpointslice.kubernetes.io/managed-by": "nodebake"}
     endpoints = [{"addresses": [str(node.address)]} for node in cluster.control_planes if not node.denied]
     return [
-        named("v1", "ConfigMap", data={"ca.crt": certificate.decode()}),
+        named("v1", "ConfigMap", labels=labels | IDENTITY, data={"ca.crt": certificate.decode()}),
         named("v1", "Service", spec={"ports": ports, **affinity}),
         named(
             "discovery.k8s.io/v1",
             "EndpointSlice",
-            labels=labels | owner,
+            labels=labels | owner | IDENTITY,
             addressType="IPv4",
             ports=ports,
             endpoints=endpoints,
@@ -182,7 +196,7 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
     signing = "system:certificates.k8s.io:certificatesigningrequests"
     bindings = [
         # Bind users, not a group: to revoke an administrator's certificate, its user is left out here.
-        _cluster_binding(ADMIN_BINDING.removeprefix("nodebake:"), "cluster-admin", "User", *admins),
+        labelled(_cluster_binding(ADMIN_BINDING.removeprefix("nodebake:"), "cluster-admin", "User", *admins), IDENTITY),
         _cluster_binding("kubelet-api", "system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
         _cluster_binding("node-bootstrapper", "system:node-bootstrapper", "Group", "system:bootstrappers"),
         # kube-proxy and flanneld authenticate as their node.
@@ -192,6 +206,7 @@ def _bindings(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
         _cluster_binding("approve-node-client", f"{signing}:nodeclient", "Group", "system:bootstrappers"),
         _cluster_binding("approve-node-client-renewal", f"{signing}:selfnodeclient", "Group", "system:nodes"),
     ]
+    approvals = [labelled(binding, ACCESS) for binding in approvals]
     # With another approval, apply these bindings without subjects. This revokes what `approval: group` granted before.
     # If they were left out, the old bindings would stay in the cluster.
     return bindings + [binding if cluster.approval == "group" else {**binding, "subjects": []} for binding in approvals]

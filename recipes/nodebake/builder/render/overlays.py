@@ -5,6 +5,9 @@ files, so that no setting changes a payload. Templates of a role's trees can use
 role and image.
 Templates of the tree `per-node` can use cluster, node, generated, install_by, fetch and generation.
 An unknown name is an error, never an empty string.
+
+A rollback restores the result of a template, unless its name ends in `.identity.j2`. Only such a template can name a
+machine or the API's address.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its pay
 AGENT = PACKAGE / "agent"
 RUNBOOK = RECIPES / "docs" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
+IDENTITY = ".identity.j2"  # the ending of a template whose result no rollback restores
 SYMLINK = ".symlink"  # the ending of a file that describes a symbolic link, because a wheel cannot contain links
 
 # TLS 1.2 cipher suites with forward secrecy and authenticated encryption. Go programs cannot choose those of TLS 1.3.
@@ -57,6 +61,30 @@ _ROOT_ONLY = re.compile(
 )
 # kube-proxy.conf is not listed: the agent and other daemons use this kubeconfig too.
 _KUBE_PROXY = ("/etc/kubernetes/kube-proxy.yaml", "/etc/systemd/system/kube-proxy.service")
+# The variables of templates that name machines, accounts or the API's address, and such attributes of other variables
+_IDENTITY_VARIABLES = ("generated", "install_by", "fetch", "generation")
+_MEMBERS = ("nodes", "node", "with_role", "control_planes", "workers", "kubelets", "etcd_members", "fetching")
+_API_ADDRESSES = ("vip", "control_plane_endpoint", "balancer_endpoint", "cert_sans", "public_certificate")
+_IDENTITY_ATTRIBUTES = {
+    "cluster": {*_MEMBERS, *_API_ADDRESSES, "users", "admins", "payload_view", "control_plane_view"},
+    "node": {"name", "address", "addresses", "all_addresses", "network", "extra_networks", "ipv6", "serial", "denied"},
+}
+
+
+class _SettingsView:
+    """A cluster or a node, whose identity raises ValueError."""
+
+    def __init__(self, variable: str, value: object) -> None:
+        self._variable = variable
+        self._value = value
+
+    def __getattr__(self, name: str) -> object:
+        if name in _IDENTITY_ATTRIBUTES[self._variable]:
+            raise ValueError(
+                f"only a template that ends in {IDENTITY} can use {self._variable}.{name},"
+                " because a rollback would restore an outdated value"
+            )
+        return getattr(self._value, name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,10 +102,11 @@ class _Template:
     target: str
     mode: int
 
-    def render(self, context: Mapping[str, Any]) -> File | None:
+    def render(self, context: Mapping[str, Any], settings_context: Mapping[str, Any]) -> File | None:
         """Return the rendered file, or None if only white space results."""
-        text = _render(_environment(self.tree), self.tree, self.name, context)
-        return File(self.target, data=text.encode(), mode=self.mode) if text.strip() else None
+        is_setting = not self.name.endswith(IDENTITY)
+        text = _render(_environment(self.tree), self.tree, self.name, settings_context if is_setting else context)
+        return File(self.target, data=text.encode(), mode=self.mode, is_setting=is_setting) if text.strip() else None
 
 
 def trees_of(cluster: Cluster, role: Role) -> tuple[str, ...]:
@@ -226,14 +255,14 @@ def _is_template(path: Path) -> bool:
 
 def _target(tree: Path, path: Path) -> str:
     name = f"/{path.relative_to(tree).as_posix()}"
-    return name.removesuffix(".j2" if _is_template(path) else SYMLINK)
+    return name.removesuffix(IDENTITY).removesuffix(".j2" if _is_template(path) else SYMLINK)
 
 
 def _file(tree: Path, path: Path) -> File:
     target = _target(tree, path)
     if path.suffix == SYMLINK:
-        return File(target, link=path.read_text(encoding="utf-8").strip())
-    return File(target, data=path.read_bytes(), mode=_mode(path, target))
+        return File(target, link=path.read_text(encoding="utf-8").strip(), is_setting=True)
+    return File(target, data=path.read_bytes(), mode=_mode(path, target), is_setting=True)
 
 
 def _template(tree: Path, path: Path) -> _Template:
@@ -242,7 +271,12 @@ def _template(tree: Path, path: Path) -> _Template:
 
 
 def _rendered(entries: Iterable[File | _Template], context: Mapping[str, Any]) -> list[File]:
-    files = [entry.render(context) if isinstance(entry, _Template) else entry for entry in entries]
+    settings_context = {
+        name: _SettingsView(name, value) if name in _IDENTITY_ATTRIBUTES else value
+        for name, value in context.items()
+        if name not in _IDENTITY_VARIABLES
+    }
+    files = [entry.render(context, settings_context) if isinstance(entry, _Template) else entry for entry in entries]
     return sorted(filter(None, files), key=lambda file: file.path)
 
 

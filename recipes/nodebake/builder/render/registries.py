@@ -5,20 +5,23 @@ from __future__ import annotations
 import base64
 import re
 import shlex
+from functools import lru_cache
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from nodebake.builder.credentials.profiles import CONTENT_CA
 from nodebake.builder.credentials.registry_login import credentials
-from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.model.cluster import Cluster, Node, Registry
 from nodebake.builder.model.files import File
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.quoting import quoted
+from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.image_names import server_of
 
 _CERTS = "/etc/containerd/certs.d"
+_DEFAULT_HOSTS = f"{_CERTS}/_default/hosts.toml"
 
 
 def authorities(cluster: Cluster) -> list[File]:
@@ -30,45 +33,63 @@ def authorities(cluster: Cluster) -> list[File]:
     return [File(f"{_CERTS}/{item.host}/ca.crt", data=_pem(item.ca)) for item in cluster.registries if item.ca]
 
 
+def pieces(cluster: Cluster) -> list[File]:
+    """Return the settings in each registry's hosts.toml: the text before the control planes, and the text after."""
+    return [piece for registry in cluster.registries for piece in _pieces(registry)]
+
+
+def joined(cluster: Cluster) -> dict[str, list[str]]:
+    """Return the path of each registry's hosts.toml -> the paths of its pieces. containerd cannot include files."""
+    paths_by_file = {}
+    for registry in cluster.registries:
+        server, mirrors = _pieces(registry)
+        paths_by_file[f"{_CERTS}/{registry.host}/hosts.toml"] = [server.path, _DEFAULT_HOSTS, mirrors.path]
+    return paths_by_file
+
+
 def listed_hosts(cluster: Cluster, first: int) -> list[File]:
     """Return containerd's hosts.toml for each entry of `registries`. None of them is secret.
 
     Args:
         first: Index of the control plane that containerd asks first, modulo the number of control planes.
     """
-    files = []
-    for registry in cluster.registries:
-        folder = f"{_CERTS}/{registry.host}"
-        ca = f"{folder}/ca.crt" if registry.ca is not None else None
-        server = server_of(registry.host)
-        # containerd tries the registry itself after all mirrors. Its settings are top-level keys, so they have to come
-        # before the first TOML table.
-        lines = [f"server = {quoted(f'https://{server}')}"]
-        if ca:
-            lines.append(f"ca = {quoted(ca)}")
-        lines += _control_planes(cluster, first)
-        for url in registry.mirrors:
-            lines += ["", f"[host.{quoted(url)}]", '  capabilities = ["pull", "resolve"]']
-            if re.search(r"/v2(/|$)", urlsplit(url).path):  # a proxy project: containerd must not append /v2
-                lines.append("  override_path = true")
-            if ca:
-                lines.append(f"  ca = {quoted(ca)}")
-        files.append(File(f"{folder}/hosts.toml", data="\n".join([*lines, ""]).encode()))
-    return files
+    if not cluster.registries:
+        return []
+    data = {file.path: file.data or b"" for file in (*pieces(cluster), _control_planes(cluster, first))}
+    return [File(path, data=b"".join(data[name] for name in names)) for path, names in joined(cluster).items()]
 
 
 def default_hosts(cluster: Cluster, node: Node) -> File:
     """Return containerd's hosts.toml for all other registries. Neighbours begin with different control planes."""
-    lines = [
-        "# Ask the control planes first, for images from `nodebake images add`.",
-        *_control_planes(cluster, int(node.address)),
-    ]
-    return File(f"{_CERTS}/_default/hosts.toml", data="\n".join([*lines, ""]).encode())
+    return _control_planes(cluster, int(node.address))
 
 
-def _control_planes(cluster: Cluster, first: int) -> list[str]:
+@lru_cache(maxsize=256)  # all nodes have the same pieces
+def _pieces(registry: Registry) -> tuple[File, File]:
+    ca = f"{_CERTS}/{registry.host}/ca.crt" if registry.ca is not None else None
+    # containerd tries the registry itself after all mirrors. Its settings are top-level keys, so they have to come
+    # before the first TOML table.
+    server = [f"server = {quoted(f'https://{server_of(registry.host)}')}"]
+    if ca:
+        server.append(f"ca = {quoted(ca)}")
+    mirrors = []
+    for url in registry.mirrors:
+        mirrors += ["", f"[host.{quoted(url)}]", '  capabilities = ["pull", "resolve"]']
+        if re.search(r"/v2(/|$)", urlsplit(url).path):  # a proxy project: containerd must not append /v2
+            mirrors.append("  override_path = true")
+        if ca:
+            mirrors.append(f"  ca = {quoted(ca)}")
+    folder = f"{paths.REGISTRY_PIECES}/{registry.host}"
+    return _toml(f"{folder}/server.toml", server), _toml(f"{folder}/mirrors.toml", mirrors)
+
+
+def _toml(path: str, lines: list[str]) -> File:
+    return File(path, data="".join(f"{line}\n" for line in lines).encode())
+
+
+def _control_planes(cluster: Cluster, first: int) -> File:
     planes = cluster.control_planes
-    lines = []
+    lines = ["# Ask the control planes first, for images from `nodebake images add`."]
     for number in range(first, first + len(planes)):
         lines += [
             "",
@@ -78,7 +99,7 @@ def _control_planes(cluster: Cluster, first: int) -> list[str]:
             '  dial_timeout = "2s"',
             '  client = "/var/lib/kubelet/pki/kubelet-client-current.pem"',
         ]
-    return lines
+    return _toml(_DEFAULT_HOSTS, lines)
 
 
 def registry_credentials(cluster: Cluster) -> list[File]:

@@ -42,7 +42,8 @@ def build(number: int, cluster: Cluster) -> DesiredState:
     listed = replace(inventory.parse(json.dumps(document).encode()), kubelets=kubelets)
     items = [item for item in admission.placement(cluster) if item["kind"].endswith("Policy")]
     items += [item for item in objects._bindings(cluster, []) if "approve" in item["metadata"]["name"]]
-    return DesiredState(listed, {inventory.title(item): item for item in items}, {}, {})
+    forms = {inventory.title(item): item for item in admission.placement_forms(cluster.kubernetes)}
+    return DesiredState(listed, {inventory.title(item): item for item in items}, {}, {}, forms=forms)
 
 
 @pytest.mark.parametrize("case", ["ISO", "rollback", "rollback by another control plane"])

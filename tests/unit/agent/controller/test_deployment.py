@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -15,12 +14,17 @@ from nodebake.agent.controller.apply_round import ApplyRound
 from nodebake.agent.controller.inventory import DesiredState, Inventory
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
 from nodebake.agent.kube.backoff import KeyedBackoff
+from nodebake.builder import addons
+from nodebake.builder.artifacts.node import any_images
+from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.resources import resource
+from nodebake.builder.render import objects
 from nodebake.protocol.consent import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
+from tests.support import samples
 
 
 def inventory_of(number: int, letter: str) -> Inventory:
@@ -78,17 +82,13 @@ def test_each_round_of_a_key_rotation_applies_the_objects_again() -> None:
     assert ApplyRound(replace(record, applied=True), plan, local, local, KeyedBackoff()).delay
 
 
-def test_an_add_on_returns_with_the_current_authorities(tmp_path: Path) -> None:
-    def objects(authority: str, bundle: str) -> list[Json]:
-        return [
-            resource("v1", "ConfigMap", "kubelet-serving-ca", namespace="kube-system", data={"ca.crt": authority}),
-            resource("v1", "ConfigMap", "kubelet-ca", namespace="metrics", data={"ca.crt": authority}),
-            resource("apps/v1", "Deployment", "metrics-server", spec=hashlib.sha256(authority.encode()).hexdigest()),
-            resource("apiregistration.k8s.io/v1", "APIService", "v1beta1.metrics.k8s.io", spec={"caBundle": bundle}),
-            resource("v1", "ConfigMap", "nodebake-registry", namespace="kube-system", data={"ca.crt": authority[:-1]}),
-        ]
+def test_an_add_on_returns_with_the_current_authorities() -> None:
+    def build(listed: Inventory, cluster: Cluster, kubelet_ca: bytes, proxy_ca: bytes) -> DesiredState:
+        items = [*objects.kubelet_serving_ca(kubelet_ca), *objects.public_registry(cluster, proxy_ca)]
+        items += addons.objects(addons.Inputs(cluster, any_images(), {}, kubelet_ca, proxy_ca), [])
+        return replace(state(listed, *items), authorities=objects.authority_texts({"a": kubelet_ca, "b": proxy_ca}))
 
-    (tmp_path / "ca").write_text("new")
-    current = objects("new\n", "bmV3")
-    renewed = credential_objects.renewed(state(OLD, *objects("old\n", "b2xk")), state(NEW, current[0]), tmp_path / "ca")
-    assert list(renewed.values()) == current
+    cluster = samples.ha(metrics=True, public_images=("shop:1",))
+    wanted = build(OLD, cluster, b"old kubelet\n", b"old proxy\n")
+    renewed = credential_objects.renewed(wanted, build(NEW, samples.ha(), b"kubelet\n", b"proxy\n"))
+    assert renewed == build(OLD, cluster, b"kubelet\n", b"proxy\n").objects != wanted.objects

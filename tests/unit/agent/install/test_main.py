@@ -15,9 +15,9 @@ import pytest
 from nodebake.agent.cli import main as cli
 from nodebake.agent.install import blobs, changes, generation_store, machine_settings, rollback, write_files
 from nodebake.agent.install.artifact import Artifact, Reason
-from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import BALANCER
+from nodebake.protocol.parts import PartDescription
 from nodebake.protocol.paths import CURRENT_PAYLOAD, ETCD_DATA_OWNER, PENDING_ARTIFACT
 from nodebake.protocol.payload import mount_point
 from tests.support.machine import UNITS, WANTS, Files, Killed, Machine
@@ -268,7 +268,7 @@ def test_a_rollback_needs_the_key_of_the_previous_api_server(
     machine: Machine, capsys: pytest.CaptureFixture[str], keeps_key: bool
 ) -> None:
     key = f"{paths.API_SNI}.key"
-    public: Files = {f"{UNITS}/kube-apiserver.service": f"LoadCredential=sni.key:{key}\n", key: "secret"}
+    public: Files = {paths.SETTINGS_PART: PartDescription({key: "publicCertificate"}).encode().decode(), key: "secret"}
     assert machine.install(machine.artifact("a", public)) == 0
     assert machine.install(machine.artifact("b", public if keeps_key else {})) == 0
     cli.main(["install", "--reason=rollback"])
@@ -311,7 +311,7 @@ def test_rollback_returns_the_payload_and_keeps_the_newest_credentials(machine: 
     assert cli.main(["install", "--reason=rollback"]) == 0
     assert machine.release == machine.path(CONFIG).read_text() == machine.path(extra).read_text() == "a"
     assert machine.path(KEY).read_text() == "key b" and machine.path(KEY).stat().st_mode & 0o777 == 0o600
-    assert machine.path(ENVIRONMENT).read_text() == denials("'--stolen=\\1'") + "OLD=1\n"
+    assert machine.path(ENVIRONMENT).read_text() == denials("'--stolen=\\1'")
     assert machine.path(f"{UNITS}/only-a.service").exists() and not machine.path(f"{UNITS}/only-b.service").exists()
     assert cli.main(["install", "--reason=rollback"]) == 0
     assert machine.release == machine.path(extra).read_text() == "b", "the second time goes forward"
@@ -352,17 +352,11 @@ def test_rollback_keeps_the_keys_of_an_interrupted_update(machine: Machine, monk
     assert (machine.release, machine.path(KEY).read_text()) == ("b", "key c")
 
 
-def test_rollback_after_a_renewal_restores_the_api_address_with_the_newest_token(machine: Machine) -> None:
-    name = "/etc/kubernetes/bootstrap-kubelet.conf"
-
-    def config(server: str, token: str) -> str:
-        return kubeconfig({"x": server}, authority=b"", credential=Credential("x", token=token)).decode()
-
+def test_rollback_skips_a_renewal(machine: Machine) -> None:
     for release, token in ("a1", "b2", "b3"):
-        artifact = machine.artifact(release, {name: config(release, token)})
-        machine.install(artifact)
+        machine.install(machine.artifact(release, {paths.BOOTSTRAP_KUBECONFIG: token}))
     assert cli.main(["install", "--reason=rollback"]) == 0
-    assert (machine.release, machine.path(name).read_text()) == ("a", config("a", "3"))
+    assert (machine.release, machine.path(paths.BOOTSTRAP_KUBECONFIG).read_text()) == ("a", "3")
 
 
 @pytest.mark.parametrize("name", [paths.INSTALLED_FILES, ETCD_DATA_OWNER])

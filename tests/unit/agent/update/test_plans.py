@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import asdict, replace
 from unittest.mock import Mock
 
 import pytest
@@ -22,9 +22,11 @@ from nodebake.agent.update.command import control, plan
 from nodebake.agent.update.command import main as command
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
+from nodebake.agent.update.machine import assessment
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import REQUESTED, Topic
+from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 from nodebake.protocol.update_round import Target
@@ -241,6 +243,20 @@ def test_secrets_that_return_need_more_than_yes(site: Site, monkeypatch: pytest.
     with pytest.raises(UpdateError, match="--yes is not enough"):
         site.run(command.roll_back)
     assert not site.target.is_rollback
+    site.run(command.roll_back)
+    assert site.target.is_rollback
+
+
+def test_looser_settings_need_more_than_yes(site: Site, monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
+    site.finish(REKEYED)
+    issuer = "token issuer https://id.example.org"
+    step = Mock(goes_back=True, os_version="", is_optional=False)
+    report = assessment.prepared(step, Mock(), Impact(loosened=[issuer]))
+    site.cluster.reports["control-1"] = MachineReport.parse(asdict(report))
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\nrestore\n"))
+    with pytest.raises(UpdateError, match="--yes is not enough"):
+        site.run(command.roll_back)
+    assert f"BROUGHT BACK: {issuer}" in capsys.readouterr().out and not site.target.is_rollback
     site.run(command.roll_back)
     assert site.target.is_rollback
 

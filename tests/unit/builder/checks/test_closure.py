@@ -6,15 +6,17 @@ import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
 import yaml
 
 from nodebake.builder.artifacts import served_images
+from nodebake.builder.artifacts.node import pack, pack_beginning, settings
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks import closure
-from nodebake.builder.model.cluster import BackupTarget, Cluster, LocalVolume, Node, Registry
+from nodebake.builder.model.cluster import BackupTarget, Cluster, LocalVolume, Node, Registry, Role
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeErrors
@@ -108,6 +110,18 @@ def test_complete_artifacts_are_accepted(make: Callable[[], Cluster], parts: art
         payload = checked_payload(cluster, cluster.with_role(role)[0], parts)
         for node in cluster.with_role(role):
             closure.check_machine(payload, cluster, node, node_files(cluster, node, parts, folder))
+
+
+@pytest.mark.parametrize("role", ["control-plane", "worker"])
+def test_shared_files_may_refer_to_the_identity(role: Role, parts: artifacts.Parts, folder: Path) -> None:
+    registry = Registry("registry.example.org:5000", mirrors=("https://mirror.example.org",))
+    cluster = samples.ha(registries=(registry, Registry("docker.io")), vip=IPv4Address("192.168.10.9"))
+    node = cluster.with_role(role)[0]
+    shared = settings(cluster, role, parts.references)
+    own = [file for file in node_files(cluster, node, parts, folder) if file not in shared]
+    checked = closure.check_settings(checked_payload(cluster, node, parts), cluster, shared)
+    closure.check_machine(checked, cluster, node, own)
+    assert pack(own, mtime=0, beginning=pack_beginning(shared, mtime=0)).data
 
 
 def test_the_path_of_a_backup_target_may_be_missing(parts: artifacts.Parts, folder: Path) -> None:

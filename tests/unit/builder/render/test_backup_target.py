@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.etcd.backup_target import mount_point, state
+from nodebake.agent.etcd.backup_target import mount_point
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import rollback
@@ -102,13 +101,3 @@ def test_a_rollback_restores_a_path_together_with_its_unit(tmp_path: Path, keys:
     assert "ReadWritePaths=-/mnt/old\n" in restored.path("/etc/systemd/system/nodebake-upload.service").read_text()
     rollback.remove_credentials(newest)
     assert PASSWORD not in (newest.node_files.text(paths.BACKUP_TARGET) or "")
-
-
-def test_status_asks_for_an_update_after_a_rollback_to_a_removed_bucket(tmp_path: Path) -> None:
-    bucket = cluster_files.load(tmp_path, cluster_file(tmp_path, BUCKET)).backup_target
-    previous = generation(tmp_path / "previous", bucket)
-    newest = generation(tmp_path / "newest", None)
-    restored = rollback.stage(previous, newest, tmp_path / "staged").node_files
-    assert not restored.exists(paths.BACKUP_TARGET)
-    _, [warning] = state(restored, datetime.now(UTC))
-    assert "rollback" in warning and "update the cluster" in warning

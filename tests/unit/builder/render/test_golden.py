@@ -14,7 +14,7 @@ import pytest
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster, Node
-from nodebake.builder.render.overlays import OVERLAYS
+from nodebake.builder.render.overlays import IDENTITY, OVERLAYS
 from tests.conftest import ROOT
 from tests.support.layout import node_files, payload
 
@@ -33,7 +33,7 @@ MACHINES = [
 def rendered(cluster: Cluster, node: Node) -> dict[str, str]:
     """Return the text of each file that comes from a template, by path on the machine."""
     templates = {
-        "/" + path.relative_to(OVERLAYS).as_posix().partition("/")[2].removesuffix(".j2")
+        "/" + path.relative_to(OVERLAYS).as_posix().partition("/")[2].removesuffix(IDENTITY).removesuffix(".j2")
         for path in OVERLAYS.rglob("*.j2")
     }
     files = {file.path: file.data for file in [*payload(cluster, node.role), *node_files(cluster, node)]}

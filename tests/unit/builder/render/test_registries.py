@@ -10,7 +10,8 @@ from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Registry
 from nodebake.builder.render import registries
-from nodebake.protocol import paths, restarts
+from nodebake.protocol import paths
+from nodebake.protocol.parts import PartDescription
 from tests.support import artifacts, samples
 from tests.support.layout import IMAGES
 
@@ -25,7 +26,7 @@ def test_workers_begin_with_different_control_planes_for_a_listed_registry(tmp_p
         files = artifacts.all_node_files(cluster.payload_view, worker, secrets, NOT_BUILT, image=IMAGES)
         texts = {file.path: (file.data or b"").decode() for file in files}
         first_hosts.add(next(iter(tomllib.loads(texts[path])["host"])))
-        assert path in restarts.listed_files(texts[paths.SETTINGS]), "a rollback restores the mirrors"
+        assert path in PartDescription.parse(texts[paths.SETTINGS_PART]).joined, "a rollback restores the mirrors"
     assert len(first_hosts) == len(cluster.control_planes)
 
 

@@ -262,7 +262,7 @@ def _propose(
             return None
         needs_id = proposal.fast_forward is not None and proposal.fast_forward.id_to_type
         typed_id = control.ask(descent.PROMPT) if needs_id else ""
-        if objects.returning:
+        if objects.returning or any(report.loosened for report in reports.values()):
             _ask_to_restore(action)
         elif not (options.yes or needs_id):
             _ask_for_confirmation(action)
@@ -291,8 +291,9 @@ def _ask_for_confirmation(action: str) -> None:
 
 
 def _ask_to_restore(action: str) -> None:
-    if control.ask(f"This plan brings back Secrets or permissions. To {action}, type {_RESTORE}: ") != _RESTORE:
+    prompt = f"This plan brings back Secrets, permissions or settings. To {action}, type {_RESTORE}: "
+    if control.ask(prompt) != _RESTORE:
         raise UpdateError(
-            f"cannot {action}: nobody has confirmed the Secrets and permissions that return",
+            f"cannot {action}: nobody has confirmed the Secrets, permissions and settings that return",
             f"Run the command again, and type {_RESTORE}. --yes is not enough",
         )

@@ -7,10 +7,11 @@ import re
 from http import HTTPStatus
 
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.parts import ACCESS
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
-from ...controller import access_objects, credential_objects, data_objects
+from ...controller import credential_objects, data_objects
 from ...controller.deployment import Plan
 from ...controller.inventory import DesiredState
 from ...controller.recorded_apply import RecordedApply
@@ -40,7 +41,7 @@ class ObjectChanges:
         self._has_dry_runs = True
         recorded = RecordedApply(api, desired, Plan(target, is_running=False))
         credentials = credential_objects.of(desired)
-        never_widened = credentials | access_objects.of(desired)
+        never_widened = credentials | desired.marked(ACCESS)
         for name, item in desired.objects.items():
             try:
                 if not recorded.is_due(name):

@@ -47,6 +47,7 @@ def describe(
     if offer.has_bundle and not offer.is_rollback:
         lines += _version_changes(system, rounds[0])
     lines += _machine_groups(rounds[0], reports, offer.batch_percent)
+    lines += sorted({f"BROUGHT BACK: {report.loosened}" for report in reports.values() if report.loosened})
     lines += [f"warning: {warning}" for warning in dict.fromkeys(warnings)]
     return lines
 
@@ -93,7 +94,7 @@ def describe_reboot(
 def _reversible_changes(before: _Files, after: _Files) -> list[str]:
     if before is None or after is None:
         return []
-    changes = facts.between(json.loads(before[paths.FACTS]), json.loads(after[paths.FACTS]))
+    changes = facts.between(*(facts.without_api_address(json.loads(files[paths.FACTS])) for files in (before, after)))
     return facts.describe(change for change in changes if change.topic in _REVERSIBLE)
 
 

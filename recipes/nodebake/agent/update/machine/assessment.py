@@ -51,9 +51,10 @@ def prepared(step: Step, local: LocalState, impact: Impact) -> MachineReport:
     """Return the report of a machine that has prepared a step, whose payload and node files have this impact."""
     variant = f" (variant {impact.host_digest})" if impact.host_digest else ""  # first, because long texts are cut
     changes = f"; changes{variant} {', '.join(impact.host_files)}" if impact.host_files else ""
+    loosened = "; ".join(impact.loosened) if step.goes_back else ""
     if step.os_version:
         systems = " -> ".join(textwrap.shorten(text, _MAX_OS_VERSION) for text in (local.os_version, step.os_version))
-        return _ready_to_reboot(local, f"reboots; operating system {systems}{changes}")
+        return replace(_ready_to_reboot(local, f"reboots; operating system {systems}{changes}"), loosened=loosened)
     description = impact.describe() + changes
     return MachineReport(
         phase=Phase.READY,
@@ -61,6 +62,7 @@ def prepared(step: Step, local: LocalState, impact: Impact) -> MachineReport:
         impact=description,
         restarts_nothing=impact.is_empty,
         is_optional=step.is_optional,
+        loosened=loosened,
     )
 
 

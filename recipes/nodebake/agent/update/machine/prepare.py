@@ -183,7 +183,6 @@ def stage(
             software = on_disk.get(step.software.digest) or unpack(step.software.digest, f"{folder}/software")
             if newest is None or step.credentials != local.credentials:
                 newest = unpack(step.credentials, f"{folder}/credentials")
-            rollback.check_public_certificate(software, newest)
             artifact = rollback.stage(software, newest, system.path(paths.PREPARED_ARTIFACT))
         files.sync(system)
     with generation_store.verifying(artifact):

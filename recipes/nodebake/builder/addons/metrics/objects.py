@@ -10,6 +10,7 @@ from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import READ, Inputs
 from nodebake.builder.model.resources import RBAC, grant, resource, rule
 from nodebake.builder.util.compact_json import Object
+from nodebake.protocol.parts import IDENTITY
 
 NAME = "metrics-server"
 HOME = "nodebake-metrics"
@@ -42,6 +43,7 @@ def objects(inputs: Inputs) -> list[Object]:
         "service": {"namespace": HOME, "name": NAME},
         "caBundle": base64.b64encode(inputs.front_proxy_ca).decode(),
     }
+    kubelet_ca = {"ca.crt": inputs.kubelet_ca.decode()}
     viewers = {f"{RBAC}/aggregate-to-view": "true"}
     metrics = [rule(_GROUP, "nodes pods", READ)]
     return [
@@ -49,10 +51,10 @@ def objects(inputs: Inputs) -> list[Object]:
         *parts.account(NAME, HOME, rules),
         *grant(NAME, subject, [client_cas], "kube-system"),
         resource(f"{RBAC}/v1", "ClusterRole", "nodebake:view-metrics", labels=viewers, rules=metrics),
-        resource("v1", "ConfigMap", "kubelet-ca", namespace=HOME, data={"ca.crt": inputs.kubelet_ca.decode()}),
+        resource("v1", "ConfigMap", "kubelet-ca", namespace=HOME, labels=IDENTITY, data=kubelet_ca),
         *_deployment(inputs),
         resource("v1", "Service", NAME, namespace=HOME, spec=service),
-        resource("apiregistration.k8s.io/v1", "APIService", f"{_VERSION}.{_GROUP}", spec=api),
+        resource("apiregistration.k8s.io/v1", "APIService", f"{_VERSION}.{_GROUP}", labels=IDENTITY, spec=api),
     ]
 
 
