@@ -31,7 +31,7 @@ from typing import IO, Any
 COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "images")
 CONTROLS = ("rollback", "reapply", "pause", "resume", "abort")
 FLAGS = ("--cluster", "--json", "--dry-run", "--yes", "--force", "--debug", "--help")
-OPTIONS = ("--without", "--accept-loss", "--batch", "--timeout", "--canary")
+OPTIONS = ("--without", "--accept-loss", "--accept-unstable", "--batch", "--timeout", "--canary")
 WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.13"

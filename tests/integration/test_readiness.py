@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -58,6 +59,7 @@ class Site:
         self.target = ClusterTarget.first(FIRST)
         self.config_map = RolloutConfigMap(system, stand.folder)
         self.is_node_up = True
+        self.content = "a" * 64  # of all tags, on the Node
 
     @property
     def rollout(self) -> Rollout:
@@ -70,8 +72,8 @@ class Site:
         readiness.record_baseline(self.system, self.target, proposed)
         self.start(proposed)
 
-    def start(self, target: ClusterTarget) -> None:
-        offer = Rollout("digest", 2, 1.0, 10, 600, leader="control-1", target=target)
+    def start(self, target: ClusterTarget, images: dict[str, list[str]] | None = None) -> None:
+        offer = Rollout("digest", 2, 1.0, 10, 600, leader="control-1", target=target, images=images or {})
         self.commit.reset_mock()
         self.config_map.read()
         self.config_map.write(transitions.start(replace(offer, is_rollback=target.is_rollback), 0))
@@ -111,8 +113,13 @@ class Site:
             "phase": "Succeeded" if pod["spec"]["restartPolicy"] == "Never" else "Running",
             "conditions": [{"type": "Ready", "status": str(self.is_node_up and not is_broken)}],
         }
-        if is_broken:
-            status["containerStatuses"] = [{"name": "main", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]
+        age = timedelta(seconds=5 if container["image"].startswith("flapping") else 60)
+        started = f"{datetime.now(UTC) - age:%FT%TZ}"
+        status["conditions"][0]["lastTransitionTime"] = started
+        state = {"waiting": {"reason": "CrashLoopBackOff"}} if is_broken else {"running": {"startedAt": started}}
+        [known] = pod["status"].get("containerStatuses") or [{"imageID": f"sha256:{self.content}"}]
+        if status["phase"] == "Running":
+            status["containerStatuses"] = [{"name": container["name"], "state": state, "imageID": known["imageID"]}]
         self.stand.admin.call("PATCH", f"{path}/status", {"status": status}, kind=MERGE)
 
 
@@ -157,6 +164,41 @@ def site(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
             yield Site(stand, system, commit)
 
 
+def test_a_crash_loop_does_not_finish_and_does_not_become_the_baseline(site: Site) -> None:
+    """The pod passes its readiness probe, but never for long."""
+    site.start(site.target)
+    site.run_until(r"are ready: Deployment.apps default/legacy \([^()]*\)$")
+    site.confirm(SECOND)
+    site.set_image("deployments/shop", "flapping:2")
+    site.run_until(r"are ready: Deployment.apps default/shop \(pod \S+ ready for less than 30 s\)$")
+    site.set_image("deployments/shop", "good:2")
+    site.run_until("^finished")
+    assert not readiness.unstable(site.system, site.target)
+
+    site.set_image("deployments/shop", "broken:2")
+    eventually(lambda: bool(readiness.unstable(site.system, site.target)), "the next plan sees the crash")
+    held = site.target.moved_to(THIRD, 0, is_stable=False)
+    readiness.record_baseline(site.system, site.target, held)
+    site.start(held)
+    site.run_until(f"are ready: {CRASHING}$")
+
+
+def test_pods_run_the_targets_digest_after_an_update_and_a_rollback(site: Site) -> None:
+    def contents() -> set[str]:
+        pods = site.stand.admin.items("/api/v1/namespaces/default/pods", labelSelector="app in (shop,db,agent)")
+        return {status["imageID"] for pod in pods for status in pod["status"].get("containerStatuses", ())}
+
+    site.start(site.target)
+    site.run_until(r"are ready: Deployment.apps default/legacy \([^()]*\)$")
+    for build, content in ((SECOND, "b" * 64), (FIRST, "a" * 64)):
+        site.content = content
+        proposed = site.target.moved_to(build, 0)
+        readiness.record_baseline(site.system, site.target, proposed)
+        site.start(proposed, {"docker.io/library/good:1": [content[:16]]})
+        site.run_until("^finished")
+        assert contents() == {f"sha256:{content}"} and "other content" not in site.rollout.message
+
+
 def test_an_update_finishes_only_when_its_workloads_are_ready(site: Site) -> None:
     site.start(site.target)  # without a baseline
     site.run_until(r"are ready: Deployment.apps default/legacy \([^()]*\)$")
@@ -181,7 +223,7 @@ def test_an_update_finishes_only_when_its_workloads_are_ready(site: Site) -> Non
     site.config_map.write(transitions.resume(site.rollout, force=True))
     site.run_until(f"^finished; warning: not ready: {CRASHING}")
     site.confirm(THIRD)
-    site.run_until(r"^finished; warning: .*shop \(already before the update\)")
+    site.run_until(f"are ready: {CRASHING}$")
 
     assert site.target.way_back == FIRST
     site.confirm(FIRST)

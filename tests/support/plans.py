@@ -46,7 +46,7 @@ class Site:
         self.entries: dict[str, Entry] = {}
         self.objects = MagicMock(lines=[], announced={}, returning=[], revision=5)
         self.backups = Mock()
-        self.readiness = Mock()
+        self.readiness = Mock(unstable=Mock(return_value=[]))
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}
@@ -105,6 +105,7 @@ class Site:
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.main.backups": self.backups,
             "update.command.main.readiness": self.readiness,
+            "update.command.way_back.readiness": self.readiness,
             "update.command.main.kept_objects": Mock(read=Mock(return_value={paths.FACTS: b"{}"})),
             "update.command.preflight.check_cluster": lambda *_, **__: [],
             "update.command.removal_plan.create": Mock(return_value=self.objects),

@@ -184,6 +184,8 @@ class Rollout:
         target: What the plan proposes or has confirmed. None in a restart, and in an aborted offer.
         is_rollback: Whether the target is older than the manifest.
         restores_objects: Whether a rollback still waits for its objects and releases, which go back first.
+        images: Tag with new content -> beginnings of the digests that pods may run. If there are such tags, all
+            machines go before the objects and releases, also in a rollback.
         absent: The machines other than workers that the operator has allowed to be offline.
         is_outdated: Whether the rollout was aborted because etcd had an old copy.
     """
@@ -227,6 +229,7 @@ class Rollout:
     target: ClusterTarget | None = None
     is_rollback: bool = False
     restores_objects: bool = False
+    images: Mapping[str, Sequence[str]] = field(default_factory=dict)
     absent: Sequence[str] = ()
     is_outdated: bool = False
 
@@ -345,7 +348,8 @@ class Rollout:
         """Return whether this rollout is carrying out a target now, so that objects and Helm releases may change."""
         is_same = self.target is not None and self.target.sequence == target.sequence
         is_working = self.is_started and self.state in WORKING_STATES and bool(self.provisional_generation)
-        return is_same and is_working and not (target.is_restored or target.keeps_objects)
+        awaits_images = bool(self.images) and (self.state, self.round) == (RolloutState.UPDATING, 1)
+        return is_same and is_working and not (awaits_images or target.is_restored or target.keeps_objects)
 
     def assigned(self, assignment: Assignment) -> list[str]:
         """Return the machines that have this assignment."""
@@ -364,6 +368,7 @@ class Rollout:
             assignments=assignments,
             upcoming=(),
             workloads={},
+            images={},
             blocked_drains=(),
             tried_impacts=(),
         )
@@ -383,6 +388,7 @@ class MachineReport:
         restarts_nothing: Whether the activation only replaces files, and none with settings of the host.
         needs_reboot: Whether the activation restarts the whole machine.
         is_optional: Whether the activation only brings the credentials of a withdrawn update.
+        overwrites_way_back: Whether the activation overwrites the slot with the system of ClusterTarget.way_back.
         is_downloading: Whether the machine has recently received a new part of the update.
         loosened: What the API server may permit again after a rollback, or "".
     """
@@ -398,6 +404,7 @@ class MachineReport:
     is_optional: bool = False
     is_downloading: bool = False
     loosened: str = ""
+    overwrites_way_back: bool = False
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
@@ -422,6 +429,7 @@ class MachineReport:
             restarts_nothing=bool(fields["restarts_nothing"]),
             needs_reboot=bool(fields["needs_reboot"]),
             is_optional=bool(fields["is_optional"]),
+            overwrites_way_back=bool(fields.get("overwrites_way_back")),
             is_downloading=bool(fields.get("is_downloading")),
             loosened=_printable(fields["loosened"]),
         )

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from . import versions
 from .generation import Generation
 from .types import Json
 
@@ -54,7 +55,7 @@ class ClusterTarget:
         build: Provides software, settings, objects and Helm releases.
         confirmed: The newest build that a plan has confirmed, even if a rollback has withdrawn that build. Provides
             credentials, accounts, members and the network.
-        previous: The last other target that has finished and was not withdrawn. None after a rollback.
+        previous: The last other target that has finished, stayed stable, and was not withdrawn. None after a rollback.
         sequence: Higher for each confirmed plan. 0 for the generation with which the cluster was installed.
         etcd_cluster: ID of the etcd cluster in which the plan was confirmed. `nodebake recover` changes that ID.
         keeps_objects: Whether objects and releases stay as they are, because no control plane has those of `build`.
@@ -99,15 +100,23 @@ class ClusterTarget:
         """Return whether a plan may name a generation although the cluster knows a later generation."""
         return any(build and build.generation == generation for build in (self.build, self.previous, self.confirmed))
 
-    def moved_to(self, build: Build, now: float) -> ClusterTarget:
-        """Return the target that a plan for a build proposes. `now` is in seconds since 1970."""
+    def moved_to(self, build: Build, now: float, *, is_stable: bool = True) -> ClusterTarget:
+        """Return the target that a plan for a build proposes.
+
+        Args:
+            now: Seconds since 1970.
+            is_stable: Whether this target's workloads are stable. Otherwise the way back stays, if it still exists.
+        """
         sequence = max(self.sequence + 1, int(now))  # the clock exceeds plans that only offline machines remember
         proposed = ClusterTarget(build, build, self.last_finished, sequence, self.etcd_cluster)
         if build.number < self.confirmed.number:
             return replace(proposed, confirmed=self.confirmed, previous=None, is_proven=True)
         if build.generation.digest == self.build.generation.digest:
             return replace(proposed, previous=self.previous, is_proven=self.is_finished or self.is_proven)
-        return proposed
+        has_way_back = self.previous and versions.minor(self.previous.kubernetes) == versions.minor(
+            self.build.kubernetes
+        )
+        return replace(proposed, previous=self.previous) if has_way_back and not is_stable else proposed
 
     def found_in(self, etcd_cluster: str) -> ClusterTarget:
         """Return the target after a control plane has reached the etcd cluster with this ID."""

@@ -7,11 +7,14 @@ has to complete, and nothing is expected of a paused Deployment or a suspended J
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from datetime import datetime
 from typing import NamedTuple
 
 from .types import Json
 
 API_VERSIONS = {"Deployment": "apps/v1", "StatefulSet": "apps/v1", "DaemonSet": "apps/v1", "Job": "batch/v1"}
+_STABLE_S = 30
+_SHORT_RUN_S = 120  # a container that has ended sooner may be in a crash loop
 
 
 class PodCount(NamedTuple):
@@ -50,12 +53,49 @@ def count_pods(workload: Json) -> PodCount:
 def owns(workload: Json, pod: Json) -> bool:
     """Return whether a pod in a workload's namespace is one of its replicas, or an attempt of a Job."""
     kind = workload["kind"]
-    name = workload["metadata"]["name"]
-    if kind == "Deployment":
-        kind = "ReplicaSet"
-        name += f"-{pod['metadata'].get('labels', {}).get('pod-template-hash')}"
     phase = pod["status"].get("phase")
-    return _owner(pod) == (kind, name) and phase != "Succeeded" and (phase != "Failed" or kind == "Job")
+    is_owner = workload_of(pod) == (kind, workload["metadata"]["name"])
+    return is_owner and phase != "Succeeded" and (phase != "Failed" or kind == "Job")
+
+
+def workload_of(pod: Json) -> tuple[str, str]:
+    """Return the kind and the name of a pod's workload, or those of the pod if nothing controls it."""
+    kind, name = _owner(pod) or ("Pod", pod["metadata"]["name"])
+    suffix = f"-{pod['metadata'].get('labels', {}).get('pod-template-hash')}"
+    return ("Deployment", name.removesuffix(suffix)) if kind == "ReplicaSet" and name.endswith(suffix) else (kind, name)
+
+
+def instability(pod: Json, since: float, now: float) -> str:
+    """Return why a serving pod is not stable yet, or "". Both times are in seconds since 1970.
+
+    A container that has started after `since` has to stay ready for 30 s. After a short run, any container also has to
+    outlast that run.
+    """
+    if not is_serving(pod):
+        return ""
+    ready_at = seconds(condition(pod, "Ready").get("lastTransitionTime"))
+    for container in container_statuses(pod):
+        if "running" not in container.get("state", {}):  # an init container
+            continue
+        started_at = seconds(container["state"]["running"].get("startedAt"))
+        last = container.get("lastState", {}).get("terminated", {})
+        last_run = seconds(last.get("finishedAt")) - seconds(last.get("startedAt"))
+        has_crashed = bool(last) and last.get("reason") != "Unknown" and last_run < _SHORT_RUN_S  # Unknown: a reboot
+        if has_crashed and now < started_at + last_run + _STABLE_S:
+            return f"container {container['name']} has restarted after {last_run:.0f} s"
+        if started_at >= since and now < max(started_at, ready_at) + _STABLE_S:
+            return f"ready for less than {_STABLE_S} s"
+    return ""
+
+
+def container_statuses(pod: Json) -> list[Json]:
+    """Return the statuses of a pod's init containers, and then those of its other containers."""
+    return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
+
+
+def seconds(timestamp: str | None) -> float:
+    """Return an RFC 3339 timestamp in seconds since 1970, or 0 if it is missing."""
+    return datetime.fromisoformat(timestamp).timestamp() if timestamp else 0
 
 
 def is_serving(pod: Json) -> bool:
@@ -141,7 +181,7 @@ def _pod_reason(pod: Json) -> str:
         return "Terminating"
     if unscheduled := condition(pod, "PodScheduled", "False"):
         return f"{unscheduled.get('reason')}: {unscheduled.get('message')}"
-    for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
+    for container in container_statuses(pod):
         if not container["ready"]:
             state = container["state"].get("waiting") or container["state"].get("terminated") or {}
             return f"container {container['name']}: {state.get('reason', 'running, but not ready')}"

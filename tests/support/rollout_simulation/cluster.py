@@ -53,12 +53,14 @@ class Ledger:
     Attributes:
         plans: The founders' build, and the build of each confirmed plan.
         proven: The builds that have finished and are not withdrawn.
+        unstable: The finished builds whose workloads were crashing when a plan left them, and that a rollback can skip.
         is_restored: Whether etcd was restored since the last plan.
         may_force: The machines whose disruption budgets the operator has overridden.
     """
 
     plans: list[Edition]
     proven: list[Edition]
+    unstable: list[Edition] = field(default_factory=list)
     is_restored: bool = False
     may_force: set[str] = field(default_factory=set)
 
@@ -70,7 +72,16 @@ class Ledger:
     def newest(self) -> Edition:
         return max(self.plans, key=lambda build: build.number)
 
-    def confirm(self, build: Edition) -> None:
+    @property
+    def good(self) -> list[Edition]:
+        """The builds to which a rollback may return."""
+        return [build for build in self.proven if build is not self.newest and build not in self.unstable]
+
+    def confirm(self, build: Edition, *, is_stable: bool) -> None:
+        left = self.wanted
+        is_next = left is self.newest and build.number > left.number
+        if is_next and not is_stable and self.good and self.good[-1].kubernetes == left.kubernetes:
+            self.unstable.append(left)
         self.plans.append(build)
         self.proven = [proven for proven in self.proven if proven.number <= build.number]
         self.is_restored = False
@@ -82,6 +93,7 @@ class Cluster:
     Attributes:
         head: The newest generation, which a restore does not lower.
         entries: The bundles in the control planes' content store.
+        crashing: Build -> whether its workloads crash at once. Otherwise they crash after its update has finished.
         evicted: Workload -> when its pod was evicted, until the pod is back.
         written: Each rollout that etcd has had.
         situations: What the history has reached, including the states of its rollouts.
@@ -107,6 +119,9 @@ class Cluster:
         self.ledger = Ledger([founders], [founders])
         self.entries: dict[str, Edition] = {}
         self.evicted: dict[str, float] = {}
+        self.crashing: dict[Edition, bool] = {}
+        if seed % 10 in (1, 8):  # the other seeds keep the histories for which tests have chosen them
+            self.crashing = {build: chance.random() < 0.5 for build in self.media.builds[1:] if chance.random() < 0.6}
         self.are_pods_stuck = False
         self.are_objects_refused = False
         self.now = self.written_at = 1.0
@@ -114,6 +129,10 @@ class Cluster:
         self.situations: set[str] = set()
         self.log = [f"builds: {self.media.builds}"]
         self._inputs: dict[str, object] = {}
+
+    @property
+    def is_stable(self) -> bool:
+        return self.etcd.objects not in self.crashing
 
     @property
     def has_majority(self) -> bool:

@@ -30,6 +30,7 @@ class Plan:
 
     cluster: Cluster
     offer: Rollout
+    is_stable: bool = True
     is_shown: bool = False
 
     def show(self) -> bool:
@@ -46,9 +47,12 @@ class Plan:
         stored = offers.require_offer(cluster.etcd.rollout, self.offer)
         if target := self.offer.target:
             if target.is_rollback:
-                invariants.check_way_back(cluster, target)
                 cluster.note("second rollback" if cluster.etcd.target.is_rollback else "rollback")
-            cluster.ledger.confirm(cluster.media.of(target.build))
+                invariants.check_way_back(cluster, target)
+            cluster.ledger.confirm(cluster.media.of(target.build), is_stable=self.is_stable)
+            if cluster.ledger.unstable:
+                cluster.note("unstable generation")
+            invariants.check_way_back(cluster, target)
             cluster.raise_head(cluster.media.of(target.confirmed))
             for entry, build in ((PREVIOUS, target.way_back), (STARTED, target.confirmed)):
                 if build and build.bundle and _available(cluster, build).bundle:
@@ -72,7 +76,7 @@ def update(cluster: Cluster, bundle: Edition, absent: Sequence[str] = ()) -> Pla
         raise error
     offers.check_may_replace(cluster.etcd.confirmed)
     cluster.entries[OFFERED] = bundle
-    return _propose(cluster, current.moved_to(bundle.as_build, cluster.now), absent)
+    return _propose(cluster, current.moved_to(bundle.as_build, cluster.now, is_stable=cluster.is_stable), absent)
 
 
 def roll_back(cluster: Cluster, absent: Sequence[str] = ()) -> Plan:
@@ -86,7 +90,7 @@ def reapply(cluster: Cluster, absent: Sequence[str] = ()) -> Plan:
     current = cluster.etcd.target
     installed = cluster.etcd.finished
     build = installed.as_build if installed.number > current.confirmed.number else current.build
-    return _propose(cluster, current.moved_to(build, cluster.now), absent)
+    return _propose(cluster, current.moved_to(build, cluster.now, is_stable=cluster.is_stable), absent)
 
 
 def reboot(cluster: Cluster, absent: Sequence[str] = ()) -> Plan:
@@ -193,4 +197,4 @@ def _offer(cluster: Cluster, plane: Machine, rollout: Rollout) -> Plan:
     begun, finished = offers._key_progress(plane.system, cluster.etcd.confirmed)
     offer = replace(rollout, keys_begun=begun, keys_finished=finished)
     cluster.write(offer)
-    return Plan(cluster, offer)
+    return Plan(cluster, offer, cluster.is_stable)

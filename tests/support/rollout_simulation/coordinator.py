@@ -71,6 +71,7 @@ def _observe(cluster: Cluster, rollout: Rollout) -> scheduler.Observation:
         new_workloads=dict.fromkeys(draining, 1),
         recovered=rollout.workloads.keys() - cluster.evicted.keys(),
         pending=_pending(cluster, rollout, reports),
+        readiness=scheduler.Readiness(["a crash loop"] if cluster.crashing.get(cluster.etcd.objects) else []),
         elapsed=cluster.now - cluster.written_at,
         now=cluster.now,
     )

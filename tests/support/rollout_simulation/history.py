@@ -55,6 +55,7 @@ def settle(cluster: Cluster) -> None:
 def repair(cluster: Cluster) -> None:
     """End all faults of the hardware and of the workloads."""
     cluster.note("repair")
+    cluster.crashing = {}
     cluster.are_pods_stuck = False
     cluster.are_objects_refused = False
     for machine in cluster.machines.values():

@@ -22,10 +22,9 @@ def check_target(cluster: Cluster) -> None:
     assert target.confirmed.number == ledger.newest.number, "the target's credentials go back"
 
 
-def check_way_back(cluster: Cluster, rollback: ClusterTarget) -> None:
-    ledger = cluster.ledger
-    earlier = [build for build in ledger.proven if build is not ledger.newest]
-    assert rollback.build.number == earlier[-1].number, "a rollback misses the last other build that has finished"
+def check_way_back(cluster: Cluster, target: ClusterTarget) -> None:
+    way_back = [target.way_back.number] if target.way_back else []
+    assert way_back == [build.number for build in cluster.ledger.good[-1:]], "a rollback misses the last good build"
 
 
 def check_deployment(cluster: Cluster, build: Edition) -> None:

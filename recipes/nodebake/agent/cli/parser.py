@@ -181,6 +181,14 @@ def _add_update_command(commands: _Commands) -> None:
         metavar="NAME",
         help="let this CustomResourceDefinition lose fields or stored versions, which --yes does not allow",
     )
+    add(
+        "--accept-unstable",
+        dest="accepted_workloads",
+        action="append",
+        default=[],
+        metavar="NAMESPACE/NAME",
+        help="let the running generation become the way back, although this workload is not stable",
+    )
     _add_rollout_options(update, "updated")
     add("--json", dest="as_json", action="store_true", help="print the progress as JSON")
 

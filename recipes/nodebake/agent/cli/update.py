@@ -27,6 +27,7 @@ def update(
     canary_time: int,
     absent: Sequence[str],
     accepted_losses: Sequence[str],
+    accepted_workloads: Sequence[str],
     as_json: bool,
 ) -> ExitCode:
     """Update, roll back or reapply the cluster, or control the rollout. Without an argument, print the progress."""
@@ -37,15 +38,18 @@ def update(
         raise UsageError(f"`nodebake update {argument}` has no dry run", "Remove --dry-run")
     if force and argument != "resume":
         raise UsageError("only `nodebake update resume` accepts --force", "Remove --force")
-    if accepted_losses and argument in ("pause", "resume", "abort", "rollback"):
-        raise UsageError(f"`nodebake update {argument}` has no --accept-loss", "Use it with a bundle, or with reapply")
+    if (accepted_losses or accepted_workloads) and argument in ("pause", "resume", "abort", "rollback"):
+        option = "--accept-loss" if accepted_losses else "--accept-unstable"
+        raise UsageError(f"`nodebake update {argument}` has no {option}", "Use it with a bundle, or with reapply")
     content = local_content_service()
     from ..update.command import control  # needs the package cryptography, which only control planes have
     from ..update.command import main as command
 
     _exit_on_signals()
     system = System()
-    options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent, accepted_losses)
+    options = command.Options(
+        dry_run, yes, batch_percent, timeout, canary_time, absent, accepted_losses, accepted_workloads
+    )
     has_succeeded = True
     try:
         match argument:

@@ -13,6 +13,7 @@ import logging
 import re
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from nodebake.protocol import archive, image_catalog, image_names, paths
@@ -69,6 +70,13 @@ def withdraw(system: System) -> None:
 def has_unfinished_import(system: System) -> bool:
     """Return whether the import of an image has failed, or is still running."""
     return '": ""' in (system.text(paths.IMPORTED_IMAGES) or "")
+
+
+def finish_import(system: System) -> None:
+    """Wait for a long import, or repeat a failed one. The service of the import reports what still fails."""
+    if has_unfinished_import(system):
+        with suppress(UpdateError, OSError):
+            _sync(system)
 
 
 def _sync(system: System) -> dict[str, str]:

@@ -65,6 +65,7 @@ def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Ou
         "drained before their update: worker-1",
         "unchanged: control-1",
         "deleted: Secret shop/login",
+        "a rollback would return to generation 1",
     ]
     assert not cluster.rollout.is_active
     with pytest.raises(UpdateError, match="no other target than generation 1"):

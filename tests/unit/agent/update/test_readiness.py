@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -16,6 +17,7 @@ from nodebake.agent.status.target import pause_warnings
 from nodebake.agent.update import progress
 from nodebake.agent.update.coordinator import listing, readiness, transitions
 from nodebake.agent.update.coordinator.scheduler import Observation, Readiness, advance
+from nodebake.protocol import workloads
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
@@ -126,16 +128,42 @@ def test_a_cordon_or_a_machine_that_has_not_joined_excuses_only_add_ons(
     }
     condition = {"type": "PodScheduled", "status": "False", "message": f"0/{joined} nodes are available: {reasons}."}
     pod = {"metadata": {"name": "dns-1"}, "spec": {}, "status": {"conditions": [condition]}}
-    serving = {"metadata": {}, "spec": {}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    serving = {"metadata": {"name": "dns-2"}, "spec": {}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
     pods = [pod, serving] if "didn't match pod" in reasons else [pod]
     record = object_record.ObjectRecord({"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
     monkeypatch.setattr(object_record, "get", lambda api: record)
     monkeypatch.setattr(inventory_configmap, "get", lambda api: Mock(deployed=Mock(kubelets=kubelets, document=b"{}")))
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
     monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
-    api = Mock(items=Mock(return_value=nodes))
-    result = readiness.WorkloadCheck(System())._check(api, TARGET)
+    api = Mock(items=Mock(return_value=nodes), call=Mock(return_value={}))
+    result = readiness._check(api, TARGET, 0, {})
     assert (bool(result.excused), bool(result.unready)) == (is_excused, not is_excused)
+
+
+@pytest.mark.parametrize(
+    ("started", "last_run", "reason", "is_stable"),
+    [
+        pytest.param(990, 0, "", False, id="replaced 10 s ago"),
+        pytest.param(960, 0, "", True, id="replaced 40 s ago"),
+        pytest.param(960, 45, "Error", False, id="crashes after 45 s"),
+        pytest.param(960, 45, "Unknown", True, id="its machine has restarted"),
+        pytest.param(960, 2, "Error", True, id="has failed once at its start"),
+        pytest.param(960, 900, "Error", True, id="has failed after a long run"),
+    ],
+)
+def test_a_pod_is_stable_after_30_s_and_after_outlasting_a_short_run(
+    started: int, last_run: int, reason: str, is_stable: bool
+) -> None:
+    def at(seconds: int) -> str:
+        return datetime.fromtimestamp(seconds, UTC).isoformat()
+
+    last = {"terminated": {"startedAt": at(started - last_run), "finishedAt": at(started), "reason": reason}}
+    container = {"name": "main", "state": {"running": {"startedAt": at(started)}}, "lastState": last if reason else {}}
+    ready = {"type": "Ready", "status": "True", "lastTransitionTime": at(started)}
+    pod = {"metadata": {}, "status": {"conditions": [ready], "containerStatuses": [container]}}
+    assert (not workloads.instability(pod, since=900, now=1000)) == is_stable
+    if not reason:
+        assert not workloads.instability(pod, since=995, now=1000), "the update has not replaced this pod"
 
 
 @pytest.mark.parametrize("case", ["rollback", "update", "OnDelete", "not observed"])
@@ -160,7 +188,8 @@ def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch:
     monkeypatch.setattr(readiness, "_deployed", lambda *_: [workload])
     monkeypatch.setattr(listing, "with_pods", lambda *_: [(workload, pods)])
     monkeypatch.setattr(listing, "node_names", lambda api: (set(), {"offline"}))
+    monkeypatch.setattr(readiness, "get_object", lambda *_: {})
     api = Mock()
-    assert readiness.WorkloadCheck(System())._check(api, Mock(is_rollback=case != "update", last_finished=None)).unready
+    assert readiness._check(api, Mock(is_rollback=case != "update"), 0, {}).unready
     deletion = ("DELETE", "/api/v1/namespaces/shop/pods/db-2", {"preconditions": {"uid": "stuck"}})
     assert [call.args for call in api.call.call_args_list] == ([deletion] if case == "rollback" else [])

@@ -12,12 +12,10 @@ import pytest
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
-from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.resources import NODES
-from nodebake.agent.update.coordinator import key_rotation
+from nodebake.agent.update.coordinator import key_rotation, readiness
 from nodebake.agent.update.coordinator.drain import NodeDrain
-from nodebake.agent.update.coordinator.readiness import WorkloadCheck
 from nodebake.protocol.rollout import MachineReport, Phase
 from nodebake.protocol.rotation import SERVICE_ACCOUNT, RotationStep
 from nodebake.protocol.types import Json
@@ -77,7 +75,8 @@ def test_the_readiness_check_lists_once(monkeypatch: pytest.MonkeyPatch, count: 
     monkeypatch.setattr(object_record, "get", lambda api: ObjectRecord(entries))
     monkeypatch.setattr(inventory_configmap, "get", lambda api: None)
     monkeypatch.setattr(ledger, "get", lambda api: Mock(releases={}))
-    result = WorkloadCheck(System())._check(api, Mock(is_rollback=False, last_finished=None))
+    monkeypatch.setattr(readiness, "get_object", lambda *_: {})
+    result = readiness._check(api, Mock(is_rollback=False), 0, {})
     assert (len(result.unready), len(result.excused)) == (count - excused, excused)
     assert api.requests == 21, "one page of workloads, and ten pages each of Nodes and pods"
 

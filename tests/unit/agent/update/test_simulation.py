@@ -21,6 +21,7 @@ from tests.support.seeds import new_seeds
 ADVANCE = scheduler.advance
 DECIDE = convergence.decide
 MOVE = transitions.move
+MOVED_TO = ClusterTarget.moved_to
 NEXT_ACTION = assessment.next_action
 SITUATIONS = {
     *RolloutState,
@@ -42,6 +43,7 @@ SITUATIONS = {
     "restore",
     "rolled back by hand",
     "second rollback",
+    "unstable generation",
     "without",
 }
 
@@ -146,6 +148,7 @@ FAULTS = {
     "newer ISO": Fault(convergence, "decide", deciding_with(highest_generation=0), "no way leads"),
     "broken network": Fault(scheduler, "_without_failed_credentials", lambda _, seen: seen, "no way leads"),
     "unfinished way back": Fault(ClusterTarget, "last_finished", property(lambda self: self.build), "rollback misses"),
+    "unstable way back": Fault(ClusterTarget, "moved_to", lambda *plan, **_: MOVED_TO(*plan), "rollback misses"),
     "withdrawn update": Fault(
         convergence,
         "without_a_turn",

@@ -11,14 +11,13 @@ import base64
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
 from enum import StrEnum
 from typing import NamedTuple
 
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import condition
+from nodebake.protocol.workloads import condition, container_statuses, seconds
 
 from ...host.log import printable
 from ...kube.client import Api, get_object
@@ -69,10 +68,12 @@ def of_unfinished_run(api: Api, release: str) -> list[Hook]:
     except HelmError:  # Helm.install() refuses this record, and names the remedy
         return []
     # A rollback and an uninstallation inherit the timestamps of earlier operations.
-    begun = max(_time(content["info"].get(key)) for key in ("last_deployed", "deleted"))
+    begun = max(seconds(content["info"].get(key)) for key in ("last_deployed", "deleted"))
     entries = [entry for entry in content.get("hooks") or () if entry.get("kind") in _COLLECTIONS]
-    started = [entry for entry in entries if _time(entry.get("last_run", {}).get("started_at")) >= begun]
-    return sorted((_observe(api, records.namespace, entry) for entry in started), key=lambda hook: _time(hook.started))
+    started = [entry for entry in entries if seconds(entry.get("last_run", {}).get("started_at")) >= begun]
+    return sorted(
+        (_observe(api, records.namespace, entry) for entry in started), key=lambda hook: seconds(hook.started)
+    )
 
 
 def repeated(api: Api) -> list[Hook]:
@@ -112,10 +113,6 @@ def must_wait(hooks: Sequence[Hook], rollout: Rollout | None) -> bool:
     return State.RUNNING in states or (State.WAITING in states and not is_new_plan)
 
 
-def _time(text: str | None) -> float:
-    return datetime.fromisoformat(text).timestamp() if text else float("-inf")
-
-
 def _observe(api: Api, namespace: str, entry: Json) -> Hook:
     kind = entry["kind"]
     live: Json = {}
@@ -130,7 +127,7 @@ def _observe(api: Api, namespace: str, entry: Json) -> Hook:
     phase = live["status"].get("phase") if live else entry["last_run"]["phase"]  # Helm uses the names of pod phases
     if phase == "Succeeded" or condition(live, "Complete"):
         state = State.SUCCEEDED
-    elif any("running" in container["state"] for pod in pods for container in _containers(pod)):
+    elif any("running" in container["state"] for pod in pods for container in container_statuses(pod)):
         state = State.RUNNING
     elif phase == "Failed" or condition(live, "Failed"):
         state = State.FAILED
@@ -139,15 +136,11 @@ def _observe(api: Api, namespace: str, entry: Json) -> Hook:
     return Hook(f"{kind} {namespace}/{entry['name']}", entry["last_run"]["started_at"], state, pods)
 
 
-def _containers(pod: Json) -> list[Json]:
-    return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
-
-
 def _last_log_lines(api: Api, hook: Hook, values: str) -> str:
     """Return the end of the log of the last container that runs or has failed, without the namespace's Secrets."""
     for pod in reversed(hook.pods):
         path = f"/api/v1/namespaces/{pod['metadata']['namespace']}"
-        for container in reversed(_containers(pod)):
+        for container in reversed(container_statuses(pod)):
             ended = container["state"].get("terminated") or container.get("lastState", {}).get("terminated") or {}
             if "running" not in container["state"] and not ended.get("exitCode"):
                 continue

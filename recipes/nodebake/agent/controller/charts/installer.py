@@ -113,9 +113,10 @@ class ChartInstaller:
         self._report(deployment, due, removed)
         if not changed and not removed:
             return _RESYNC_S
+        uninstalled = self._confirmed(deployment, rollout, removed)
         if self._is_held_by_another() or (rollout and rollout.has_turns_left):
             return _POLL_S
-        for title in (*self._confirmed(deployment, rollout, removed), *due):
+        for title in (*uninstalled, *due):
             key = f"{deployment.target.sequence} {rollout.attempt if rollout else 0} {title}"
             release = releases.read(deployment.folder, document)[title] if title in digests else None
             if not self._hooks_allow(rollout, title, release):

@@ -29,7 +29,7 @@ from ..bundle import open_bundle
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from ..machine import catch_up, kept_objects, target_record
-from . import control, machine_list, plan, preflight, removal_plan, stored_bundles
+from . import control, image_plan, machine_list, plan, preflight, removal_plan, stored_bundles, way_back
 from .fast_forward import FastForward
 from .offer import check_may_replace, offered, remaining_rounds, require_offer, wait_until_prepared
 
@@ -48,6 +48,7 @@ class Options:
         canary_time: Seconds for which the canary has to stay healthy.
         absent: The machines other than workers that may be offline.
         accepted_losses: Names of the CustomResourceDefinitions that may lose fields or stored versions.
+        accepted_workloads: NAMESPACE/NAME of the unstable workloads that do not keep the way back from advancing.
     """
 
     dry_run: bool
@@ -57,6 +58,7 @@ class Options:
     canary_time: int
     absent: Sequence[str] = ()
     accepted_losses: Sequence[str] = ()
+    accepted_workloads: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
                 "Run this command on a control plane that stays in the cluster. With kubectl, add: --node NAME",
             )
         build = Build(manifest.generation, bundle.digest, manifest.versions["kubernetes"])
-        target = current.moved_to(build, time.time())
+        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads)
         if target.is_rollback:
             # At a restored site, the withdrawn bundle is only in the entry that distribute() would overwrite.
             stored_bundles.keep(content, current, has_peers=_has_peers(system, options))
@@ -107,7 +109,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
             warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
             stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
             warnings += stored_bundles.thin_media_warnings(manifest, content)
-            proposal = _Proposal(target, rounds, files, changes, warnings, fast_forward)
+            proposal = _Proposal(target, rounds, files, changes, [*warnings, *instabilities], fast_forward)
         rollout = _propose(system, config_map, content, proposal, options)
     return rollout is None or progress.follow(system, rollout)
 
@@ -134,12 +136,15 @@ def reapply(system: System, content: Client, options: Options) -> bool:
     """Confirm the target again, or a later generation that all control planes have got without a plan."""
     with control.connect(system) as config_map:
         current = _current_target(system, config_map)
-        target = current.moved_to(unconfirmed_build(system) or current.build, time.time())
+        build = unconfirmed_build(system) or current.build
+        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads)
         proposal = _from_store(system, config_map, content, target, options)
         changes = plan.describe_since(
             current.build, kept_objects.read(system, content, current.build), proposal.objects
         )
-        proposal = replace(proposal, changes=[*proposal.changes, *changes])
+        proposal = replace(
+            proposal, changes=[*proposal.changes, *changes], warnings=[*proposal.warnings, *instabilities]
+        )
         rollout = _propose(system, config_map, content, proposal, options)
     return rollout is None or progress.follow(system, rollout)
 
@@ -257,14 +262,19 @@ def _propose(
         preflight.check_machines(rounds[0], reports, offer, action)
         warnings = [*proposal.warnings, *preflight.outage_warnings(config_map.api, rounds[0], reports, offer.leader)]
         print(*proposal.changes, *plan.describe(system, rounds, reports, offer, warnings), *objects.lines, sep="\n")
+        images = image_plan.create(system, reports[offer.leader].phase, config_map.confirmed)
+        obstacle = way_back.obstacle(target, reports)
+        for line in (*images.lines, *way_back.describe(target, obstacle)):
+            print(line)
         if options.dry_run:
             print("The checks have passed. This was a dry run, so no machine was updated.")
             return None
         needs_id = proposal.fast_forward is not None and proposal.fast_forward.id_to_type
         typed_id = control.ask(descent.PROMPT) if needs_id else ""
+        has_agreed = bool(obstacle) and way_back.confirm_loss(_current_target(system, config_map), target)
         if objects.returning or any(report.loosened for report in reports.values()):
             _ask_to_restore(action)
-        elif not (options.yes or needs_id):
+        elif not (options.yes or needs_id or has_agreed):
             _ask_for_confirmation(action)
         require_offer(config_map.read(), offer)
         readiness.record_baseline(system, _current_target(system, config_map), target)
@@ -276,7 +286,7 @@ def _propose(
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 
         def begin(stored: Rollout | None) -> Rollout:
-            begun = transitions.start(require_offer(stored, offer), keys_begun)
+            begun = transitions.start(replace(require_offer(stored, offer), images=images.images), keys_begun)
             return transitions.confirm(begun, objects.announced, objects.revision)
 
         return control.modify(config_map, begin)  # this write moves the target

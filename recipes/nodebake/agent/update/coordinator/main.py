@@ -304,7 +304,9 @@ class Coordinator:
     def _end_round(self, rollout: Rollout, seen: Observation) -> Observation:
         """Continue the work of the states VERIFYING and COMMITTING, and observe what is left."""
         if not rollout.provisional_generation or self._manifest is None:
-            return seen  # the rollout had finished before, and has only updated late machines since
+            # The rollout had finished before, and has only updated late machines since.
+            is_due = rollout.images and rollout.state == RolloutState.VERIFYING
+            return replace(seen, readiness=self._workloads.observe(rollout)) if is_due else seen
         manifest = self._manifest[1]
         if rollout.state == RolloutState.COMMITTING:
             pending = self._continue(

@@ -1,10 +1,10 @@
-"""Check that the workloads of the target's objects and Helm releases are ready before a rollout finishes.
+"""Check that the workloads of the target's objects and Helm releases are stable before a rollout finishes.
 
 An update also changes a workload through its ConfigMaps, its Secrets and its machines. So every such workload has to be
-as ready as it was when the cluster left the last finished target. The ConfigMap kube-system/nodebake-workloads has that
-baseline for the target and the previous target:
+as stable as it was when the cluster left ClusterTarget.way_back. The ConfigMap kube-system/nodebake-workloads has that
+baseline:
 
-    data.GENERATION     JSON: title -> number of missing pods, for the workloads that were not ready
+    data.GENERATION     JSON: title -> number of missing or unstable pods, for the workloads that had any
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
+from typing import NamedTuple
 
 from nodebake.protocol import workloads
 from nodebake.protocol.errors import AgentError
@@ -30,7 +32,7 @@ from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS
-from . import listing
+from . import image_digests, listing
 from .scheduler import Readiness
 
 log = logging.getLogger(__name__)
@@ -41,22 +43,45 @@ _MAX_BASELINE = 1000  # workloads, so that two baselines fit into the ConfigMap
 _IDLE_FACTOR = 4  # the pause after a check, as a multiple of its duration, limits the load in a large cluster
 
 
+class _Shortfall(NamedTuple):
+    """A workload with missing or unstable pods. `unstable` has the reason for each unstable pod."""
+
+    workload: Json
+    pods: Sequence[Json]
+    unstable: Sequence[str]
+
+    @property
+    def size(self) -> int:
+        return workloads.count_pods(self.workload).missing + len(self.unstable)
+
+
 def record_baseline(system: System, current: ClusterTarget, proposed: ClusterTarget) -> None:
     """Record the unready workloads when a plan is confirmed. A failure stops neither an update nor a rollback."""
-    if not current.is_finished or proposed.build.number < current.build.number:
+    checkpoint = _checkpoint(proposed)
+    has_left = checkpoint == _checkpoint(current) and not current.is_finished
+    if checkpoint != str(current.build.number) or has_left:
         return  # what the current target has broken must not count as already down
     try:
         with masters.connect(system) as api:
             deployed = _deployed(api, ledger.get(api).releases, {})
-            unready = ((title(item), count) for item in deployed if (count := workloads.count_pods(item).missing))
+            unready = ((title(item.workload), item.size) for item in _shortfalls(api, deployed, time.time()))
             stored = get_object(api, _PATH)
-            previous = current.previous and str(current.previous.number)
+            previous = _checkpoint(current)  # the confirmation may still fail
             data = {number: text for number, text in stored.get("data", {}).items() if number == previous}
-            data[str(current.build.number)] = json.dumps(dict(islice(unready, _MAX_BASELINE)))
+            data[checkpoint] = json.dumps(dict(islice(unready, _MAX_BASELINE)))
             method, path = ("PUT", _PATH) if stored else ("POST", CONFIG_MAPS)
             api.call(method, path, {"metadata": {"name": _NAME}, "data": data})
     except (AgentError, OSError) as error:
         log.warning("cannot record which workloads are already down: %s. The rollout may wait for them", error)
+
+
+def unstable(system: System, target: ClusterTarget) -> Sequence[str]:
+    """Return title and reason of the workloads that are less stable than before a finished update, or an error."""
+    try:
+        with masters.connect(system) as api:
+            return _check(api, target, time.time(), {}).unready
+    except (AgentError, OSError) as error:
+        return _unknown(error).unready
 
 
 class WorkloadCheck:
@@ -66,59 +91,97 @@ class WorkloadCheck:
         self._system = system
         self._release_titles: dict[str, Collection[str]] = {}
         self._result = Readiness()
+        self._began = time.time()
         self._due = 0.0  # monotonic time of the next check
 
     def observe(self, rollout: Rollout) -> Readiness:
         """Return the state of the workloads. An error counts as an unready workload, which the operator can skip.
 
-        In a rollback, also delete the pods that keep a StatefulSet from returning.
+        Also replace the pods with outdated images, and in a rollback those that keep a StatefulSet from returning.
         """
         target = rollout.target
-        if target is None or (rollout.is_rollback and target.keeps_objects) or rollout.round < len(rollout.rounds):
+        if target is None or rollout.round < len(rollout.rounds):
             return Readiness()
         started = time.monotonic()
         if started >= self._due:
             try:
                 with masters.connect(self._system) as api:
-                    self._result = self._check(api, target)
+                    self._result = self._observe(api, rollout, target)
             except (AgentError, OSError) as error:
-                self._result = Readiness(unready=[f"cannot read the workloads: {printable(error, 300)}"])
+                self._result = _unknown(error)
             self._due = time.monotonic() + _IDLE_FACTOR * (time.monotonic() - started)
         return self._result
 
-    def _check(self, api: Api, target: ClusterTarget) -> Readiness:
-        record = inventory_configmap.get(api)
-        awaited = releases.awaited(record.deployed.document) if record and record.deployed else ledger.get(api).releases
-        baseline = {}
-        if target.last_finished:
-            baseline = json.loads(get_object(api, _PATH).get("data", {}).get(str(target.last_finished.number), "{}"))
-        own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
-        deployed = list(_deployed(api, awaited, self._release_titles))
-        ready_pods = sum(workloads.count_pods(workload).ready for workload in deployed)
-        incomplete = [workload for workload in deployed if workloads.count_pods(workload).missing]
-        if not incomplete:
-            return Readiness(ready_pods=ready_pods)
-        joined, offline = listing.node_names(api)
-        # A new worker joins after the update that adds replicas for it.
-        kubelets = record.deployed.kubelets if record and record.deployed else {}
-        expects_node = any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
-        unready = []
-        excused = []
-        for workload, pods in listing.with_pods(api, incomplete):
-            name = title(workload)
-            if target.is_rollback and workload["kind"] == "StatefulSet":
-                _delete_stuck_pods(api, workload, [pod for pod in pods if pod["spec"].get("nodeName") not in offline])
-            # A pod that still counts as ready is not among the missing pods, so its Node excuses nothing.
-            blocking = offline & {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
-            line = f"{name} ({printable(workloads.explain(workload, pods, blocking), 300)})"
-            lacks_node = name in own and workloads.waits_for_node(workload, pods, expects_node=expects_node)
-            if workloads.count_pods(workload).missing <= baseline.get(name, 0):
-                excused.append(f"{name} (already before the update)")
-            elif lacks_node or workloads.is_held_by(blocking, workload, pods):
-                excused.append(line)
-            else:
-                unready.append(line)
-        return Readiness(unready, excused, ready_pods)
+    def _observe(self, api: Api, rollout: Rollout, target: ClusterTarget) -> Readiness:
+        outdated = (
+            image_digests.replace_pods(api, rollout.images, target.sequence, self._began) if rollout.images else []
+        )
+        if not rollout.provisional_generation or (rollout.is_rollback and target.keeps_objects):
+            return Readiness(excused=outdated)
+        result = _check(api, target, rollout.started, self._release_titles)
+        return replace(result, excused=[*outdated, *result.excused])
+
+
+def _checkpoint(target: ClusterTarget) -> str:
+    """Return the key of a target's baseline."""
+    return str((target.way_back or target.build).number)
+
+
+def _unknown(error: Exception) -> Readiness:
+    return Readiness(unready=[f"cannot read the workloads: {printable(error, 300)}"])
+
+
+def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[str, Collection[str]]) -> Readiness:
+    """Compare the workloads with the baseline. Pods that have started after `since` count as replaced."""
+    record = inventory_configmap.get(api)
+    awaited = releases.awaited(record.deployed.document) if record and record.deployed else ledger.get(api).releases
+    deployed = list(_deployed(api, awaited, release_titles))
+    shortfalls = list(_shortfalls(api, deployed, since))
+    ready_pods = sum(workloads.count_pods(item).ready for item in deployed)
+    ready_pods -= sum(len(item.unstable) for item in shortfalls)
+    if not shortfalls:
+        return Readiness(ready_pods=ready_pods)
+    baseline = json.loads(get_object(api, _PATH).get("data", {}).get(_checkpoint(target), "{}"))
+    own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
+    joined, offline = listing.node_names(api)
+    # A new worker joins after the update that adds replicas for it.
+    kubelets = record.deployed.kubelets if record and record.deployed else {}
+    expects_node = any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
+    unready = []
+    excused = []
+    for shortfall in shortfalls:
+        workload, pods, reasons = shortfall
+        name = title(workload)
+        if target.is_rollback and workload["kind"] == "StatefulSet":
+            _delete_stuck_pods(api, workload, [pod for pod in pods if pod["spec"].get("nodeName") not in offline])
+        # A pod that still counts as ready is not among the missing pods, so its Node excuses nothing.
+        blocking = offline & {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
+        is_missing = workloads.count_pods(workload).missing
+        line = f"{name} ({printable(workloads.explain(workload, pods, blocking) if is_missing else reasons[0], 300)})"
+        lacks_node = name in own and workloads.waits_for_node(workload, pods, expects_node=expects_node)
+        if shortfall.size <= baseline.get(name, 0):
+            excused.append(f"{name} (already before the update)")
+        elif not reasons and (lacks_node or workloads.is_held_by(blocking, workload, pods)):
+            excused.append(line)
+        else:
+            unready.append(line)
+    return Readiness(unready, excused, ready_pods)
+
+
+def _shortfalls(api: Api, deployed: Iterable[Json], since: float) -> Iterator[_Shortfall]:
+    now = time.time()  # before the list, because a pod may end while the list is read
+    for workload, pods in listing.with_pods(api, (item for item in deployed if workloads.count_pods(item).wanted)):
+        reasons = []
+        if workload["kind"] != "Job":
+            checked = ((pod["metadata"]["name"], workloads.instability(pod, since, now)) for pod in pods)
+            reasons = [f"pod {name}: {reason}" for name, reason in checked if reason]
+            count = workloads.count_pods(workload)
+            serving = sum(map(workloads.is_serving, pods))
+            if not count.missing and serving < min(count.ready, len(pods)):  # the workload's status lags behind
+                reasons.append(workloads.explain(workload, pods))
+        shortfall = _Shortfall(workload, pods, reasons)
+        if shortfall.size:
+            yield shortfall
 
 
 def _deployed(api: Api, awaited: Collection[str], release_titles: dict[str, Collection[str]]) -> Iterator[Json]:

@@ -49,8 +49,9 @@ def start(offer: Rollout, keys_number: int) -> Rollout:
     rollout = move(offer, Trigger.START, "starting the rollout")
     if offer.is_reboot:
         return rollout
+    objects_first = offer.is_rollback and not offer.images
     return replace(
-        rollout, keys_begun=keys_number, provisional_generation=offer.generation, restores_objects=offer.is_rollback
+        rollout, keys_begun=keys_number, provisional_generation=offer.generation, restores_objects=objects_first
     )
 
 

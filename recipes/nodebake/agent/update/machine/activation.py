@@ -22,7 +22,7 @@ from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.payload import mount_point
 
-from ...host import files, identity, slots
+from ...host import files, identity, images, slots
 from ...host.system import System, run
 from ...install import entry, generation_store, transient_unit, version_check
 from ...install.artifact import Reason
@@ -230,6 +230,7 @@ def carry_out(system: System) -> None:
             if not activation.keeps_files:
                 _apply(system, activation)
             _confirm(system, activation)
+            images.finish_import(system)  # until then, a new pod would get a tag's old content
             activation = _store(system, replace(activation, phase=ActivationPhase.DONE))
     except Exception as error:  # after a crash, systemd would repeat the activation for ever
         phase = ActivationPhase.REVERTING if _needs_revert(activation, error) else ActivationPhase.FAILED

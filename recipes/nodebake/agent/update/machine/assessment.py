@@ -110,8 +110,6 @@ def plan_step(
 ) -> Activation:
     """Return the activation that installs a prepared step."""
     last = local.last
-    has_left_way_back = target.way_back is not None and last.target_generation > target.way_back.number
-    way_back_os = last.way_back_os_version if has_left_way_back else ""
     return replace(
         _new_activation(Action.ROLLBACK if step.goes_back else Action.UPDATE, rollout, local),
         restarts_nothing=report.restarts_nothing,
@@ -120,12 +118,22 @@ def plan_step(
         os_version=step.os_version,
         os_files=step.new_os.files if step.new_os else {},
         previous_os_version=local.os_version if step.new_os else last.previous_os_version,
-        way_back_os_version=way_back_os or local.os_version,
+        way_back_os_version=_way_back_os(target, local),
         previous_versions=local.software.components,
         target_generation=target.confirmed.number,
         target_node_files_digest=step.software.digest,
         target_versions=step.software.components,
     )
+
+
+def overwrites_way_back(target: ClusterTarget, step: Step, local: LocalState) -> bool:
+    """Return whether a step replaces the system to which a rollback returns, because that is in the other slot."""
+    return step.new_os is not None and _way_back_os(target, local) not in (local.os_version, step.os_version)
+
+
+def _way_back_os(target: ClusterTarget, local: LocalState) -> str:
+    has_left_way_back = target.way_back is not None and local.last.target_generation > target.way_back.number
+    return (local.last.way_back_os_version if has_left_way_back else "") or local.os_version
 
 
 def plan_follow_up(action: Action, rollout: Rollout, keys: Keys, local: LocalState) -> Activation:

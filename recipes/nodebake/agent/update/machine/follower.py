@@ -224,6 +224,7 @@ class Follower:
             if impact is None:
                 return report
             report = assessment.prepared(step, local, impact)
+            report = replace(report, overwrites_way_back=assessment.overwrites_way_back(target, step, local))
             staged = generation_store.prepared(self._system)
             if staged and rollout.is_started and step.credentials != local.credentials:
                 accounts.take_from(self._system, staged.node_files)  # a replaced key stops working before the turn

@@ -1,0 +1,77 @@
+"""Keep the way back at the last good generation, and say in each plan where a rollback would lead."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+
+from nodebake.protocol import versions
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import MachineReport
+from nodebake.protocol.target import Build, ClusterTarget
+
+from ...host.log import abbreviate
+from ...host.system import System
+from ..coordinator import readiness
+from . import control
+
+_PROCEED = "proceed"
+
+
+def propose(
+    system: System, current: ClusterTarget, build: Build, accepted: Collection[str]
+) -> tuple[ClusterTarget, list[str]]:
+    """Return the target for a build, and the lines that say why its way back is not the current target.
+
+    Args:
+        accepted: NAMESPACE/NAME of the workloads that do not have to be stable.
+    """
+    now = time.time()
+    advanced = current.moved_to(build, now)
+    held = current.moved_to(build, now, is_stable=False)
+    if held == advanced:
+        return advanced, []
+    unstable = [line for line in readiness.unstable(system, current) if line.split()[1] not in accepted]
+    if not unstable:
+        return advanced, []
+    return held, [
+        f"generation {current.build.number} is not the way back, because these workloads are not stable:"
+        f" {abbreviate(unstable)}. To accept a workload as it is, add: --accept-unstable NAMESPACE/NAME"
+    ]
+
+
+def obstacle(target: ClusterTarget, reports: Mapping[str, MachineReport]) -> str:
+    """Return why a plan ends its own way back, or ""."""
+    if target.way_back is None or target.is_rollback:
+        return ""
+    if versions.minor(target.way_back.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
+        return "a minor upgrade of Kubernetes cannot be rolled back once it has finished"
+    if names := [name for name, report in reports.items() if report.overwrites_way_back]:
+        return f"the update overwrites the slot with that generation's operating system on {abbreviate(names)}"
+    return ""
+
+
+def describe(target: ClusterTarget, reason: str) -> list[str]:
+    """Return the plan's line about its rollback. `reason` is from obstacle()."""
+    if target.is_rollback:
+        return []
+    if target.way_back is None:
+        return ["no rollback is possible, because the cluster has had no other target"]
+    return [f"a rollback would return to generation {target.way_back.number}{f', but {reason}' if reason else ''}"]
+
+
+def confirm_loss(current: ClusterTarget, target: ClusterTarget) -> bool:
+    """Ask before a plan with an obstacle() builds on a generation that is not good. Return whether it has asked.
+
+    Raises:
+        UpdateError: The operator has not agreed.
+    """
+    if target.way_back is None or current.build.generation in (target.way_back.generation, target.build.generation):
+        return False
+    number = target.way_back.number
+    if control.ask(f"This plan gives up the way back to generation {number}. To go on, type {_PROCEED}: ") != _PROCEED:
+        raise UpdateError(
+            f"cannot start the update: it gives up the way back to generation {number}, the last good one",
+            f"Roll back first, or run the command again, and type {_PROCEED}. --yes is not enough",
+        )
+    return True

@@ -1,0 +1,110 @@
+"""Test that an update or a rollback finds tags with new content, and replaces the pods that run other content."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.update.command import image_plan
+from nodebake.agent.update.coordinator import image_digests, transitions
+from nodebake.protocol import paths
+from nodebake.protocol.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.rollout import Phase, Rollout, Trigger
+from nodebake.protocol.types import Json
+from tests.support.follower import ROLLBACK, UPDATE
+
+TAG = "docker.io/library/app:1"
+OLD = "0" * 64
+NEW = "1" * 64
+
+
+def pod(name: str, image_id: str, kind: str = "StatefulSet", image: str = "app:1") -> Json:
+    owner = {"kind": kind, "name": name, "controller": True}
+    metadata = {"namespace": "shop", "name": f"{name}-0", "ownerReferences": [owner]}
+    status = {"containerStatuses": [{"name": "main", "imageID": image_id}]}
+    return {"metadata": metadata, "spec": {"containers": [{"name": "main", "image": image}]}, "status": status}
+
+
+def bake(system: System, folder: str, config: str) -> str:
+    """Write a catalog whose tag has an index for two architectures, and return the digest of the index."""
+    blobs = {}
+
+    def add(document: Json) -> str:
+        content = json.dumps(document).encode()
+        digest = hashlib.sha256(content).hexdigest()
+        write_atomic(system.path(f"{paths.BLOBS}/{digest}"), content)
+        blobs[digest] = BakedBlob(digest, len(content), [])
+        return digest
+
+    manifest = add({"config": {"digest": f"sha256:{config}"}})
+    index = add({"manifests": [{"digest": f"sha256:{manifest}"}, {"digest": f"sha256:{'f' * 64}"}]})
+    write_atomic(system.path(f"{folder}/images.json"), Catalog(names={TAG: index}, blobs=blobs).encode())
+    return index
+
+
+def test_the_plan_names_the_tag_and_the_workloads_with_other_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    system = System(tmp_path)
+    api = Mock()
+    monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(api))
+    monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
+    monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
+    bake(system, paths.CURRENT_PAYLOAD, OLD)
+    bake(system, "/staged", OLD)
+    assert image_plan.create(system, Phase.READY, None) == ({}, []) and not api.items.called
+
+    index = bake(system, "/staged", NEW)
+    api.items.return_value = [
+        pod("db", f"sha256:{OLD}"),
+        pod("report", f"sha256:{OLD}", "Job"),
+        pod("imported", f"sha256:{NEW}"),
+        pod("pulled", f"docker.io/library/app@sha256:{index}"),
+        pod("pinned", f"sha256:{OLD}", image=f"app:1@sha256:{OLD}"),
+        pod("pending", ""),
+    ]
+    plan = image_plan.create(system, Phase.READY, None)
+    assert plan.lines == [
+        f"new content under the same tag: {TAG}",
+        f"keeps its old content until you replace it: Job shop/report ({TAG})",
+        f"pods are replaced: StatefulSet shop/db ({TAG})",
+    ]
+
+    bake(system, paths.CURRENT_PAYLOAD, NEW)  # the update has paused after this control plane
+    paused = Rollout("", 2, 1.0, 10, 60, provisional_generation=2, images=plan.images)
+    api.items.return_value = []
+    assert image_plan.create(system, Phase.DONE, paused).images == plan.images
+    assert image_plan.create(system, Phase.DONE, replace(paused, provisional_generation=0)).images == {}
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_objects_wait_until_the_machines_have_the_images(is_rollback: bool) -> None:
+    target = ROLLBACK.target if is_rollback else UPDATE
+    assert target
+    offer = Rollout("digest", 7, 1.0, 10, 60, target=target, is_rollback=is_rollback)
+    assert transitions.start(offer, 0).deploys(target)
+    rollout = transitions.start(replace(offer, images={TAG: [NEW]}), 0)
+    assert not rollout.deploys(target) and not rollout.restores_objects
+    assert transitions.move(rollout, Trigger.DONE, "").deploys(target)
+
+
+@pytest.mark.parametrize(("created", "is_evicted"), [("1970-01-01T00:01:00Z", True), ("1970-01-01T00:02:00Z", False)])
+def test_a_pod_that_a_late_machine_has_started_is_evicted_once(created: str, is_evicted: bool) -> None:
+    annotations = {"annotations": {"nodebake.local/restarted": "5"}}
+    late = pod("db", f"sha256:{OLD}")
+    late["metadata"] |= {"creationTimestamp": created, **annotations}
+    status = {"observedGeneration": 1, "replicas": 1, "updatedReplicas": 1, "availableReplicas": 1}
+    spec = {"replicas": 1, "template": {"metadata": annotations}}
+    api = Mock(items=Mock(return_value=[late]))
+    api.call.return_value = {"kind": "StatefulSet", "metadata": {"generation": 1}, "spec": spec, "status": status}
+    warnings = image_digests.replace_pods(api, {TAG: [NEW]}, 5, since=100)
+    assert [call.args[0] for call in api.call.call_args_list] == (["GET", "POST"] if is_evicted else ["GET"])
+    assert bool(warnings) != is_evicted

@@ -1,0 +1,69 @@
+"""Test that the way back stays at the last good generation, and that plans say so."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.update.command import main as command
+from nodebake.agent.update.machine import assessment
+from nodebake.agent.update.machine.activation import Activation
+from nodebake.agent.update.machine.convergence import LocalState, Software, Step
+from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.rollout import MachineReport, Phase
+from nodebake.protocol.target import ClusterTarget
+from tests.support.coordinator import Cluster
+from tests.support.generations import FIRST, NEWEST, REKEYED, build
+from tests.support.plans import Site
+
+
+@pytest.fixture
+def site(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Site:
+    """A cluster whose application has begun to crash after the update to its second generation."""
+    site = Site(cluster, monkeypatch)
+    site.finish(REKEYED)
+    site.readiness.unstable.return_value = ["Deployment.apps shop/web (pod web-1: CrashLoopBackOff)"]
+    return site
+
+
+def test_a_crashing_generation_is_not_the_way_back(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    site.finish(NEWEST)
+    plan = capsys.readouterr().out
+    assert "generation 2 is not the way back" in plan and "a rollback would return to generation 1\n" in plan
+    site.run(command.roll_back)
+    assert site.target.build.generation == FIRST.generation
+
+
+@pytest.mark.parametrize(("name", "number"), [("shop/web", 2), ("shop/db", 1)])
+def test_the_operator_accepts_a_workload_by_its_name(site: Site, name: str, number: int) -> None:
+    site.update(NEWEST, accepted_workloads=[name])
+    assert site.target.way_back and site.target.way_back.number == number
+
+
+@pytest.mark.parametrize("cause", ["minor upgrade", "overwrites the slot"])
+def test_yes_does_not_give_up_the_last_good_generation(
+    site: Site, cause: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if cause == "minor upgrade":
+        site.manifest = replace(site.manifest, versions={**site.manifest.versions, "kubernetes": "v1.99.0"})
+    else:
+        site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\nproceed\n"))
+    with pytest.raises(UpdateError, match="gives up the way back to generation 1"):
+        site.update(NEWEST)
+    assert cause in capsys.readouterr().out and site.target.build.number == 2
+    site.update(NEWEST)
+    assert site.target.build.number == 3
+
+
+@pytest.mark.parametrize(("is_stable", "is_overwritten"), [(True, False), (False, True)])
+def test_a_second_new_system_overwrites_that_of_a_held_way_back(is_stable: bool, is_overwritten: bool) -> None:
+    target = ClusterTarget(build(2), build(2), build(1), is_finished=True).moved_to(build(3), 0, is_stable=is_stable)
+    software = Software("files", 2, {})
+    last = Activation(target_generation=2, way_back_os_version="os-1")
+    local = LocalState("worker-1", "worker", software, "files", last, os_version="os-2")
+    step = Step(software, "files", "os-3", new_os=Mock())
+    assert assessment.overwrites_way_back(target, step, local) == is_overwritten
