@@ -510,17 +510,14 @@ def remaining_turns(rollout: Any) -> int:
 
 def follow(states: Iterator[tuple[Any, str]]) -> int:
     """Print a rollout's progress, and return its exit code. This needs no pod, so drains and reboots do no harm."""
-    started = time.monotonic()
     identities = set()
     last_message = ""
-    total = 0
     for rollout, message in states:
         state = rollout["state"]
         remaining = remaining_turns(rollout)
-        total = max(total, remaining)
         if message != last_message:
-            estimate = f" (machine updates to go: {remaining}{time_left(total - remaining, remaining, started)})"
-            print(message + estimate if remaining and state in WORKING_STATES else message, flush=True)
+            count = f" (machine updates to go: {remaining})"
+            print(message + count if remaining and state in WORKING_STATES else message, flush=True)
         last_message = message
         identities.add((*rollout["rounds"], rollout["is_reboot"], rollout["is_rollback"]))
         if len(identities) > 1:

@@ -81,13 +81,13 @@ def test_a_remedy_with_sudo_gets_a_hint(
     assert ("--node NAME" in capsys.readouterr().err) == has_hint
 
 
-def test_uploads_and_rollouts_show_the_time_left(
+def test_uploads_show_the_time_left_and_rollouts_only_the_machines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(plugin, "time", Mock(monotonic=itertools.count(step=70).__next__))
     first = replace(RUNNING, rounds=("a", "b"), counts={Phase.READY: 2})
     follow(first, replace(first, counts={Phase.READY: 1, Phase.DONE: 1}, message="next"))
-    assert "next (machine updates to go: 3, about 3 min 30 s left)\n" in capsys.readouterr().out
+    assert "next (machine updates to go: 3)\n" in capsys.readouterr().out
 
     (tmp_path / "bundle").write_bytes(bytes(3 * plugin.CHUNK_BYTES))
     plugin.Request(plugin.parse(["update", str(tmp_path / "bundle")])).send(Mock())

@@ -131,9 +131,7 @@ def as_lines(system: System, rollout: Rollout | None) -> list[str]:
 def follow(system: System, started: Rollout) -> bool:
     """Print each change while a rollout is running. Return whether the rollout has succeeded."""
     print("The rollout continues if you interrupt this command. To see its progress, on any machine: nodebake update")
-    started_at = time.monotonic()
     last_summary = ""
-    total = 0
     while True:
         time.sleep(0.25)
         rollout = last_rollout(system)
@@ -142,11 +140,8 @@ def follow(system: System, started: Rollout) -> bool:
         if not rollout.is_running:
             print(*as_lines(system, rollout), sep="\n")
             return _has_succeeded(rollout)
-        remaining = _remaining_activations(rollout)
-        total = max(total, remaining)
         if rollout.summary != last_summary and rollout.counts:
-            estimate = _estimate(remaining, total, time.monotonic() - started_at)
-            print(f"{rollout.summary} ({estimate})")
+            print(f"{rollout.summary} (machine updates left: {_remaining_activations(rollout)})")
             last_summary = rollout.summary
 
 
@@ -162,11 +157,3 @@ def _remaining_activations(rollout: Rollout) -> int:
     in_this_round = sum(rollout.counts.get(phase, 0) for phase in _PENDING_PHASES)
     later_rounds = len(rollout.rounds) - rollout.round
     return in_this_round + later_rounds * sum(rollout.counts.values())
-
-
-def _estimate(remaining: int, total: int, elapsed_seconds: float) -> str:
-    text = f"machine updates left: {remaining}"
-    if 0 < remaining < total:
-        seconds_each = elapsed_seconds / (total - remaining)
-        text += f", about {seconds_each * remaining / 60:.0f} min"
-    return text
