@@ -434,8 +434,8 @@ def contents(cluster: Cluster, secrets: store.Secrets) -> dict[str, Any]:
     return {place: reading.content(file) for place, file in render(cluster, secrets).items()}
 
 
-# The cluster file does not affect the programs, and the list of settings has only digests.
-NOT_COMPARED = ("/usr/local/", "/etc/nodebake/settings", "/etc/nodebake/node-settings")
+# The cluster file does not affect the programs, and the lists of settings have only digests.
+NOT_COMPARED = re.compile(r"/usr/local/.*|/etc/nodebake/(node-)?settings")
 
 
 def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
@@ -443,7 +443,7 @@ def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
     files_of: dict[str, list[File]] = {}
     for role, _ in cluster.payloads:
         files = node.settings(cluster, role, IMAGES)
-        files_of[role] = [file for file in files if not file.path.startswith(NOT_COMPARED)]
+        files_of[role] = [file for file in files if not NOT_COMPARED.fullmatch(file.path)]
     for number, machine in enumerate(cluster.nodes):
         documents = seed.documents(cluster, machine, secrets, sha256="0" * 64)
         fetch = distribution.fetch(cluster, machine, size=1)

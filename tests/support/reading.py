@@ -158,6 +158,8 @@ def environment(text: str) -> dict[str, Any]:
     assert {
         key: value for key, value in sourced.items() if key not in ("PATH", "PWD", "OLDPWD", "SHLVL", "_")
     } == variables
+    if "NODE_LABELS" not in variables:
+        return variables
     labels = [label.split("=", 1) for label in variables["NODE_LABELS"].split(",") if label]
     return {**variables, "NODE_LABELS": dict(labels)}
 
