@@ -26,18 +26,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import definitions, object_record, stored_consent
+from nodebake.agent.controller import definitions, inventory_configmap, object_record, stored_consent
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
+from nodebake.agent.controller.checkpoint import Checkpoint, Kind
 from nodebake.agent.controller.inventory_configmap import pack, unpack
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update.command import control, removal_plan
-from nodebake.agent.update.command.release_plan import render
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, scheduler, transitions
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
@@ -141,8 +141,10 @@ def build_of(folder: Path) -> Build:
 
 def confirm(stand: Stand, folder: Path, plan: RemovalPlan | None = None, back_to: Path | None = None) -> Rollout:
     """Start the update to an artifact, or the rollback from that artifact to another."""
-    target = ClusterTarget(build_of(back_to or folder), build_of(folder), sequence=next(SEQUENCES))
-    return confirm_target(stand, folder, target, plan, back_to)
+    record = inventory_configmap.get(stand.admin)
+    previous = Build(record.deployed.lineage.generation) if record and record.deployed and not back_to else None
+    target = ClusterTarget(build_of(back_to or folder), build_of(folder), previous, next(SEQUENCES))
+    return confirm_target(stand, folder, target, plan)
 
 
 def artifact(stand: Stand, *charts: HelmChart) -> Path:
@@ -381,22 +383,23 @@ def test_another_control_plane_takes_over_from_one_that_has_crashed(stand: Stand
     assert time.monotonic() - crashed > 60 and statuses(stand, "takeover") == ["deployed"]
 
 
-def test_a_pending_revision_of_an_administrator_yields_only_to_a_rollback(
-    stand: Stand, helm: Helm, tmp_path: Path
-) -> None:
+def test_a_pending_revision_of_an_administrator_yields_only_to_a_rollback(stand: Stand, tmp_path: Path) -> None:
     archive = package(tmp_path / "a.tgz", SECRET, WAITING_HOOK)
-    converge(stand, chart(stand, "manual", archive))
+    first = converge(stand, chart(stand, "manual", archive))
     command = helm_as(stand, ADMINISTRATOR, "manual", "upgrade", "app", str(archive), "--set=wait=true")
     with subprocess.Popen(command) as administrator:
         try:
             eventually(lambda: "pending-upgrade" in statuses(stand, "manual"), "the administrator's upgrade runs")
-            with controller(stand, artifact(stand, chart(stand, "manual", archive, "word: new"))) as running:
+            second = artifact(stand, chart(stand, "manual", archive, "word: new"))
+            with controller(stand, second) as running:
                 running.until("another operation")
         finally:
             administrator.kill()
     assert statuses(stand, "manual") == ["deployed", "pending-upgrade"]
-    helm.install(HelmRelease("manual/app", "", archive, ""), is_rollback=True)
-    assert statuses(stand, "manual") == ["superseded", "failed", "deployed"]
+    confirm(stand, second, back_to=first)
+    with controller(stand, second) as running:
+        running.until_true(lambda: not update_waits_for(stand), "the release is back")
+    assert statuses(stand, "manual") == ["superseded", "pending-upgrade", "deployed"]
 
 
 # ---- hooks
@@ -673,9 +676,6 @@ def test_a_release_returns_after_its_delete_hook_has_failed(stand: Stand, helm: 
         helm.install(release)
     subprocess.run(helm_as(stand, ADMINISTRATOR, "returning", "rollback", "app", "1"), check=True)
     helm.install(release)
-    with pytest.raises(HelmError, match="pre-delete"):
-        helm.uninstall(release.title)
-    helm.install(release, is_rollback=True)
     assert statuses(stand, "returning")[-1] == "deployed"
 
 
@@ -852,10 +852,9 @@ def users_of(stand: Stand, path: str) -> list[str]:
     return [subject["name"] for subject in (stand.found(path) or {}).get("subjects", ())]
 
 
-def rollback_plan(stand: Stand, helm: Helm, folder: Path) -> RemovalPlan:
-    files = {f"/etc/nodebake/{path.relative_to(folder)}": path.read_bytes() for path in folder.rglob("*.*")}
+def rollback_plan(stand: Stand, folder: Path) -> RemovalPlan:
     plan = RemovalPlan(stand.admin)
-    plan.add_releases(files["/etc/nodebake/inventory.json"], partial(render, helm, files))
+    plan.add_rollback(build_of(folder))
     return plan
 
 
@@ -933,12 +932,9 @@ def test_a_rollback_ends_a_running_upgrade_and_keeps_newer_data(stand: Stand, he
     migration = "/apis/batch/v1/namespaces/undo/jobs/migration"
     with controller(stand, second) as running:
         running.until_true(lambda: stand.found(migration) is not None, "the hook runs")
-        plan = rollback_plan(stand, helm, first)
+        plan = rollback_plan(stand, first)
         assert plan.returning == ["Secret undo/app", f"RoleBinding.{RBAC} undo/team"]
-        assert "runs again: ConfigMap undo/installed" in str(plan.lines) and "hunter2" not in str(plan.lines)
-        assert rollback_plan(stand, replace(helm, program=tmp_path / "no"), first).returning == [
-            "Helm release undo/app"
-        ]
+        assert "ConfigMap undo/installed" not in str(plan.lines) and "hunter2" not in str(plan.lines)
 
         confirm(stand, second, plan, back_to=first)
         running.until_true(lambda: not update_waits_for(stand), "the release is back")
@@ -954,24 +950,29 @@ def test_a_rollback_ends_a_running_upgrade_and_keeps_newer_data(stand: Stand, he
 
 
 def test_a_chart_with_only_data_is_rolled_back_and_upgraded_again(stand: Stand, helm: Helm, tmp_path: Path) -> None:
-    release = HelmRelease("only/app", "", package(tmp_path / "a.tgz", CLAIM_STYLES["anchors"]), "")
-    helm.install(release)
+    archive = package(tmp_path / "a.tgz", CLAIM_STYLES["anchors"])
+    first = converge(stand, chart(stand, "only", archive))
+    converge(stand, chart(stand, "only", archive, "word: new"))
     patch = {"metadata": {"annotations": {"helm.sh/resource-policy": None}}}
 
     def unprotect() -> None:
         stand.admin.call("PATCH", claim_path("only"), patch, kind=MERGE)
 
-    replace(helm, heartbeat=unprotect).install(release, is_rollback=True)
-    helm.install(release)
+    undo = Checkpoint(stand.admin, build_of(first)).read(Kind.RELEASE)["only/app"]
+    replace(helm, heartbeat=unprotect).roll_back("only/app", undo)
+    helm.install(HelmRelease("only/app", "", archive, ""))
     assert is_intact(stand, claim_path("only"))
 
 
 def test_a_rollback_to_a_build_without_helm_uninstalls_before_the_machines_lose_helm(stand: Stand, helm: Helm) -> None:
     first = stand.artifact(next(GENERATIONS))
+    confirm(stand, first)
+    with controller(stand, first) as running:
+        running.until_true(lambda: not update_waits_for(stand), "the objects are applied")
     second = artifact(stand, chart(stand, "first", package(stand.folder / "first.tgz", SECRET)))
     with controller(stand, second) as running:
         running.until("installed the Helm release")
-        store(stand, replace(confirm(stand, second, rollback_plan(stand, helm, first), first), restores_objects=True))
+        store(stand, replace(confirm(stand, second, rollback_plan(stand, first), first), restores_objects=True))
         running.until_true(lambda: not update_waits_for(stand), "the machines may go back")
         assert statuses(stand, "first") == []
 

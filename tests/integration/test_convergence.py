@@ -211,7 +211,6 @@ def server(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve
     replacements = {
         "cli.main.signal": Mock(),  # preparations run in another thread
         "install.fetch.MAX_PAUSE_S": 0,
-        "update.machine.follower.Keeper": Mock(),
         "install.main.System": lambda: server.system,
         "install.main.share_payloads": Mock(),
         "install.main._prepare_system": server.apply_accounts,

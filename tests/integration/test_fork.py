@@ -50,7 +50,7 @@ sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.
 UPDATE = """
-names = "preflight removal_plan plan progress stored_bundles kept_objects readiness wait_until_prepared backups"
+names = "preflight removal_plan plan progress stored_bundles node_files readiness wait_until_prepared backups"
 for name in names.split():
     setattr(command, name, MagicMock())
 command.removal_plan.create.return_value = MagicMock(returning=[], announced=dict(), revision=0)

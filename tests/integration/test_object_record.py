@@ -54,6 +54,7 @@ from tests.support.removals import INSTALLATION, carry_out, confirm_target, conf
 pytestmark = pytest.mark.built
 CORE = "/api/v1/namespaces/default"
 JOBS = "/apis/batch/v1/namespaces/default/jobs"
+UPDATE = ClusterTarget(Build(Generation(2)), Build(Generation(2)), Build(Generation(1)), sequence=1)
 
 
 @pytest.fixture(scope="module")
@@ -152,15 +153,6 @@ def test_only_changed_objects_are_applied_and_removed_ones_are_deleted(plane: St
     assert not object_record.get(plane.admin).removed
 
 
-def propose(plane: Stand, artifact: Path, target: ClusterTarget) -> RemovalPlan:
-    """Return the objects' part of the plan that makes an artifact the target."""
-    desired = read_artifact(artifact)
-    proposed = RemovalPlan(plane.admin)
-    proposed.add_objects(desired.objects.values())
-    proposed.add_changes(desired, target)
-    return proposed
-
-
 def install(plane: Stand, artifact: Path, folder: Path) -> None:
     """Replace the files of a running controller as an ISO or `nodebake apply` does, and wait for its report."""
     shutil.copytree(artifact, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target.json"))
@@ -221,22 +213,21 @@ def test_objects_wait_for_a_plan_and_go_back_without_the_credentials(plane: Stan
         assert "generation 2 wait for a confirmed plan" in status_warnings(plane)
 
         plane.admin.call("DELETE", f"{JOBS}/schema", {"propagationPolicy": "Background"})
-        update = INSTALLATION.target.moved_to(Build(Generation(2)), 0)
-        wait_for_objects(plane, confirm_target(plane, folder, update))
+        wait_for_objects(plane, confirm_target(plane, folder, UPDATE))
         eventually(lambda: is_labelled("2"), "the label follows the plan")
         assert password(plane, "value") == "second"
 
-        back = update.moved_to(INSTALLATION.target.build, 0)
-        proposed = propose(plane, first, back)
-        assert proposed.returning == ["Secret value", "ClusterRole.rbac.authorization.k8s.io narrowed"]
-        assert "runs: Job.batch schema" in proposed.lines
-        wait_for_objects(plane, confirm_target(plane, folder, back, proposed, first))
+        back = UPDATE.moved_to(INSTALLATION.target.build, 0)
+        proposed = RemovalPlan(plane.admin)
+        proposed.add_rollback(back.build)
+        assert proposed.returning == ["ClusterRole.rbac.authorization.k8s.io narrowed", "Secret default/value"]
+        wait_for_objects(plane, confirm_target(plane, folder, back, proposed))
         eventually(lambda: is_labelled("1"), "the label goes back")
-    assert password(plane, "value") == "first" and "app:1" in str(plane.found(f"{JOBS}/schema"))
+    assert password(plane, "value") == "first"
     assert "subjects" not in plane.admin.call("GET", admins)
-    assert plane.admin.call("GET", "/api/v1/namespaces/versioned")["metadata"]["labels"]["version"] == "2"
+    assert plane.admin.call("GET", "/api/v1/namespaces/versioned")["metadata"]["labels"]["version"] == "1"
     carry_out(plane, proposed)
-    assert not exists(plane, f"{CORE}/secrets/added")
+    assert not exists(plane, f"{CORE}/secrets/added") and not exists(plane, f"{JOBS}/schema")
 
 
 def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
@@ -271,7 +262,6 @@ def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
         paused = store(plane, rollout, Trigger.PAUSE)
         eventually(lambda: "change only while an update runs" in status_warnings(plane), "the controller has paused")
         plane.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "later"}})
-        install(plane, plane.artifact(2), shutil.copytree(folder, folder / "target-objects").parent)
         assert not exists(plane, late)
         wait_for_objects(plane, store(plane, paused, Trigger.RESUME))
         assert exists(plane, late)
@@ -279,9 +269,13 @@ def test_a_plan_repairs_own_objects_and_retries_only_while_it_runs(
 
 def test_a_control_plane_that_never_had_the_withdrawn_update_rolls_it_back(plane: Stand) -> None:
     admins = f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{ADMIN_BINDING}"
-    with plane.daemon(plane.artifact(2, replace(with_objects(plane, secret("alone", "second")), admins=()))):
-        plane.applied(2)
     folder = plane.artifact(1, with_objects(plane, secret("alone")))
+    with plane.daemon(folder):
+        plane.applied(1)
+    second = plane.artifact(2, replace(with_objects(plane, secret("alone", "second")), admins=()))
+    rollout = confirm_target(plane, second, UPDATE)
+    with plane.daemon(second):
+        wait_for_objects(plane, rollout)
     back = ClusterTarget(Build(Generation(1)), Build(Generation(2)), sequence=7)
     rollout = confirm_target(plane, folder, back)
     with plane.daemon(folder):

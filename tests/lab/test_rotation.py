@@ -264,7 +264,7 @@ def roll_back_after_the_restore(rotation: Rotation) -> None:
     for machine in lab.machines.values():
         wait_healthy(machine)
     output = lab.machine("control-1").run("nodebake update rollback --yes --canary=10", timeout=updates.WHOLE).stdout
-    assert "only machines" in output and "finished rolling back" in output, output
+    assert "only machines" not in output and "finished rolling back" in output, output
     assert "logged in" in lab.kubectl("get", "--raw=/api", f"--kubeconfig={rotation.kubeconfig}", check=False).stderr
     assert not is_accepted(lab, rotation.token)
 

@@ -246,7 +246,9 @@ def repair_dns(site: Site) -> None:
 
     output = site.update("reapply")
 
-    assert re.search("OVERWRITES.*ConfigMap.*coredns", output), "the plan names the edit that it overwrites"
+    assert re.search("(OVERWRITES|changed back).*ConfigMap.*coredns", output), (
+        "the plan names the edit that it overwrites"
+    )
     assert get(lab, *config_map)["data"] == original
     [pod] = checks.wait_pods(lab, "app=shop", 1)
     address = get(lab, "service/shop")["spec"]["clusterIP"]

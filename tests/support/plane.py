@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from nodebake.agent.controller import bootstrap_tokens, csr_approver, csr_rules, object_record
+from nodebake.agent.controller import bootstrap_tokens, checkpoint, csr_approver, csr_rules, object_record
 from nodebake.agent.controller import inventory_configmap as record
 from nodebake.agent.controller.node_labels import MARKER
 from nodebake.agent.host.files import write_atomic
@@ -434,6 +434,7 @@ class Stand:
         for collection, query in (
             (NODES, {}),
             (csr_approver.CSRS, {}),
+            (bootstrap_tokens.SECRETS, {"labelSelector": checkpoint.LABEL}),
             (bootstrap_tokens.SECRETS, bootstrap_tokens.TOKEN_SELECTOR),
         ):
             self.admin.call("DELETE", collection, query=query)

@@ -44,7 +44,7 @@ class Site:
         self.cluster = cluster
         self.manifest = replace(MANIFEST, versions={**VERSIONS, "runc": "v1.5.2"})
         self.entries: dict[str, Entry] = {}
-        self.objects = MagicMock(lines=[], announced={}, returning=[], revision=5)
+        self.objects = MagicMock(lines=[], announced={}, returning=[], repairs={}, revision=5)
         self.backups = Mock()
         self.readiness = Mock(unstable=Mock(return_value=[]))
         self._patch = patch
@@ -106,7 +106,8 @@ class Site:
             "update.command.main.backups": self.backups,
             "update.command.main.readiness": self.readiness,
             "update.command.way_back.readiness": self.readiness,
-            "update.command.main.kept_objects": Mock(read=Mock(return_value={paths.FACTS: b"{}"})),
+            "update.command.node_files.find": Mock(return_value={paths.FACTS: b"{}"}),
+            "update.command.removal_plan.has_checkpoint": Mock(return_value=True),
             "update.command.preflight.check_cluster": lambda *_, **__: [],
             "update.command.removal_plan.create": Mock(return_value=self.objects),
             "update.command.stored_bundles.verify_manifest": lambda system, blob: update_round.parse(blob),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -36,15 +35,10 @@ def confirmed(plan: RemovalPlan) -> Rollout:
     return transitions.confirm(started, plan.announced, plan.revision)
 
 
-def confirm_target(
-    stand: Stand, folder: Path, target: ClusterTarget, plan: RemovalPlan | None = None, kept: Path | None = None
-) -> Rollout:
-    """Start the rollout of a target for the controller that runs with `folder`. `kept` has the target's files."""
+def confirm_target(stand: Stand, folder: Path, target: ClusterTarget, plan: RemovalPlan | None = None) -> Rollout:
+    """Start the rollout of a target for the controller that runs with `folder`."""
     started = confirmed(plan or RemovalPlan(stand.admin))
     rollout = store(stand, replace(started, target=target, is_rollback=target.is_rollback))
-    if kept:
-        shutil.rmtree(folder / "target-objects", ignore_errors=True)
-        shutil.copytree(kept, folder / "target-objects", ignore=shutil.ignore_patterns("*-tokens.yaml"))
     (folder / "target.json").write_text(target.to_json())
     return rollout
 

@@ -97,7 +97,6 @@ HIGHEST_GENERATION = "/var/lib/nodebake/highest-generation.json"  # no rollback 
 CLUSTER_GENERATION = "/var/lib/nodebake/cluster-generation.json"  # with its ancestors and revocations
 FINISHED_GENERATION = "/var/lib/nodebake/finished-generation.json"  # returns to etcd after a restore
 TARGET = "/var/lib/nodebake/target.json"  # see protocol/target.py
-TARGET_OBJECTS = "/var/lib/nodebake/target-objects"  # its objects and charts, if the node files are of another build
 CHANGED_BY_HAND = "/var/lib/nodebake/changed-by-hand"  # the target's sequence at the last `apply` or `rollback`
 WAY_BACK_ARTIFACT = "/var/lib/nodebake/way-back"  # link to the generation that ran under the previous target
 PENDING_ARTIFACT = "/var/lib/nodebake/pending"  # link to a generation, until its activation is complete

@@ -58,7 +58,7 @@ class ClusterTarget:
         previous: The last other target that has finished, stayed stable, and was not withdrawn. None after a rollback.
         sequence: Higher for each confirmed plan. 0 for the generation with which the cluster was installed.
         etcd_cluster: ID of the etcd cluster in which the plan was confirmed. `nodebake recover` changes that ID.
-        keeps_objects: Whether objects and releases stay as they are, because no control plane has those of `build`.
+        keeps_objects: Whether objects and releases stay as they are, for lack of undo records or of their files.
         is_proven: Whether `build` had finished before this plan.
         is_finished: Whether the rollout of this plan has finished once.
         is_restored: Whether etcd was restored since this plan. No machine goes back then, and no object changes.

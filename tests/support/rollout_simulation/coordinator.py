@@ -36,7 +36,7 @@ def lead(cluster: Cluster, *, is_killed: bool = False) -> bool:
 
 
 def deploy(cluster: Cluster) -> None:
-    """Run each controller once. The control planes have kept the objects of earlier targets."""
+    """Run each controller once. A rollback needs no files, because etcd has undo records."""
     etcd = cluster.etcd
     rollout = etcd.rollout
     order = rollout and (rollout.started, rollout.state)
@@ -46,7 +46,7 @@ def deploy(cluster: Cluster) -> None:
             continue
         plan = deployment.plan_of(rollout, plane.disk.target, local, etcd.record)
         build = plan.target.build
-        has_files = local.is_of(build) or local.generation > build.number
+        has_files = local.is_of(build) or plan.target.is_rollback
         if plan.is_running and has_files and not etcd.record.has_deployed(plan.target):
             etcd.objects = cluster.media.of(build)
             etcd.objects_sequence = plan.target.sequence

@@ -169,7 +169,11 @@ class History:
             return transitions.resume(rollout, force=True)
 
         changes: list[Callable[[Rollout], Rollout]] = [transitions.pause, transitions.abort, transitions.resume, force]
+        before = self._cluster.etcd.confirmed
         commands.control(self._cluster, self._random.choice(changes))
+        after = self._cluster.etcd.confirmed
+        if before and after and before.is_rollback and before.is_running and before.state != after.state:
+            self._cluster.note("interrupted rollback")
 
     def _switch_power(self) -> None:
         machine = self._any_machine()

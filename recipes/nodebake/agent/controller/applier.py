@@ -5,6 +5,7 @@ the denial of a machine takes effect immediately. Then it applies the objects wi
 
 All other objects are those of the target, and change only at the installation and while a confirmed plan runs. They are
 applied one by one, with server-side apply. Roles and bindings come first, so that machines can join meanwhile.
+A rollback needs no files, because it carries out the cluster's undo records (checkpoint.py).
 
 An annotation on each object has the revision that was applied (DesiredState.revision). So neither a restart nor another
 control plane applies the object again, and an administrator's changes persist until the next revision.
@@ -20,7 +21,6 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -35,13 +35,12 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..host.files import write_atomic
-from ..host.log import printable
+from ..host.log import short_reason
 from ..kube.backoff import KeyedBackoff, RetryLoop
 from ..kube.client import Api, ApiError
 from ..kube.client_certificates import Authority, Identity
 from ..kube.events import warn
-from ..kube.resources import NAMESPACE
-from . import credential_objects, deployment, inventory_configmap, pending_removals
+from . import credential_objects, deployment, inventory_configmap, object_rollback, pending_removals
 from .apply_report import ApplyReport, compare, describe_refusal
 from .apply_round import ApplyRound
 from .deployment import Deployment, Plan
@@ -61,7 +60,6 @@ _PLAN_S = 5.0  # between two checks of the rollout while a plan has objects left
 _TIMEOUT_S = 60.0  # for an answer; admission webhooks may take half of this time
 _PERMISSION_CHECKS = 40  # new permissions take effect a moment after they were applied
 _EVENT_AFTER_S = 4.0  # no Event for a shorter pause, because the object may only be waiting for its definition
-_RECORD_REFERENCE = {"apiVersion": "v1", "kind": "ConfigMap", "namespace": NAMESPACE, "name": inventory_configmap.NAME}
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,11 +81,6 @@ class ControllerConfig:
     runtime: Path
     node: str
     target: Path = Path(paths.TARGET)
-
-    @property
-    def kept(self) -> Path:
-        """The folder with the target's objects and charts, if the installed artifact is of another build."""
-        return self.target.with_name(Path(paths.TARGET_OBJECTS).name)
 
     def masters_identity(self, file_name: str) -> Identity:
         """Return a certificate of the group system:masters. Each thread needs its own file."""
@@ -125,7 +118,6 @@ class Applier:
         self._wake = threading.Event()
         self._desired: DesiredState | None = None
         self._plan: Plan | None = None
-        self._deployment: Deployment | None = None
         self._loaded_stamps: object = None
         self._backoff = _new_backoff()
         self._last_report: ApplyReport | None = None
@@ -134,9 +126,15 @@ class Applier:
         """Return the content of this machine's artifact, or None until the artifact was read."""
         return self._desired
 
-    def deployment(self) -> Deployment | None:
-        """Return the target's files, or None if this machine lacks them."""
-        return self._deployment
+    def deployment(self, record: InventoryRecord) -> Deployment | None:
+        """Return the target of the last plan if the record shows that its objects were applied."""
+        plan = self._plan
+        local = self._desired
+        if not (plan and local and record.deployed and record.has_deployed(plan.target)):
+            return None
+        if local.inventory.is_of(plan.target.build):
+            return Deployment(plan.target, local.inventory, self._config.artifact)
+        return Deployment(plan.target, record.deployed, None)
 
     def wake(self) -> None:
         """Check the record now, because the record has changed."""
@@ -171,7 +169,7 @@ class Applier:
             previous_stamps = stamps
 
     def _stamps(self) -> object:
-        return file_stamps(self._config.artifact, self._config.target, self._config.kept / "inventory.json")
+        return file_stamps(self._config.artifact, self._config.target)
 
     def _reconcile(self) -> float:
         """Apply the objects that are due. Return the seconds until the next check."""
@@ -213,19 +211,32 @@ class Applier:
         read_plan = partial(deployment.read_plan, api, config.target, local.inventory, record)
         plan = read_plan()
         if plan != self._plan:
-            self._deployment = deployment.find(plan.target, local, config.artifact, config.kept)
             self._plan = plan
             self._backoff = _new_backoff()
             self._on_new_artifact()
         wanted = None
-        if self._deployment and plan.is_running:
-            objects = credential_objects.renewed(self._deployment.desired, local)
-            wanted = replace(self._deployment.desired, objects=objects)
+        delay = float("inf")
+        if plan.is_running and plan.target.is_rollback and record.deployed:
+            delay = self._roll_back(masters, plan, local, record)
+            if not delay:
+                return plan, delay
+        elif plan.is_running and local.inventory.is_of(plan.target.build):  # new objects may need new software
+            wanted = replace(local, objects={**local.objects, **credential_objects.of(local)})
         work = ApplyRound(record, plan, local, wanted, self._backoff)
         if not work.delay:
             log.debug("applying the Kubernetes objects of generation %d that are due", plan.target.build.number)
             work.run(masters, read_plan, partial(self._postpone, record))
-        return plan, work.delay
+        return plan, min(delay, work.delay)
+
+    def _roll_back(self, masters: Api, plan: Plan, local: DesiredState, record: InventoryRecord) -> float:
+        """Carry out the undo records. Return the seconds until one is due, or 0 after objects were restored."""
+        refused = record.refused.keys() - credential_objects.maintained(local).keys()
+        delay = min(map(self._backoff.remaining, refused), default=float("inf"))
+        if delay and record.has_deployed(plan.target):
+            return delay
+        postpone = partial(self._postpone, record)
+        object_rollback.run(masters, plan, lambda name: not self._backoff.remaining(name), postpone)
+        return 0
 
     def _pending_removals(self, record: InventoryRecord) -> list[str]:
         if record.deployed is None:
@@ -234,7 +245,7 @@ class Applier:
             with self._config.connect(self._masters, _TIMEOUT_S) as masters:
                 return pending_removals.describe(self._api, masters, record.deployed)
         except (ApiError, TimeoutError) as error:  # the objects must be applied nevertheless
-            return [f"cannot list the pending removals: {_short_reason(error)}"]
+            return [f"cannot list the pending removals: {short_reason(error)}"]
 
     def _load_artifact(self) -> DesiredState:
         """Return the content of the artifact. Read the files again only if they have changed."""
@@ -250,7 +261,6 @@ class Applier:
                     f" ({type(error).__name__})"
                 ) from error
             self._loaded_stamps = stamps
-            self._plan = None
             self._backoff = _new_backoff()
             log.info(
                 "loaded generation %d (the build number) of the inventory and the Kubernetes objects from"
@@ -306,7 +316,7 @@ class Applier:
 
     def _postpone(self, record: InventoryRecord, title: str, item: Json, error: Exception) -> str:
         """Delay the next attempt for a refused object, report the refusal, and return its reason."""
-        reason = _short_reason(error)
+        reason = short_reason(error)
         pause = self._backoff.extend(title)
         if record.refused.get(title) != reason:
             log.warning("%s; trying again", describe_refusal(title, reason))
@@ -318,7 +328,12 @@ class Applier:
         """Report how this machine's artifact relates to the record: in the log, as an Event, and in a file."""
         report = replace(report, warnings=(*report.warnings, *pending))
         for problem in report.problems:
-            warn(self._api, _RECORD_REFERENCE, "ArtifactIgnored", f"{self._config.node}: {problem}")
+            warn(
+                self._api,
+                _object_reference(inventory_configmap.REFERENCE),
+                "ArtifactIgnored",
+                f"{self._config.node}: {problem}",
+            )
         if report == self._last_report:
             return
         if self._last_report is None or report.state != self._last_report.state:
@@ -339,9 +354,3 @@ def _object_reference(item: Json) -> Json:
     metadata = item["metadata"]
     names = {key: metadata[key] for key in ("namespace", "name") if metadata.get(key)}
     return {"apiVersion": item["apiVersion"], "kind": item["kind"], **names}
-
-
-def _short_reason(error: Exception) -> str:
-    """Return why an object was refused, without long values. The API server may quote a pod with all its secrets."""
-    first_line = str(error).partition("\n")[0]
-    return printable(re.sub(r"(Invalid value: ).{80,}(: )", r"\1...\2", first_line), 300)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import cache
 
-from nodebake.protocol.parts import ACCESS
 from nodebake.protocol.types import Json
 
 from ..kube.backoff import KeyedBackoff
 from ..kube.client import Api, is_unavailable
 from . import credential_objects, inventory_configmap
+from .checkpoint import Checkpoint
 from .deployment import Plan
 from .inventory import DesiredState
 from .inventory_configmap import InventoryRecord
@@ -26,7 +27,7 @@ class ApplyRound:
 
     Args:
         local: This machine's artifact.
-        wanted: The target's objects, or None if this machine lacks them or the plan does not run.
+        wanted: The target's objects, or None if this machine lacks them or no update runs.
         backoff: The pauses of refused objects, by title.
 
     Attributes:
@@ -49,7 +50,7 @@ class ApplyRound:
         self._local = local
         self._wanted = wanted
         self._is_newest = record.holds(local.inventory)
-        self._credentials = credential_objects.of(local) | local.marked(ACCESS) if self._is_newest else {}
+        self._credentials = credential_objects.maintained(local) if self._is_newest else {}
         self._superseded = credential_objects.of(wanted) if wanted and not self._is_newest else {}
         self._objects = {**self._credentials, **(wanted.objects if wanted else {})}
         self._has_new_credentials = self._is_newest and not record.applied
@@ -69,13 +70,13 @@ class ApplyRound:
             on_refusal: Gets the title, the object and the error. Returns the reason for the record.
         """
         client = ServerSideApply(api)
-        recorded = RecordedApply(api, self._wanted or self._local, self._plan)
+        # On first use, so that a webhook which refuses undo records delays no credential.
+        checkpoint = cache(lambda: Checkpoint.begin(api, self._plan.target) if self._wanted else None)
+        recorded = RecordedApply(api, self._wanted or self._local, self._plan, checkpoint)
         refused = {}
         checked_at = time.monotonic()
         is_complete = False
         try:
-            if self._is_full:
-                recorded.clear_the_way()
             for name in self._due:
                 if time.monotonic() - checked_at > _RECHECK_S:
                     if read_plan() != self._plan:
@@ -89,6 +90,7 @@ class ApplyRound:
                     refused[name] = on_refusal(name, self._objects[name], error)
             is_complete = self._wanted is not None and read_plan() == self._plan
         finally:
+            checkpoint()  # it saves the records that change now
             recorded.save(is_complete=is_complete)
         while (record := inventory_configmap.get(api)) and record.inventory and read_plan() == self._plan:
             result = self._with_results(record, refused)

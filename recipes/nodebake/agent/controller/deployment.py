@@ -1,9 +1,8 @@
-"""Find the target's objects on this machine, and decide whether they may be applied now."""
+"""Decide whether the target's objects may change now."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from nodebake.protocol.target import Build, ClusterTarget, latest
 
 from ..kube.client import Api
 from . import stored_consent
-from .inventory import DesiredState, Inventory, read_artifact
+from .inventory import Inventory
 from .inventory_configmap import InventoryRecord
 
 
@@ -34,21 +33,16 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """The target's files on this machine.
+    """A target whose objects the cluster has applied.
 
     Attributes:
-        desired: The content of the folder.
-        folder: Has inventory.json, objects/ and charts/.
+        inventory: The inventory of the target's build, which lists the Helm releases.
+        folder: The installed artifact, which has charts/, or None if that artifact is of another build.
     """
 
     target: ClusterTarget
-    desired: DesiredState
-    folder: Path
-
-    @property
-    def inventory(self) -> Inventory:
-        """The inventory of the target's build, which lists the Helm releases."""
-        return self.desired.inventory
+    inventory: Inventory
+    folder: Path | None
 
 
 def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRecord) -> Plan:
@@ -69,15 +63,3 @@ def plan_of(rollout: Rollout | None, on_disk: ClusterTarget | None, local: Inven
         return Plan(target, is_running=True)
     is_installation = target.sequence == record.sequence == 0 and record.deployed.generation <= target.build.number
     return Plan(target, is_running=is_installation and not target.is_restored)
-
-
-def find(target: ClusterTarget, local: DesiredState, artifact: Path, kept: Path) -> Deployment | None:
-    """Return None while this machine is behind the target, because new objects may need new software."""
-    if local.inventory.is_of(target.build):
-        return Deployment(target, local, artifact)
-    if local.inventory.generation > target.build.number:
-        with suppress(FileNotFoundError, ValueError):  # the update service has not unpacked the files yet
-            desired = read_artifact(kept, has_tokens=False)
-            if desired.inventory.is_of(target.build):
-                return Deployment(target, desired, kept)
-    return None

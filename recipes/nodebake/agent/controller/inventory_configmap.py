@@ -28,6 +28,7 @@ from ..kube.resources import CONFIG_MAPS, NAMESPACE
 from .inventory import Inventory, parse
 
 NAME = "nodebake-inventory"
+REFERENCE = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": NAMESPACE, "name": NAME}}
 _INVENTORY = "inventory.json.gz"
 _DEPLOYED = "deployed.json.gz"
 _REFUSED = "refused.json.gz"

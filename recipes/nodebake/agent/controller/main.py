@@ -206,10 +206,9 @@ class Controller:
         return planned if planned and member and planned.role == member.role else member
 
     def _deployed(self) -> Deployment | None:
-        """Return the target's files if this machine has them, and the objects of the last plan were applied."""
+        """Return the target if the objects of the last plan were applied."""
         record = self._latest_record
-        deployment = self._applier.deployment()
-        return deployment if record and deployment and record.has_deployed(deployment.target) else None
+        return self._applier.deployment(record) if record else None
 
     def _record_changed(self, name: str, before: InventoryRecord | None, after: InventoryRecord | None) -> None:
         self._latest_record = after

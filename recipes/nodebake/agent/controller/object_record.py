@@ -63,6 +63,12 @@ class ObjectRecord:
     entries: Mapping[str, AppliedObject] = field(default_factory=dict)
     removed: Sequence[str] = ()
 
+    @property
+    def wanted(self) -> list[str]:
+        """The titles of the entries that the target has."""
+        removed = set(self.removed)
+        return [name for name in self.entries if name not in removed]
+
     def without(self, settled: Mapping[str, AppliedObject]) -> ObjectRecord:
         """Return the record without these entries, unless they have changed."""
         entries = {name: entry for name, entry in self.entries.items() if settled.get(name) != entry}

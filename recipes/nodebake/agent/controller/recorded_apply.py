@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from nodebake.protocol.consent import RECREATED
-from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
 
 from ..kube.client import Api
-from . import data_objects, definitions, object_record, prune
-from .data_objects import DataObjects
+from . import credential_objects, definitions, object_record
+from .checkpoint import Checkpoint
 from .deployment import Plan
 from .inventory import DesiredState, title
 from .object_record import AppliedObject, ObjectRecord
-from .server_side_apply import ServerSideApply, revision_of
+from .server_side_apply import ServerSideApply, has_same_content, revision_of
 
 ADDON_LABEL = "nodebake.local/addon"  # marks the objects of add-ons in the artifact
 
@@ -34,12 +33,16 @@ class RecordedApply:
         api: A client with the permission to write the objects and the record.
         desired: The objects of the target.
         plan: The plan that has this target.
+        checkpoint: Returns the checkpoint that gets an undo record for each object that changes.
     """
 
-    def __init__(self, api: Api, desired: DesiredState, plan: Plan) -> None:
+    def __init__(
+        self, api: Api, desired: DesiredState, plan: Plan, checkpoint: Callable[[], Checkpoint | None] = lambda: None
+    ) -> None:
         self._api = api
         self._desired = replace(desired, sequence=plan.target.sequence)
         self._plan = plan
+        self._checkpoint = checkpoint
         self._client = ServerSideApply(api)
         self._record = object_record.get(api)
         self._changes: dict[str, AppliedObject | None] = {}  # None removes an entry
@@ -48,11 +51,6 @@ class RecordedApply:
         """Return whether the object with this title has to be compared with its revision, and applied if it differs."""
         item = self._desired.objects[name]
         revision = self._desired.revision(name)
-        if self._plan.target.is_rollback and (metadata := self._client.find(item)):
-            if data_objects.holds_data(name):
-                return False
-            if revision_of(metadata) not in ("", revision):  # the withdrawn update may have ended before save()
-                return True
         return not any(self._is_applied(stored, revision) for stored in object_record.possible_titles(item))
 
     def replaces_definition(self, name: str) -> bool:
@@ -69,12 +67,10 @@ class RecordedApply:
             return
         item = self._desired.objects[name]
         revision = self._desired.revision(name)
-        if uid := self._plan.consent.get(f"{RECREATED}{name}"):
-            prune.delete(self._api, name, AppliedObject(self._client.path(item), uid, ""), DataObjects(self._api))
         if self.replaces_definition(name):
             definitions.prepare(self._api, item, self._plan.consent)
         is_listed = is_recorded(self._desired, name)
-        metadata = self._client.apply_once(item, revision, must_stay=is_listed or bool(uid))
+        metadata = self._client.apply_once(item, revision, must_stay=is_listed, before=partial(self._save_undo, name))
         if definitions.is_definition(item):
             definitions.take_from_helm(self._api, metadata)
         if is_listed:
@@ -84,21 +80,23 @@ class RecordedApply:
             # The operator may have replaced this object of Nodebake before.
             self._changes |= dict.fromkeys(object_record.possible_titles(item))
 
-    def clear_the_way(self) -> None:
-        """In a rollback, begin with the webhooks, policies and APIServices, which may block all other objects."""
-        if not self._plan.target.is_rollback:
-            return
-        for name, entry in self._record.entries.items():
-            if data_objects.api_group(name) in data_objects.EXTENSIONS:
-                with suppress(AgentError):  # the regular attempt follows, and reports its error
-                    if name in self._desired.digests:
-                        self.apply(name)
-                    elif self._plan.consent.get(name) == entry.uid:
-                        prune.request_deletion(self._api, name, entry)
-
     def save(self, *, is_complete: bool) -> None:
         """Record the applied objects. After a complete round, mark the entries that the target lacks as removed."""
         object_record.modify(self._api, partial(self._with_changes, is_complete=is_complete))
+
+    def _save_undo(self, name: str, live: Json) -> None:
+        """Save an object before it is written. A rollback undoes no repair of Nodebake's objects, and no credential."""
+        stored = self._client.title(self._desired.objects[name])
+        if name not in self._desired.digests:
+            entry = self._record.entries.get(stored)
+            is_missing = not live and entry is not None and stored not in self._record.removed
+            is_same = has_same_content(live.get("metadata", {}), self._desired.revision(name))
+            if is_missing or is_same or (live and name in credential_objects.maintained(self._desired)):
+                return
+        if checkpoint := self._checkpoint():
+            base = checkpoint.base() if stored in self._record.removed else None
+            is_leftover = base is not None and stored not in base.entries  # a rollback has to remove it again
+            checkpoint.save_object(stored, {} if is_leftover else live)
 
     def _is_applied(self, name: str, revision: str) -> bool:
         entry = self._changes.get(name, self._record.entries.get(name))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 from collections.abc import Collection
 
@@ -88,3 +89,9 @@ def abbreviate(names: Collection[str]) -> str:
     """Return the first few names, and the number of the others."""
     text = ", ".join(list(names)[:_MAX_NAMES])
     return f"{text} and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else text
+
+
+def short_reason(error: Exception) -> str:
+    """Return why an object was refused, without long values. The API server may quote a pod with all its secrets."""
+    first_line = str(error).partition("\n")[0]
+    return printable(re.sub(r"(Invalid value: ).{80,}(: )", r"\1...\2", first_line), 300)

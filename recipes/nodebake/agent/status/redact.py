@@ -44,8 +44,6 @@ _SECRET_FILES = (
     "etc/nodebake/rclone.conf",
     "etc/nodebake/objects/*",
     "etc/nodebake/charts/releases.json",
-    "var/lib/nodebake/target-objects/objects/*",
-    "var/lib/nodebake/target-objects/charts/releases.json",
     "var/lib/kubelet/pki/*.pem",
     "var/lib/kubelet/config.json",
     "var/lib/kubelet/*.conf",

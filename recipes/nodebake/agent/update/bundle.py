@@ -34,7 +34,7 @@ class Bundle:
     """
 
     def __init__(self, system: System, file: BinaryIO) -> None:
-        self._key = system.path(paths.UPDATE_KEY)
+        self._system = system
         self.signed_manifest = archive.read_manifest(file)
         self.manifest = verify_manifest(system, self.signed_manifest)
         self.digest = hashlib.sha256(self.signed_manifest).hexdigest()
@@ -48,17 +48,24 @@ class Bundle:
 
     def packed_node_files(self, round_manifest: UpdateRound, node: str) -> bytes:
         """Return this machine's files in one round, as tar.gz. Raise UpdateError for a wrong key."""
-        target = round_manifest.machines[node]
         encrypted = b"".join(self.archive.read(round_manifest.node_files))
-        return decrypt(encrypted[target.offset : target.offset + target.size], self._key)
+        return decrypt_node_files(self._system, encrypted, round_manifest, node)
 
     def node_files(self, round_manifest: UpdateRound, node: str) -> dict[str, bytes]:
         """Return path -> content of packed_node_files()."""
-        own_files = self.packed_node_files(round_manifest, node)
-        with tarfile.open(fileobj=io.BytesIO(own_files), mode="r:gz") as packed:
-            return {
-                f"/{item.name}": file.read() for item in packed if item.isfile() and (file := packed.extractfile(item))
-            }
+        return unpack_node_files(self.packed_node_files(round_manifest, node))
+
+
+def decrypt_node_files(system: System, encrypted: bytes, manifest: UpdateRound, node: str) -> bytes:
+    """Return this machine's files in the part manifest.node_files, as tar.gz. Raise UpdateError for a wrong key."""
+    target = manifest.machines[node]
+    return decrypt(encrypted[target.offset : target.offset + target.size], system.path(paths.UPDATE_KEY))
+
+
+def unpack_node_files(own_files: bytes) -> dict[str, bytes]:
+    """Return path -> content of the result of decrypt_node_files()."""
+    with tarfile.open(fileobj=io.BytesIO(own_files), mode="r:gz") as packed:
+        return {f"/{item.name}": file.read() for item in packed if item.isfile() and (file := packed.extractfile(item))}
 
 
 @contextmanager

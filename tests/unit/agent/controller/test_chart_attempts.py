@@ -20,18 +20,16 @@ def revision(version: int, status: str) -> Json:
 
 
 @pytest.mark.parametrize(
-    ("statuses", "is_rollback", "is_correction"),
+    ("statuses", "is_correction"),
     [
-        (["uninstalling"], False, False),
-        (["deployed", "pending-upgrade"], False, False),
-        (["deployed"], False, True),
-        (["deployed", "failed"], False, True),
-        (["uninstalling"], True, True),
-        (["deployed", "pending-upgrade"], True, True),
+        (["uninstalling"], False),
+        (["deployed", "pending-upgrade"], False),
+        (["deployed"], True),
+        (["deployed", "failed"], True),
     ],
 )
 def test_a_helm_rollback_that_only_unblocks_a_release_is_no_correction(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, statuses: list[str], is_rollback: bool, is_correction: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, statuses: list[str], is_correction: bool
 ) -> None:
     revisions = [revision(version, status) for version, status in enumerate(statuses, 1)]
     install = Mock(side_effect=[HelmError("failed"), None])
@@ -40,11 +38,11 @@ def test_a_helm_rollback_that_only_unblocks_a_release_is_no_correction(
     monkeypatch.setattr(ledger, "put", lambda _, stored: stored)
     monkeypatch.setattr(installer, "Helm", Mock(return_value=Mock(install=install)))
     charts = installer.ChartInstaller(MagicMock(), tmp_path, Mock(), Mock())
-    deployment = Mock(inventory=Mock(generation=2), target=Mock(is_rollback=is_rollback))
+    deployment = Mock(inventory=Mock(generation=2), target=Mock(way_back=None))
     release = HelmRelease("shop/web", "new", tmp_path, "")
 
-    charts._operate(deployment, None, release.title, release)
+    charts._operate(deployment, None, release.title, release, None)
     revisions.append(revision(len(revisions) + 1, "deployed"))
-    charts._operate(deployment, None, release.title, release)
+    charts._operate(deployment, None, release.title, release, None)
 
     assert install.call_count == (1 if is_correction else 2)

@@ -9,13 +9,12 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.controller import object_record
-from nodebake.agent.controller.charts import kept_data, ledger, leftovers, releases
+from nodebake.agent.controller.charts import kept_data, leftovers
 from nodebake.agent.controller.charts.records import HelmError
+from nodebake.agent.controller.checkpoint import Kind
 from nodebake.agent.controller.data_objects import DataObjects
-from nodebake.agent.controller.inventory import title
-from nodebake.agent.controller.server_side_apply import ServerSideApply
 from nodebake.agent.kube.client import Api, ApiError
-from nodebake.agent.update.command.release_plan import ReleasePlan
+from nodebake.agent.update.command import rollback_plan
 from nodebake.builder.model.resources import resource
 from nodebake.protocol.types import Json
 
@@ -89,22 +88,20 @@ def test_an_owner_in_a_broken_api_keeps_only_objects_of_its_namespace() -> None:
     assert not data.reason_to_keep("APIService.apiregistration.k8s.io v1.broken.example.com", {"uid": "a"})
 
 
-def test_a_rollback_disowns_the_possible_owners_that_helm_would_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unknown_owner_of_data_stops_an_upgrade_but_no_rollback() -> None:
     api = cast(Api, Server("PersistentVolumeClaim", "Broken"))
-    staying, added, hook = (resource("v1", "Secret", name, namespace="shop") for name in ("staying", "added", "hook"))
-    hook["metadata"]["annotations"] = {"helm.sh/hook": "pre-upgrade"}
-    objects = {title(item): item for item in (staying, added, resource("v1", "Secret", "safe", namespace="mail"))}
-    release = Mock(objects=objects, titles=set(objects), hooks=lambda operation: [])
-    monkeypatch.setattr(ServerSideApply, "find", Mock(side_effect=[{}, {"uid": "hook"}]))
-    assert kept_data.protect(api, release, "upgrade", lambda: [staying, hook]) == {"Secret shop/added"}
-    with pytest.raises(HelmError, match="secret hook --cascade=orphan"):
-        kept_data.protect(api, release, "upgrade", lambda: [staying, hook])
+    objects = {"Secret shop/added": resource("v1", "Secret", "added", namespace="shop")}
+    release = Mock(objects=objects, titles=set(objects), hooks=lambda _: [], reason_to_keep_key=lambda _: "")
+    kept_data.protect(api, release, "rollback")
+    with pytest.raises(HelmError, match="cannot find the owners of data"):
+        kept_data.protect(api, release, "upgrade")
 
 
 def test_a_request_that_times_out_stops_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
     api = Mock(call=Mock(side_effect=TimeoutError), items=Mock(side_effect=TimeoutError))
     monkeypatch.setattr(object_record, "get", lambda api: object_record.ObjectRecord())
     assert not leftovers.find(api, Mock(), [resource("v1", "Secret", "a")], ())
-    monkeypatch.setattr(ledger, "get", lambda api: ledger.Ledger())
-    monkeypatch.setattr(releases, "digests", lambda inventory: {"shop/app": "digest"})
-    assert "WARNING" in ReleasePlan(api, b"{}", Mock()).lines[0]
+    undo = {Kind.OBJECT: {"Secret shop/a": resource("v1", "Secret", "a")}, Kind.RELEASE: {}}
+    monkeypatch.setattr(rollback_plan, "DataObjects", Mock())
+    plan = rollback_plan.RollbackPlan(Mock(api=api, read=undo.get), {})
+    assert "WARNING" in plan.lines[0] and plan.returning == ["Secret shop/a"]

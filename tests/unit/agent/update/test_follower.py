@@ -5,16 +5,19 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host import generations
+from nodebake.agent.host.identity import Machine
 from nodebake.agent.install import entry, generation_store, kept_downloads
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.update import progress
 from nodebake.agent.update.machine import activation
+from nodebake.agent.update.machine.follower import Follower
 from nodebake.agent.update.machine.prepare import check_descent, download
 from nodebake.agent.update.machine.probe import HealthProblem
 from nodebake.protocol import paths
@@ -248,3 +251,13 @@ def test_downloads_are_kept_only_until_their_activation(worker: Worker) -> None:
     assert kept_downloads.read(worker.system)
     worker.act(ASSIGNED)
     assert not kept_downloads.read(worker.system)
+
+
+def test_a_control_plane_follows_only_a_target_from_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    system = Worker(tmp_path).system
+    follower = Follower(system, Machine(node="worker-1", role="control-plane"), Mock())
+    monkeypatch.setattr("nodebake.agent.install.cluster_head.ask_etcd", Mock(return_value=(Mock(), None)))
+    monkeypatch.setattr("nodebake.agent.etcd.finished.read_target", Mock(return_value=(UPDATE, "1", "")))
+    with pytest.raises(ContentError, match="etcd confirms"):
+        follower.act(ROLLBACK, MANIFEST, [])
+    assert generations.target(system) == UPDATE

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import signal
 import subprocess
 import sys
@@ -18,14 +17,15 @@ from nodebake.agent.cli import update as cli
 from nodebake.agent.content import index
 from nodebake.agent.host import generations
 from nodebake.agent.update import progress
-from nodebake.agent.update.command import control, plan
+from nodebake.agent.update.command import control, plan, stored_bundles
 from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command.fast_forward import FastForward
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.machine import assessment
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.facts import REQUESTED, Topic
+from nodebake.protocol.facts import REQUESTED, Facts, Topic
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
@@ -423,6 +423,31 @@ def test_reapply_ignores_a_declined_generation_that_was_rolled_back_by_hand(site
 
 
 def test_a_rollback_names_the_extra_packages_that_it_removes() -> None:
-    withdrawn = json.dumps({Topic.PACKAGES: {"amd64/snmpd": "5.9"}, REQUESTED: {"snmpd": ""}}).encode()
-    lines = plan.describe_target(target_after("2 1"), {paths.FACTS: withdrawn}, {paths.FACTS: b"{}"})
+    withdrawn: Facts = {Topic.PACKAGES: {"amd64/snmpd": "5.9"}, REQUESTED: {"snmpd": ""}}
+    lines = plan.describe_target(target_after("2 1"), withdrawn, {})
     assert "removed extra packages: amd64/snmpd (5.9)" in lines
+
+
+def test_the_first_plan_after_a_rollback_compares_with_what_runs() -> None:
+    running: Facts = {Topic.CHARTS: {"shop/web": "1.0"}, Topic.USERS: {"bob": "key"}}
+    withdrawn: Facts = {Topic.CHARTS: {"shop/web": "2.0", "shop/mail": "1.0"}, Topic.USERS: {"eve": "key"}}
+    offered: Facts = {Topic.CHARTS: {"shop/web": "3.0"}, Topic.USERS: {"eve": "key"}}
+    move = FastForward.__new__(FastForward)
+    vars(move).update(_cluster=replace(FIRST, facts=withdrawn), _offered=replace(REKEYED, facts=offered))
+    vars(move).update(_refusal=lambda *_: None, id_to_type="")
+    [line] = move.plan({}, running)
+    assert "shop/web (1.0 -> 3.0)" in line
+
+
+def test_a_rollback_without_undo_records_moves_only_machines(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: Output
+) -> None:
+    site.finish(REKEYED)
+    monkeypatch.setattr("nodebake.agent.update.command.removal_plan.has_checkpoint", lambda *_: False)
+    site.run(command.roll_back)
+    assert site.target.keeps_objects and "revert the cluster file" in capsys.readouterr().out
+
+
+def test_a_stored_blob_that_the_content_service_has_changed_is_refused() -> None:
+    with pytest.raises(UpdateError, match="has changed the blob"):
+        stored_bundles.blob(Mock(send=Mock(return_value=b"forged")), "0" * 64)

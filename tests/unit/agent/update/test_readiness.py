@@ -128,7 +128,11 @@ def test_a_cordon_or_a_machine_that_has_not_joined_excuses_only_add_ons(
     }
     condition = {"type": "PodScheduled", "status": "False", "message": f"0/{joined} nodes are available: {reasons}."}
     pod = {"metadata": {"name": "dns-1"}, "spec": {}, "status": {"conditions": [condition]}}
-    serving = {"metadata": {"name": "dns-2"}, "spec": {}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    serving = {
+        "metadata": {"name": "dns-2"},
+        "spec": {},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+    }
     pods = [pod, serving] if "didn't match pod" in reasons else [pod]
     record = object_record.ObjectRecord({"Deployment.apps dns": object_record.AppliedObject("/dns", "", revision)})
     monkeypatch.setattr(object_record, "get", lambda api: record)

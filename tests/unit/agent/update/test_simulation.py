@@ -35,6 +35,7 @@ SITUATIONS = {
     "concurrent plans",
     "declined plan",
     "failed activation",
+    "interrupted rollback",
     "irreversible step",
     "needs its ISO",
     "newer ISO",

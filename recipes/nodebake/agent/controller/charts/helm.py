@@ -12,11 +12,10 @@ import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import kubeyaml
@@ -24,16 +23,16 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import SKIP_SCHEMA, install_command
 from nodebake.protocol.types import Json
 
-from ...host.log import printable
+from ...host.log import printable, short_reason
 from ...kube.client import Api, ApiError
 from ...kube.client_certificates import Authority, issue
 from .. import definitions, inventory_configmap
-from ..data_objects import DataObjects, holds_data
-from ..inventory import title as title_of
-from . import kept_data, leftovers, post_renderer
+from . import kept_data, leftovers
+from .ledger import Outcome
 from .records import HelmError, ReleaseRecords, is_manual
+from .release_rollback import ReleaseRollback
 from .releases import HelmRelease
-from .stored_release import Operation, StoredRelease, named_objects, titles_of
+from .stored_release import Operation, StoredRelease, named_objects
 
 log = logging.getLogger(__name__)
 
@@ -67,33 +66,49 @@ class Helm:
     heartbeat: Callable[[], None]
     consent: Mapping[str, str] = field(default_factory=dict)
 
-    def install(self, release: HelmRelease, *, is_rollback: bool = False) -> None:
+    def install(self, release: HelmRelease) -> None:
         """Install or upgrade a release. Helm waits for the chart's hooks, but not for its pods.
 
-        A rollback leaves the existing definitions, Namespaces, claims and volumes as they are.
-
         Raises:
-            HelmError: Helm has failed, a definition would lose data, or the release's records cannot be trusted.
+            HelmError: Helm has failed, data or its key would be lost, or the release's records cannot be trusted.
         """
         records = ReleaseRecords(self.api, *release.title.split("/"))
         records.protect()
         with self._following_up(release.title) as before:
-            revision = self._discard_unfinished(records, is_rollback=is_rollback) + 1
-            data = DataObjects(self.api).objects.values() if is_rollback else ()
-            omitted = list(filter(holds_data, map(title_of, data)))
+            revision = self._discard_unfinished(records) + 1
             try:
-                self._prepare_definitions(release, omitted, is_upgrade=revision > 1)
+                self._check(release, before, is_upgrade=revision > 1)
                 if revision > 1:
-                    stored = StoredRelease(self.api, release.title)
-                    rollback = partial(self.render, release, is_upgrade=True) if is_rollback else None
-                    doubted = self._keep_data(stored, "upgrade", rollback)
-                    stored.disown({*omitted, *doubted})
-                self._run(install_command(revision), release, omitted)
+                    self._keep_data(StoredRelease(self.api, release.title), "upgrade")
+                self._run(install_command(revision), release)
             except HelmError:
                 self._revoke(release, before)
                 raise
             finally:
                 self._prepare_rollback(release.title)
+
+    def roll_back(self, title: str, undo: Json) -> Outcome | None:
+        """Return the release NAMESPACE/NAME to its undo record, and return ReleaseRollback.outcome.
+
+        Only the chart's rollback hooks run. Existing definitions, claims and volumes keep their newer form.
+
+        Raises:
+            HelmError: Helm has failed, an object cannot be restored, or the release's records cannot be trusted.
+        """
+        try:
+            rollback = ReleaseRollback(self.api, title, undo)
+            records = rollback.records
+            with self._following_up(title), rollback.prepared(self.consent) as revision:
+                self._keep_data(StoredRelease(self.api, title), "rollback")
+                options = ["--server-side=true", "--force-conflicts", "--history-max=0"]
+                self._run(["rollback", records.name, str(revision), f"--namespace={records.namespace}", *options])
+        except HelmError:
+            raise
+        except AgentError as error:
+            raise HelmError(short_reason(error)) from error
+        if rollback.outcome is None:
+            records.unprotect()
+        return rollback.outcome
 
     def render(self, release: HelmRelease, *, is_upgrade: bool) -> list[Json]:
         """Return the objects and hooks that a release would have in this cluster, and change nothing.
@@ -139,8 +154,8 @@ class Helm:
         finally:
             leftovers.collect(self.api, before)
 
-    def _prepare_definitions(self, release: HelmRelease, omitted: Collection[str], *, is_upgrade: bool) -> None:
-        """Wait for the definitions in crds/, and guard those in the templates.
+    def _check(self, release: HelmRelease, before: StoredRelease, *, is_upgrade: bool) -> None:
+        """Wait for the definitions in crds/, and guard those in the templates, and the keys of existing data.
 
         Without its crds/, a chart that asks for .Capabilities would silently leave out its custom resources.
         """
@@ -150,9 +165,10 @@ class Helm:
                 if record and f"{definitions.TITLE}{name}" in record.refused:
                     raise AgentError(f"its definition {name} is not applied yet")
             definitions.wait_until_established(self.api, release.definitions)
-            for item in filter(definitions.is_definition, self.render(release, is_upgrade=is_upgrade)):
-                if titles_of([item]).isdisjoint(omitted):
-                    definitions.prepare(self.api, item, self.consent, self.heartbeat)
+            rendered = self.render(release, is_upgrade=is_upgrade)
+            kept_data.check_keys(self.api, before, rendered)
+            for item in filter(definitions.is_definition, rendered):
+                definitions.prepare(self.api, item, self.consent, self.heartbeat)
         except AgentError as error:
             raise HelmError(str(error)) from error
 
@@ -170,42 +186,36 @@ class Helm:
         except (AgentError, OSError) as error:
             log.warning("cannot protect the data of the Helm release %s from `helm rollback`: %s", title, error)
 
-    def _keep_data(
-        self, release: StoredRelease, operation: Operation, rollback: kept_data.Renderer | None = None
-    ) -> set[str]:
+    def _keep_data(self, release: StoredRelease, operation: Operation) -> None:
         try:
-            return kept_data.protect(self.api, release, operation, rollback)
+            kept_data.protect(self.api, release, operation)
         except ApiError as error:
             raise HelmError(f"cannot protect the objects that hold data: {error}") from error
 
-    def _discard_unfinished(self, records: ReleaseRecords, *, is_rollback: bool) -> int:
+    def _discard_unfinished(self, records: ReleaseRecords) -> int:
         """Delete the Secrets of Nodebake's revisions that block the next run. Return the last remaining revision, or 0.
 
         Helm refuses a release whose last revision is pending, even if the Helm of that revision was killed long ago.
         After a failed installation, Helm would run the hooks of an upgrade, and never those of an installation.
         The objects of a discarded revision stay, and Helm adopts them by their annotations.
-        A rollback also ends an unfinished uninstallation, and an administrator's pending revision.
         """
         revisions = records.trusted()
         while revisions:
             labels = revisions[-1]["labels"]
             is_pending = labels["status"].startswith("pending-")
-            is_uninstalling = labels["status"] == "uninstalling"
-            if is_uninstalling and not is_rollback:  # Helm would only say that the release is not deployed
+            if labels["status"] == "uninstalling":  # Helm would only say that the release is not deployed
                 command = f"helm -n {records.namespace} rollback {records.name} {labels['version']}"
                 raise HelmError("an earlier attempt to uninstall it has not finished", f"Restore it first: {command}")
             is_failed_installation = labels["status"] == "failed" and len(revisions) == 1
             if is_manual(revisions[-1]) or not (is_pending or is_failed_installation):
-                if is_rollback and (is_pending or is_uninstalling):
-                    StoredRelease(self.api, f"{records.namespace}/{records.name}").mark_as_failed()
                 return int(labels["version"])
             secret = revisions.pop()["name"]
             log.info("discarding the %s revision %s/%s", labels["status"], records.namespace, secret)
             self.api.call("DELETE", f"{records.path}/{secret}")
         return 0
 
-    def _run(self, arguments: list[str], release: HelmRelease | None = None, omitted: Collection[str] = ()) -> str:
-        """Run Helm with a release's chart and values, without the objects in `omitted`. Return the secret output."""
+    def _run(self, arguments: list[str], release: HelmRelease | None = None) -> str:
+        """Run Helm with a release's chart and values. Return the secret output."""
         self.heartbeat()
         with tempfile.TemporaryDirectory(dir=self.runtime) as home:
             folder = Path(home)
@@ -214,11 +224,8 @@ class Helm:
                 (folder / "values.yaml").write_text(release.values, encoding="utf-8")
                 arguments = [*arguments, name, str(release.archive), f"--namespace={namespace}", "--values=values.yaml"]
                 arguments.append(SKIP_SCHEMA)
-                if omitted:
-                    arguments.append(post_renderer.prepare(folder, namespace, omitted))
-            environment = dict.fromkeys(("HOME", "TMPDIR", "HELM_PLUGINS"), home)
+            environment = dict.fromkeys(("HOME", "TMPDIR"), home)
             environment["KUBECONFIG"] = str(self._write_kubeconfig(folder))
-            environment["OPENSSL_CONF"] = "/dev/null"  # the post-renderer must not read the distribution's settings
             with (folder / "errors").open("wb") as errors, (folder / "output").open("wb") as output:
                 process = subprocess.Popen(
                     [self.program, *arguments, _NO_TIMEOUT],

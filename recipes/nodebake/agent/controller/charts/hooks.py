@@ -64,7 +64,7 @@ def of_unfinished_run(api: Api, release: str) -> list[Hook]:
     if not revisions or has_succeeded(revisions[-1]):
         return []
     try:
-        content = Revision(records, revisions[-1]["name"]).content
+        content = Revision.read(records, revisions[-1]["name"]).content
     except HelmError:  # Helm.install() refuses this record, and names the remedy
         return []
     # A rollback and an uninstallation inherit the timestamps of earlier operations.

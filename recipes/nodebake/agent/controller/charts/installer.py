@@ -3,6 +3,7 @@
 Helm runs after the target's objects were applied: during the cluster's installation, and later only while a confirmed
 rollout runs. A revision that an administrator has made since the first try of an entry stands until the entry changes.
 In an update, Helm waits until the machines have had their turns, because a drain or a restart would interrupt a hook.
+A rollback reads no entry: it returns each release that has an undo record to that record.
 
 Helm has no lock, so the ledger has one. The holder rewrites the ledger while Helm runs, and kills Helm as soon as a
 write fails. Another control plane takes over after it has seen no write for a minute. No clocks are compared.
@@ -31,8 +32,9 @@ from ...kube.backoff import KeyedBackoff, RetryLoop
 from ...kube.client import Api, ApiError
 from .. import object_record, stored_consent
 from ..applier import ControllerConfig
+from ..checkpoint import Checkpoint, Kind
 from ..deployment import Deployment
-from . import hooks, ledger, leftovers, releases
+from . import hooks, ledger, leftovers, release_rollback, releases
 from .helm import Helm
 from .ledger import Attempt, HookRun, Ledger, Outcome
 from .records import HelmError, ReleaseRecords, blocks_upgrades, has_succeeded, last_manual
@@ -60,7 +62,7 @@ class ChartInstaller:
         config: Addresses and files on this machine.
         program: Path of helm.
         api: A client with the controller's regular certificate.
-        deployed: Returns the target's files if the cluster has applied its objects, otherwise None.
+        deployed: Returns the target if the cluster has applied its objects, otherwise None.
     """
 
     def __init__(
@@ -111,19 +113,28 @@ class ChartInstaller:
         rollout = stored_consent.running(self._api, deployment.target)
         due = [title for title in changed if rollout or self._is_first_installation(deployment, title, digests[title])]
         self._report(deployment, due, removed)
-        if not changed and not removed:
+        awaits_rollback = self._ledger.awaits_rollback(deployment.target)
+        if not (changed or removed or awaits_rollback):
             return _RESYNC_S
         uninstalled = self._confirmed(deployment, rollout, removed)
         if self._is_held_by_another() or (rollout and rollout.has_turns_left):
             return _POLL_S
+        if not (deployment.folder or deployment.target.is_rollback):
+            return _POLL_S
+        undo = self._undo_records(deployment) if rollout and awaits_rollback else {}
+        if deployment.target.is_rollback:
+            due = list(undo)
+            uninstalled = [title for title in uninstalled if title not in undo]
         for title in (*uninstalled, *due):
             key = f"{deployment.target.sequence} {rollout.attempt if rollout else 0} {title}"
-            release = releases.read(deployment.folder, document)[title] if title in digests else None
+            release = None
+            if deployment.folder and title in digests and title not in undo:
+                release = releases.read(deployment.folder, document)[title]
             if not self._hooks_allow(rollout, title, release):
-                if release and rollout and not rollout.skips_objects:
+                if title in due and rollout and not rollout.skips_objects:
                     break  # the rollout may pause, which would interrupt the hooks of the next release
             elif not self._pauses.remaining(key):
-                self._operate(deployment, rollout, title, release)
+                self._operate(deployment, rollout, title, release, undo.get(title))
                 if self._ledger.releases.get(title, Outcome()).error:
                     self._pauses.extend(key)
                 return 0.0
@@ -146,6 +157,15 @@ class ChartInstaller:
             if blocked != self._ledger:
                 self._ledger = ledger.put(api, blocked)
         return False
+
+    def _undo_records(self, deployment: Deployment) -> dict[str, Json]:
+        """Return title -> undo record in the order of the rollback. If none is left, note that in the ledger."""
+        with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
+            records = Checkpoint(api, deployment.target.build).read(Kind.RELEASE)
+            if not records:
+                self._ledger = ledger.put(api, replace(self._ledger, holder="", undone=deployment.target.sequence))
+        order = [*releases.digests(deployment.inventory.document), *records]
+        return {title: records[title] for title in order if title in records}
 
     def _is_first_installation(self, deployment: Deployment, title: str, digest: str) -> bool:
         """Return whether a release needs no plan. Only a plan replaces what somebody else has installed."""
@@ -191,12 +211,20 @@ class ChartInstaller:
         return self._ledger.holder not in ("", self._config.node) and is_alive
 
     def _operate(
-        self, deployment: Deployment, rollout: Rollout | None, title: str, release: HelmRelease | None
+        self,
+        deployment: Deployment,
+        rollout: Rollout | None,
+        title: str,
+        release: HelmRelease | None,
+        undo: Json | None,
     ) -> None:
-        """Take the lock, run Helm, and record the outcome. Uninstall the release if `release` is None."""
+        """Take the lock, run Helm, and record the outcome. Without `release` and `undo`, uninstall the release."""
         if not self._program.exists():
             raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
         with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
+            if checkpoint := Checkpoint.begin(api, deployment.target):
+                with suppress(HelmError):  # Helm does not run with a record that cannot be parsed
+                    release_rollback.save(checkpoint, self._ledger, title)
             if not self._take_lock(api, deployment, title, release.digest if release else ""):
                 return
             self._revisions = {}
@@ -206,10 +234,13 @@ class ChartInstaller:
                     with suppress(AgentError):  # Helm reports what still blocks it
                         if not hooks.must_wait(hooks.of_unfinished_run(api, name), rollout):
                             leftovers.clear_the_way(api, StoredRelease(api, name), rollout.consent)
-            if outcome := self._run_helm(api, deployment, rollout, title, release):
+            if outcome := self._run_helm(api, deployment, rollout, title, release, undo):
                 outcomes[title] = outcome
             else:
                 del outcomes[title]
+            if undo and not (outcome and outcome.error):  # with the lock, so that no control plane repeats the run
+                self._ledger = ledger.put(api, replace(self._ledger, releases=outcomes))
+                Checkpoint(api, deployment.target.build).forget(Kind.RELEASE, title)
             self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
 
     def _take_lock(self, api: Api, deployment: Deployment, title: str, digest: str) -> bool:
@@ -225,7 +256,7 @@ class ChartInstaller:
             attempts.pop(title, None)
         elif not self._ledger.has_tried(title, digest):
             revisions = records.trusted()
-            if digest and not deployment.target.is_rollback and blocks_upgrades(revisions):
+            if digest and blocks_upgrades(revisions):
                 attempts.pop(title, None)  # the `helm rollback` that unblocks the release is no correction either
             else:
                 attempts[title] = Attempt(digest, last_manual(revisions).get("uid", ""))
@@ -247,9 +278,15 @@ class ChartInstaller:
         return manual["labels"] if self._ledger.yields_to(manual, release.title, release.digest) else {}
 
     def _run_helm(
-        self, api: Api, deployment: Deployment, rollout: Rollout | None, title: str, release: HelmRelease | None
+        self,
+        api: Api,
+        deployment: Deployment,
+        rollout: Rollout | None,
+        title: str,
+        release: HelmRelease | None,
+        undo: Json | None,
     ) -> Outcome | None:
-        """Return the release's new entry of the ledger, or None if the release was uninstalled."""
+        """Return the release's new entry of the ledger, or None if the release leaves the ledger."""
         target = deployment.target
         deadline = time.monotonic() + _FIRST_TRY_S * 2 ** min(self._tries[title], 8)
         self._tries[title] += 1
@@ -278,6 +315,10 @@ class ChartInstaller:
         helm = Helm(self._program, config.server, config.authority, config.runtime, api, heartbeat, consent)
         verb = "install" if release else "uninstall"
         try:
+            if undo:
+                verb = "roll back"
+                log.info("rolling back the Helm release %s", title)
+                return helm.roll_back(title, undo)
             if release and (correction := self._correction(api, release)):
                 if correction["status"] == "deployed":
                     return Outcome(release.digest)
@@ -287,7 +328,7 @@ class ChartInstaller:
                 )
             log.info("%sing the Helm release %s", verb, title)
             if release:
-                helm.install(release, is_rollback=target.is_rollback)
+                helm.install(release)
             else:
                 helm.uninstall(title)
         except (HelmError, _Interrupted) as error:

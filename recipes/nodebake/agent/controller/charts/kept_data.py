@@ -1,4 +1,4 @@
-"""Keep Helm from deleting a release's data. The functions raise HelmError, ApiError or OSError.
+"""Keep Helm from deleting a release's data and keys. The functions raise HelmError, ApiError or OSError.
 
 Helm skips objects with the annotation helm.sh/resource-policy. An upgrade or rollback looks for the annotation on the
 live object (Helm 4, pkg/kube/client.go), and `helm uninstall` in the stored manifest (pkg/action/resource_policy.go).
@@ -6,45 +6,75 @@ live object (Helm 4, pkg/kube/client.go), and `helm uninstall` in the stored man
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import base64
+from collections.abc import Collection, Iterable
 from http import HTTPStatus
 
 from nodebake.protocol.types import Json
 
-from ...kube.client import MERGE, METADATA, Api, ApiError
+from ...kube.client import MERGE, METADATA, Api, ApiError, get_object
 from ..data_objects import DataObjects, describe_kept, holds_data
 from ..inventory import title
 from ..server_side_apply import ServerSideApply
 from .records import HelmError
 from .stored_release import HOOK, RESOURCE_POLICY, Operation, StoredRelease, annotations_of, titles_of
 
-Renderer = Callable[[], list[Json]]
+
+class KeyLossError(HelmError):
+    """A chart would replace the key to existing data."""
 
 
 def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
-    """Return title -> reason for the objects that Helm must not delete. The plan and protect() both use this list."""
+    """Return title -> reason for the objects that Helm must not delete."""
     titles = titles_of(objects)
     listed = {title(item): item["metadata"] for item in data.objects.values() if title(item) in titles}
     return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 
 
-def protect(api: Api, release: StoredRelease, operation: Operation, rollback: Renderer | None = None) -> set[str]:
-    """Prepare a release's data for the next run of Helm. Return the titles that the caller has to disown.
+def kept(data: DataObjects, release: StoredRelease) -> dict[str, str]:
+    """Return reasons() for a release's objects, with its Secrets. A key has to stay as long as its data."""
+    keys = {name: reason for name in release.objects if (reason := release.reason_to_keep_key(name))}
+    return reasons(data, release.objects.values()) | keys
 
-    Args:
-        rollback: Renders the chart to which a rollback returns. Without it, an unknown owner of data stops Helm.
-    """
+
+def check_keys(api: Api, release: StoredRelease, rendered: Collection[Json]) -> None:
+    """Raise HelmError if a rendered chart would overwrite a Secret that has stayed for the release's claims."""
+    operation = "upgrade" if release.deployed else "install"
+    for item in rendered:
+        name = title(item)
+        if not name.startswith("Secret ") or name in release.used:
+            continue
+        if operation not in str(annotations_of(item).get(HOOK, operation)):
+            continue
+        live = get_object(api, ServerSideApply(api).path(item)).get("data", {})
+        texts = item.get("stringData") or {}
+        wanted = (item.get("data") or {}) | {key: base64.b64encode(str(texts[key]).encode()).decode() for key in texts}
+        changed = sorted(key for key in live.keys() & wanted.keys() if live[key] != wanted[key])
+        if changed and (claims := release.claims_with(rendered)):
+            metadata = item["metadata"]
+            raise KeyLossError(
+                f"the chart would overwrite {', '.join(changed)} in {name}, which may be the key to {claims[0]}",
+                "Put the present value into the chart's values, or let the chart use this Secret as an existing one."
+                f" If the data needs no key: kubectl -n {metadata['namespace']} delete secret {metadata['name']}",
+            )
+
+
+def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
+    """Prepare a release's data for the next run of Helm. An unknown owner of data stops all runs but a rollback."""
     data = DataObjects(api)
-    doubted = _doubted(api, data, release, rollback)
-    kept = reasons(data, release.objects.values())
-    if kept and operation == "delete":
-        release.mark_as_kept(kept)
-    unprotected = release.titles - kept.keys() - doubted
+    for item in release.objects.values():
+        if operation != "rollback" and (doubt := data.doubt_about(item["kind"], item["metadata"]["namespace"])):
+            raise HelmError(doubt)
+    staying = kept(data, release)
+    if staying and operation == "delete":
+        release.mark_as_kept(staying)
+    unprotected = release.titles - staying.keys()
     removable = {uid for uid, item in data.objects.items() if title(item) in unprotected}
     client = ServerSideApply(api)
-    for item in data.objects.values():
+    keys = [item for name, item in release.objects.items() if release.reason_to_keep_key(name)]
+    for item in (*data.objects.values(), *keys):
         changes: Json = {}
-        if title(item) in kept and operation != "delete":
+        if title(item) in staying and operation != "delete":
             changes["annotations"] = {RESOURCE_POLICY: "keep"}
         references = item["metadata"].get("ownerReferences", ())
         if any(reference["uid"] in removable for reference in references):  # Helm cannot orphan single objects
@@ -61,25 +91,3 @@ def protect(api: Api, release: StoredRelease, operation: Operation, rollback: Re
     for name, reason in reasons(data, release.hooks(operation)).items():
         if not holds_data(name):  # the build has asked about hooks that are data themselves
             raise HelmError(f"Helm would delete data with the hook {describe_kept(name, reason)} --cascade=orphan")
-    return doubted
-
-
-def _doubted(api: Api, data: DataObjects, release: StoredRelease, rollback: Renderer | None) -> set[str]:
-    """Return the titles of the objects that a rollback would delete, although they may be unknown owners of data."""
-
-    def doubt(item: Json) -> str:
-        return data.doubt_about(item["kind"], item["metadata"]["namespace"])
-
-    doubted = list(filter(doubt, release.objects.values()))
-    if not doubted:
-        return set()
-    if rollback is None:
-        raise HelmError(doubt(doubted[0]))
-    remaining = set()  # if these were disowned too, an administrator's `helm rollback` would delete them
-    for item in rollback():
-        if HOOK not in annotations_of(item):
-            remaining.add(title(item))
-        elif "upgrade" in str(annotations_of(item)[HOOK]).lower() and doubt(item) and ServerSideApply(api).find(item):
-            hook = describe_kept(title(item), doubt(item))
-            raise HelmError(f"Helm may delete data with the hook {hook} --cascade=orphan")
-    return {title(item) for item in doubted} - remaining

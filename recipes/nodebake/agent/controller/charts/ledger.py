@@ -6,6 +6,7 @@
     data.releases     JSON: NAMESPACE/NAME -> digest of what is installed, and the last error
     data.attempts     JSON: NAMESPACE/NAME -> Attempt
     data.hooks        JSON: NAMESPACE/NAME -> HookRun
+    data.undone       ClusterTarget.sequence of the last rollback that has returned all releases to their undo records
 
 Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
 the ConfigMap.
@@ -18,6 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
 from ...kube.client import Api, get_object
@@ -92,10 +94,15 @@ class Ledger:
     version: str | None = None
     attempts: Mapping[str, Attempt] = field(default_factory=dict)
     hooks: Mapping[str, HookRun] = field(default_factory=dict)
+    undone: int = 0
 
     def differing(self, digests: Mapping[str, str]) -> list[str]:
         """Return the releases that are not installed with these digests: NAMESPACE/NAME -> HelmRelease.digest."""
         return [title for title, digest in digests.items() if self.releases.get(title, Outcome()).digest != digest]
+
+    def awaits_rollback(self, target: ClusterTarget) -> bool:
+        """Return whether the target is a rollback for which releases may still have undo records."""
+        return target.is_rollback and self.version is not None and self.undone != target.sequence
 
     def has_tried(self, title: str, digest: str) -> bool:
         """Return whether the last operation on a release was for the entry with this digest."""
@@ -120,7 +127,8 @@ def get(api: Api) -> Ledger:
     attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data["attempts"]).items()}
     version = config_map["metadata"]["resourceVersion"]
     hooks = {title: HookRun(*values) for title, values in json.loads(data.get("hooks", "{}")).items()}
-    return Ledger(int(data["generation"]), data["holder"], int(data["renewals"]), releases, version, attempts, hooks)
+    generation, renewals, undone = (int(data.get(key, 0)) for key in ("generation", "renewals", "undone"))
+    return Ledger(generation, data["holder"], renewals, releases, version, attempts, hooks, undone)
 
 
 def put(api: Api, ledger: Ledger) -> Ledger:
@@ -135,6 +143,7 @@ def put(api: Api, ledger: Ledger) -> Ledger:
         "generation": str(ledger.generation),
         "holder": ledger.holder,
         "renewals": str(ledger.renewals),
+        "undone": str(ledger.undone),
         "releases": json.dumps({title: outcome._asdict() for title, outcome in ledger.releases.items()}),
         "attempts": json.dumps({title: entry for title, entry in ledger.attempts.items() if title in ledger.releases}),
         "hooks": json.dumps({title: entry for title, entry in ledger.hooks.items() if title in ledger.releases}),

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def find(api: Api, release: StoredRelease, objects: Iterable[Json], used: Collection[str]) -> dict[str, AppliedObject]:
-    """Return title -> entry for those of a release's objects that exist, except data and the titles in `used`."""
+    """Return title -> entry for those of a release's objects that exist, except data, keys and those in `used`."""
     applied = {name for name, entry in object_record.get(api).entries.items() if not entry.revision.startswith(RELEASE)}
     client = ServerSideApply(api)
     leftovers = {}
@@ -41,7 +41,7 @@ def find(api: Api, release: StoredRelease, objects: Iterable[Json], used: Collec
             log.debug("cannot follow up on %s: %s", listed_name, error)
             continue
         name = title({**item, "metadata": metadata})
-        if name in applied or name in used or data_objects.holds_data(name):
+        if name in applied or name in used or data_objects.holds_data(name) or release.reason_to_keep_key(name):
             continue
         # An old revision may list an object that someone else has created since.
         needs_no_proof = name in release.titles or HOOK in annotations_of(item) or data_objects.is_always_removed(name)
@@ -55,10 +55,12 @@ def find(api: Api, release: StoredRelease, objects: Iterable[Json], used: Collec
 def record(api: Api, release: StoredRelease, objects: Iterable[Json], used: Collection[str]) -> None:
     """Make the result of find() pending removals, and take back those that the release uses again."""
     leftovers = find(api, release, objects, used)
+    own = f"{RELEASE}{release.title}"
 
     def update(stored: ObjectRecord) -> ObjectRecord:
         earlier = {name: entry for name, entry in stored.entries.items() if entry.revision.startswith(RELEASE)}
-        stored = stored.without({name: entry for name, entry in earlier.items() if name in used or name in leftovers})
+        keys = [name for name, entry in earlier.items() if entry.revision == own and release.reason_to_keep_key(name)]
+        stored = stored.without({name: earlier[name] for name in earlier.keys() & {*used, *leftovers, *keys}})
         new = {name: entry for name, entry in leftovers.items() if name not in stored.entries}
         return replace(stored, entries={**stored.entries, **new}, removed=[*stored.removed, *new])
 

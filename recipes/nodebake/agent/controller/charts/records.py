@@ -98,6 +98,10 @@ class ReleaseRecords:
                 )
         if self._create_binding() and self.trusted():
             time.sleep(_BINDING_DELAY_S)
+        self.require_trusted()
+
+    def require_trusted(self) -> None:
+        """Raise HelmError if the release has an untrusted record."""
         if self.has_untrusted():
             selector = self._selector(f"!{REVISION_LABEL}")
             raise HelmError(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import zlib
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -18,7 +19,7 @@ from typing import Literal
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.types import Json
 
-from ...kube.client import MERGE, METADATA, Api
+from ...kube.client import MERGE, METADATA, METADATA_LIST, Api
 from ..data_objects import EXTENSIONS, RBAC, api_group
 from ..inventory import title
 from ..inventory_configmap import pack, unpack
@@ -54,7 +55,7 @@ class StoredRelease:
         revisions = self._records.trusted()
         deployed = [revision for revision in revisions if revision["labels"]["status"] == "deployed"]
         secrets = dict.fromkeys(revision["name"] for revision in deployed[-1:] + revisions[-1:])
-        self._revisions = [Revision(self._records, secret) for secret in secrets]
+        self._revisions = [Revision.read(self._records, secret) for secret in secrets]
         self.objects = {title(item): item for revision in self._revisions for item in revision.objects}
         self.title = release
         self.titles = titles_of(self.objects.values())
@@ -87,7 +88,7 @@ class StoredRelease:
         revisions = []
         for secret in self._failed:
             with suppress(HelmError):  # Helm does not read this record, so the record must not stop the release
-                revisions.append(Revision(self._records, secret))
+                revisions.append(Revision.read(self._records, secret))
         return revisions
 
     def hooks(self, operation: Operation) -> list[Json]:
@@ -102,35 +103,47 @@ class StoredRelease:
         for item in last.objects:
             if any(name in titles for name in possible_titles(item)):
                 item["metadata"]["annotations"] = {**annotations_of(item), RESOURCE_POLICY: "keep"}
-        self._rewrite(last, {"manifest": kubeyaml.dump(last.objects)}, {})  # Helm would not look into a List
+        manifest = kubeyaml.dump(last.objects)  # Helm would not look into a List
+        patch = {"stringData": {"release": pack(json.dumps(last.content | {"manifest": manifest}).encode())}}
+        self._records.api.call("PATCH", last.path, patch, kind=MERGE, accept=METADATA)
 
-    def disown(self, titles: Collection[str]) -> None:
-        """Hide objects from the next upgrade. Helm then keeps them even if a hook removes their annotation."""
-        replaced = self._revisions[0]
-        remaining = [item for item in replaced.objects if titles_of([item]).isdisjoint(titles)]
-        if remaining != replaced.objects:
-            self._rewrite(replaced, {"manifest": kubeyaml.dump(remaining)}, {})
+    @cached_property
+    def claims(self) -> list[str]:
+        """The titles of the release's claims in the cluster."""
+        failed = [item for revision in self._failed_revisions for item in revision.objects]
+        return self.claims_with([*self.objects.values(), *failed])
 
-    def mark_as_failed(self) -> None:
-        """End the operation of the last revision, because Helm refuses to upgrade a release during an operation."""
-        last = self._revisions[-1]
-        status = {"status": "failed"}
-        self._rewrite(last, {"info": last.content["info"] | status}, status)
+    def claims_with(self, objects: Collection[Json]) -> list[str]:
+        """Return the titles of the claims that name the release, or that these objects create or mount."""
+        release = self._records
+        patterns = [(item["metadata"]["namespace"], pattern) for item in objects for pattern in _claim_names(item)]
+        owner = {"meta.helm.sh/release-name": release.name, "meta.helm.sh/release-namespace": release.namespace}
+        claims = []
+        for namespace in sorted({release.namespace, *(namespace for namespace, _ in patterns)}):
+            path = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
+            for claim in release.api.items(path, accept=METADATA_LIST):
+                name = claim["metadata"]["name"]
+                if (
+                    owner.items() <= annotations_of(claim).items()
+                    or claim["metadata"].get("labels", {}).get("app.kubernetes.io/instance") == release.name
+                    or any(place == namespace and re.fullmatch(pattern, name) for place, pattern in patterns)
+                ):
+                    claims.append(f"PersistentVolumeClaim {namespace}/{name}")
+        return claims
 
-    def _rewrite(self, revision: Revision, fields: Json, labels: Json) -> None:
-        content = pack(json.dumps(revision.content | fields).encode())
-        patch = {"metadata": {"labels": labels}, "stringData": {"release": content}}
-        self._records.api.call("PATCH", revision.path, patch, kind=MERGE, accept=METADATA)
+    def reason_to_keep_key(self, name: str) -> str:
+        """Return why the release's object with this title has to stay as long as a claim, or ""."""
+        return f"it may have the key to {self.claims[0]}" if name.startswith("Secret ") and self.claims else ""
 
 
 class Revision:
     """The content of one record (Helm 4, pkg/storage/driver/util.go), with its objects and (event, hook) pairs."""
 
-    def __init__(self, records: ReleaseRecords, secret: str) -> None:
+    def __init__(self, records: ReleaseRecords, secret: str, packed: str) -> None:
         self.path = f"{records.path}/{secret}"
-        stored = records.api.call("GET", self.path)
+        self.packed = packed
         try:
-            self.content: Json = json.loads(unpack(base64.b64decode(stored["data"]["release"]).decode()))
+            self.content: Json = json.loads(unpack(packed))
             self.objects = list(named_objects(self.content.get("manifest", ""), records.namespace))
             self.hooks = [
                 (event, item)
@@ -145,6 +158,22 @@ class Revision:
             ) from None
         self.titles = titles_of(self.objects) | titles_of(item for _, item in self.hooks)
         self.permission_hooks = [item for _, item in self.hooks if api_group(title(item)) == RBAC]
+
+    @classmethod
+    def read(cls, records: ReleaseRecords, secret: str) -> Revision:
+        """Return the content of the Secret with this name."""
+        data = records.api.call("GET", f"{records.path}/{secret}").get("data", {})
+        return cls(records, secret, base64.b64decode(data.get("release", "")).decode(errors="replace"))
+
+
+def _claim_names(item: Json) -> Iterator[str]:
+    """Yield regular expressions for the names of the claims that an object is, mounts, or creates as a StatefulSet."""
+    name = re.escape(str(item["metadata"]["name"]))
+    if item["kind"] == "PersistentVolumeClaim":
+        yield name
+    if item["kind"] == "StatefulSet":
+        yield rf".+-{name}-\d+"
+    yield from map(re.escape, re.findall(r'"claimName": "([^"]+)"', json.dumps(item.get("spec"), default=str)))
 
 
 def titles_of(objects: Iterable[Json]) -> set[str]:

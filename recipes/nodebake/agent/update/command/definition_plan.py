@@ -9,7 +9,6 @@ from nodebake.protocol.target import ClusterTarget
 
 from ...controller import definitions
 from ...controller.charts import ledger, releases
-from ...controller.charts.stored_release import StoredRelease
 from ...controller.deployment import Plan
 from ...controller.inventory import DesiredState
 from ...controller.recorded_apply import RecordedApply
@@ -46,7 +45,7 @@ class DefinitionPlan:
         wanted = [item for name, item in desired.objects.items() if recorded.replaces_definition(name)]
         for release in ledger.get(api).differing(releases.digests(desired.inventory.document)):
             try:
-                wanted += filter(definitions.is_definition, render(StoredRelease(api, release)))
+                wanted += filter(definitions.is_definition, render(release))
             except (AgentError, TimeoutError, FileNotFoundError):  # the update may bring a missing kind, or Helm itself
                 self.lines.append(
                     f"Helm release {release}: cannot be rendered yet."

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from nodebake.protocol import descent
+from nodebake.protocol import descent, facts
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.facts import Facts
 from nodebake.protocol.target import ClusterTarget
 
 from ...etcd import finished
@@ -15,6 +16,7 @@ from ...host import generations
 from ...host.system import System
 from ...install import cluster_head
 from ..bundle import Bundle
+from .plan import after_rollback
 
 
 class FastForward:
@@ -34,11 +36,19 @@ class FastForward:
         self.id_to_type = descent.id_to_type(self._offered, self._cluster)
         self._check(self._cluster, self.id_to_type)
 
-    def plan(self, node_files: Mapping[str, bytes]) -> list[str]:
-        """Judge the facts in the bundle's files for this control plane, and return a line for each kind of change."""
+    def plan(self, node_files: Mapping[str, bytes], rolled_back_to: Facts | None = None) -> list[str]:
+        """Judge the facts in the bundle's files for this control plane, and return a line for each kind of change.
+
+        Args:
+            rolled_back_to: The facts of the present target, if the cluster's generation is withdrawn.
+        """
         if head := Head.from_files(node_files.get):
             self._offered = replace(self._offered, facts=head.facts)
         self._check(self._cluster, self.id_to_type)
+        if self._cluster and rolled_back_to is not None:
+            running = after_rollback(self._cluster.facts, rolled_back_to)
+            header = descent.describe(self._offered, replace(self._cluster, facts=self._offered.facts))
+            return header + facts.describe(facts.between(running, self._offered.facts))
         installed = generations.last_finished(self._system) or generations.of_node_files(self._system)
         return descent.describe(self._offered, self._cluster, installed)
 

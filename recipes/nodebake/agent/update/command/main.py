@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -19,17 +20,19 @@ from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client
 from ...etcd import backups
+from ...etcd.client import EtcdError
 from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.system import System
 from ...install import cluster_head
 from ...kube import api_servers
+from ...kube.client import ApiError
 from .. import progress
 from ..bundle import open_bundle
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from ..machine import catch_up, kept_objects, target_record
-from . import control, image_plan, machine_list, plan, preflight, removal_plan, stored_bundles, way_back
+from ..machine import catch_up, target_record
+from . import control, image_plan, machine_list, node_files, plan, preflight, removal_plan, stored_bundles, way_back
 from .fast_forward import FastForward
 from .offer import check_may_replace, offered, remaining_rounds, require_offer, wait_until_prepared
 
@@ -99,13 +102,14 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
             # At a restored site, the withdrawn bundle is only in the entry that distribute() would overwrite.
             stored_bundles.keep(content, current, has_peers=_has_peers(system, options))
             stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
-            proposal = _from_store(system, config_map, content, target, options, bundle.node_files(manifest, node))
+            proposal = _from_store(system, config_map, content, target, options)
         else:
             rounds = remaining_rounds(system, bundle.rounds(), config_map.confirmed)
             files = bundle.node_files(next(iter(rounds.values())), node)
-            changes = fast_forward.plan(files)
-            if current.is_rollback:
-                changes += plan.describe_since(current.build, kept_objects.read(system, content, current.build), files)
+            rolled_back_to = node_files.facts(system, content, current.build) if current.is_rollback else None
+            changes = fast_forward.plan(files, rolled_back_to)
+            if current.is_rollback and rolled_back_to is None:
+                changes.insert(0, f"compared with the withdrawn generation {current.confirmed.number}:")
             warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
             stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
             warnings += stored_bundles.thin_media_warnings(manifest, content)
@@ -139,9 +143,8 @@ def reapply(system: System, content: Client, options: Options) -> bool:
         build = unconfirmed_build(system) or current.build
         target, instabilities = way_back.propose(system, current, build, options.accepted_workloads)
         proposal = _from_store(system, config_map, content, target, options)
-        changes = plan.describe_since(
-            current.build, kept_objects.read(system, content, current.build), proposal.objects
-        )
+        running, wanted = (node_files.facts(system, content, build) for build in (current.build, target.build))
+        changes = plan.describe_since(current.build, running, wanted)
         proposal = replace(
             proposal, changes=[*proposal.changes, *changes], warnings=[*proposal.warnings, *instabilities]
         )
@@ -202,16 +205,16 @@ def _from_store(
     content: Client,
     target: ClusterTarget,
     options: Options,
-    objects: Mapping[str, bytes] | None = None,
 ) -> _Proposal:
-    """Propose a target with the bundles and objects that the control planes have kept."""
+    """Propose a target with the bundles that the control planes have kept, or with the cluster's undo records."""
     check_may_replace(config_map.confirmed)
-    objects = objects or kept_objects.read(system, content, target.build)
+    objects = node_files.find(system, content, target.build)
+    has_objects = removal_plan.has_checkpoint(system, target.build) if target.is_rollback else objects is not None
     target = replace(
         target,
         build=stored_bundles.available(system, content, target.build),
         confirmed=stored_bundles.available(system, content, target.confirmed),
-        keeps_objects=objects is None,
+        keeps_objects=not has_objects,
     )
     if target.confirmed.bundle:
         all_rounds = stored_bundles.rounds(system, content, target.confirmed.bundle)
@@ -223,8 +226,8 @@ def _from_store(
     if target.build.bundle and not target.is_rollback:
         manifest = rounds[target.build.bundle]
         warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
-    withdrawn = kept_objects.read(system, content, target.confirmed) if target.is_rollback else None
-    return _Proposal(target, rounds, objects, plan.describe_target(target, withdrawn, objects), warnings)
+    withdrawn, wanted = (node_files.facts(system, content, build) for build in (target.confirmed, target.build))
+    return _Proposal(target, rounds, objects, plan.describe_target(target, withdrawn, wanted), warnings)
 
 
 def _new_rollout(system: System, rounds: Mapping[str, UpdateRound], options: Options) -> Rollout:
@@ -281,7 +284,9 @@ def _propose(
         print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
         if proposal.fast_forward:
             proposal.fast_forward.commit(typed_id)
-        kept_objects.keep(system, content, target, proposal.objects)
+        if objects.repairs:
+            with suppress(ApiError, TimeoutError):  # the update may have added a webhook that refuses Secrets
+                removal_plan.save_repairs(system, target.build, objects.repairs)
         stored_bundles.keep(content, target, has_peers=_has_peers(system, options))
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 
@@ -289,7 +294,10 @@ def _propose(
             begun = transitions.start(replace(require_offer(stored, offer), images=images.images), keys_begun)
             return transitions.confirm(begun, objects.announced, objects.revision)
 
-        return control.modify(config_map, begin)  # this write moves the target
+        started = control.modify(config_map, begin)  # this write moves the target
+        with suppress(EtcdError):  # for control planes without an API server. The others repeat this write
+            target_record.synchronize(system, cluster_head.ask_etcd(system)[0], started.target)
+        return started
 
 
 def _ask_for_confirmation(action: str) -> None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 
 from nodebake.protocol import facts, paths, versions
-from nodebake.protocol.facts import Topic
+from nodebake.protocol.facts import Facts, Topic
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
@@ -25,7 +24,6 @@ _REVERSIBLE = (
     Topic.EXTRA_PACKAGES,
     Topic.PACKAGES,
 )
-_Files = Mapping[str, bytes] | None  # a control plane's node files, if the cluster has them
 
 
 def describe(
@@ -52,7 +50,7 @@ def describe(
     return lines
 
 
-def describe_target(target: ClusterTarget, withdrawn: _Files, wanted: _Files) -> list[str]:
+def describe_target(target: ClusterTarget, withdrawn: Facts | None, wanted: Facts | None) -> list[str]:
     """Return the first lines of a plan that needs no new bundle."""
     lines = [f"target: generation {target.build.number}"]
     if target.is_rollback:
@@ -61,14 +59,25 @@ def describe_target(target: ClusterTarget, withdrawn: _Files, wanted: _Files) ->
         lines.append("etcd and volumes keep their data, and migrated data stays migrated")
         if not target.keeps_objects:
             lines.append("unready pods that keep a StatefulSet from rolling back are deleted")
-    if target.keeps_objects:
+    if target.keeps_objects and target.is_rollback:
         lines.append(
-            "WARNING: only machines change, because no control plane has the objects and Helm releases of the target"
+            f"WARNING: only machines go back. Objects and Helm releases cannot, because etcd has no undo records for"
+            f" generation {target.build.number}. To change them, revert the cluster file, build, and update the cluster"
         )
+    elif target.keeps_objects:
+        lines.append("WARNING: only machines change, because this control plane lacks the target's objects and charts")
     return lines
 
 
-def describe_since(build: Build, running: _Files, wanted: _Files) -> list[str]:
+def after_rollback(newest: Facts, target: Facts) -> Facts:
+    """Return the facts after a rollback: the target's software and settings, and the newest identity."""
+    old, new = (facts.without_api_address(side)[Topic.SETTINGS] for side in (target, newest))
+    address = {name: value for name, value in newest.get(Topic.SETTINGS, {}).items() if name not in new}
+    reverted = {topic: target.get(topic, {}) for topic in (*_REVERSIBLE, facts.REQUESTED)}
+    return {**newest, **reverted, Topic.SETTINGS: {**old, **address}}
+
+
+def describe_since(build: Build, running: Facts | None, wanted: Facts | None) -> list[str]:
     """Return what a plan changes in the present target's build, which may be older than the installed files."""
     lines = [f"  {line}" for line in _reversible_changes(running, wanted)]
     return [f"compared with the present target, generation {build.number}:", *lines] if lines else []
@@ -91,10 +100,10 @@ def describe_reboot(
     return lines + [f"warning: {warning}" for warning in warnings]
 
 
-def _reversible_changes(before: _Files, after: _Files) -> list[str]:
+def _reversible_changes(before: Facts | None, after: Facts | None) -> list[str]:
     if before is None or after is None:
         return []
-    changes = facts.between(*(facts.without_api_address(json.loads(files[paths.FACTS])) for files in (before, after)))
+    changes = facts.between(facts.without_api_address(before), facts.without_api_address(after))
     return facts.describe(change for change in changes if change.topic in _REVERSIBLE)
 
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 
 from nodebake.protocol import consent, paths
 from nodebake.protocol.daemons import API_PORT
-from nodebake.protocol.errors import AgentError
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 
-from ...controller import data_objects, object_record, prune, stored_consent
+from ...controller import data_objects, object_record, object_rollback, prune, stored_consent
 from ...controller.charts.helm import Helm
+from ...controller.checkpoint import Checkpoint, Kind
 from ...controller.data_objects import DataObjects
-from ...controller.inventory import DesiredState
+from ...controller.inventory import read_artifact
 from ...etcd.member import removal
 from ...host.log import printable
 from ...host.system import System
@@ -22,10 +23,10 @@ from ...install import cluster_head
 from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
-from ..machine import kept_objects
+from . import node_files, object_changes, release_plan
 from .definition_plan import DefinitionPlan
-from .object_changes import ObjectChanges
-from .release_plan import ReleasePlan, Renderer, render
+from .release_plan import ReleasePlan
+from .rollback_plan import RollbackPlan
 
 
 class RemovalPlan:
@@ -38,6 +39,7 @@ class RemovalPlan:
         lines: The text for the operator.
         announced: Title -> UID of the removals that the text announces.
         returning: Titles of the Secrets and permissions that a rollback brings back. They need their own confirmation.
+        repairs: Title -> object, for the repairs of a rollback. See save_repairs().
         revision: etcd's revision before the comparison.
     """
 
@@ -45,6 +47,7 @@ class RemovalPlan:
         self.lines: list[str] = []
         self.announced: dict[str, str] = {}
         self.returning: list[str] = []
+        self.repairs: dict[str, Json] = {}
         self.revision = stored_consent.revision(api)
         self._api = api
 
@@ -54,19 +57,20 @@ class RemovalPlan:
             if address not in staying:
                 self._announce(f"{consent.MEMBER}{address}", detail=f" ({name})" if name else "")
 
-    def add_releases(self, inventory: bytes, rollback: Renderer | None = None) -> None:
+    def add_releases(self, inventory: bytes, rollback: RollbackPlan | None = None) -> None:
         """Add the releases that the target's inventory lacks or changes, and their leftovers. See ReleasePlan."""
-        releases = ReleasePlan(self._api, inventory, rollback)
+        releases = ReleasePlan(self._api, inventory, rollback.releases if rollback else None)
         for name, (uid, detail) in releases.removals.items():
             self._announce(name, uid, detail=detail)
-        for line in releases.lines:
-            self._add_line(line)
-        self.returning += releases.returning
+        self.add_lines(releases.lines)
 
     def add_objects(self, objects: Iterable[Json]) -> None:
         """Add the applied objects that are not among the update's objects."""
         entries = object_record.get(self._api).entries
-        for name in sorted(object_record.missing_from(objects, entries.keys() - self.announced.keys())):
+        self._add_removals(entries, object_record.missing_from(objects, entries))
+
+    def _add_removals(self, entries: Mapping[str, object_record.AppliedObject], titles: Iterable[str]) -> None:
+        for name in sorted(set(titles) - self.announced.keys()):
             entry = entries[name]
             try:
                 metadata = prune.find(self._api, entry)
@@ -80,21 +84,27 @@ class RemovalPlan:
             else:
                 self._announce(name, entry.uid)
 
-    def add_changes(self, desired: DesiredState, target: ClusterTarget) -> None:
-        """Add what the target's objects repair, overwrite, run or bring back."""
-        changes = ObjectChanges(self._api, desired, target)
-        self.returning += changes.returning
-        for line in changes.lines:
-            self._add_line(line)
-        first = [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]
-        if first and target.is_rollback:
+    def add_rollback(self, build: Build) -> None:
+        """Add the dry run of a rollback, and the objects and releases that it removes. Raise like RollbackPlan."""
+        checkpoint = Checkpoint(self._api, build)
+        base = checkpoint.base()
+        if base is None:
+            raise UpdateError(f"cannot start the rollback: the undo records of generation {build.number} are gone")
+        rollback = RollbackPlan(checkpoint, self.repairs)
+        self.add_lines(rollback.lines)
+        self.announced |= rollback.recreated
+        self.returning += rollback.returning
+        self.add_releases(base.inventory.document, rollback)
+        record = object_rollback.record_after(object_record.get(self._api), base, rollback.objects)
+        used = {name for release in rollback.releases.values() for name in release.saved.titles}
+        self._add_removals(record.entries, set(record.removed) - used)
+        if first := [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]:
             self._add_line(f"removed first, so that they cannot block the rollback: {', '.join(first)}")
-        for name, metadata in changes.immutable.items():
-            if reason := self._data.reason_to_keep(name, metadata):
-                self._keep(name, f"an immutable field cannot be rolled back, and {reason}")
-            else:
-                self.announced[f"{consent.RECREATED}{name}"] = metadata["uid"]
-                self._add_line(f"deleted and created again, because an immutable field differs: {name}")
+
+    def add_lines(self, lines: Iterable[str]) -> None:
+        """Add text for the operator."""
+        for line in lines:
+            self._add_line(line)
 
     def add_definitions(self, definitions: DefinitionPlan) -> None:
         """Add the fields and stored versions whose loss the operator has accepted."""
@@ -119,6 +129,21 @@ class RemovalPlan:
         self.lines.append(printable(line, 2000))
 
 
+def has_checkpoint(system: System, build: Build) -> bool:
+    """Return whether the cluster's objects and releases can return to a build. Raise ApiError or OSError."""
+    with masters.connect(system) as api:
+        return Checkpoint(api, build).base() is not None
+
+
+def save_repairs(system: System, build: Build, repairs: Mapping[str, Json]) -> None:
+    """Turn the repairs of a confirmed rollback into undo records, because the controller lacks the build's files."""
+    with masters.connect(system) as api:
+        checkpoint = Checkpoint(api, build)
+        for name, item in repairs.items():
+            checkpoint.forget(Kind.OBJECT, name)
+            checkpoint.save_object(name, item)
+
+
 def create(
     system: System,
     target: ClusterTarget,
@@ -130,27 +155,33 @@ def create(
 
     Args:
         target: The proposed target.
-        files: Path -> content of a control plane's node files with the target's objects, or None if no object changes.
+        files: Path -> content of a control plane's node files with the target's objects, or None.
         staying: The addresses of the update's etcd members, or None if no member leaves.
         accepted_losses: Names of the definitions that may lose fields or stored versions.
 
     Raises:
-        AgentError: The API server or etcd has refused a request, or another definition would lose data.
+        AgentError: The API server or etcd has refused a request, data would be lost, or a rollback cannot work.
         OSError: The API server does not answer.
     """
     with masters.connect(system) as api:
         plan = RemovalPlan(api)
         if staying is not None:
             plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
-        if files is not None:
-            desired = kept_objects.parse(files)
+        if target.is_rollback and not target.keeps_objects:
+            if files is not None:
+                local = read_artifact(system.path(paths.INVENTORY).parent, has_tokens=False)
+                saved = Checkpoint(api, target.build).read(Kind.OBJECT)
+                plan.repairs = object_changes.repairs(api, node_files.objects(files), local, saved)
+            plan.add_rollback(target.build)
+        elif files is not None and not target.is_rollback:
+            desired = node_files.objects(files)
             program = system.path(f"{paths.PROGRAMS}/helm")
             runtime = system.path(paths.UPDATE_RUNTIME)
             helm = Helm(program, f"https://127.0.0.1:{API_PORT}", kubernetes_ca(system), runtime, api, lambda: None)
-            renderer = partial(render, helm, files)
-            plan.add_releases(files[paths.INVENTORY], renderer if target.is_rollback else None)
+            renderer = cache(partial(release_plan.render, helm, files))
+            plan.add_releases(files[paths.INVENTORY])
             plan.add_objects(desired.objects.values())
-            plan.add_changes(desired, target)
-            if not target.is_rollback:
-                plan.add_definitions(DefinitionPlan(api, desired, target, renderer, accepted_losses))
+            plan.add_lines(object_changes.describe(api, desired, target))
+            plan.add_definitions(DefinitionPlan(api, desired, target, renderer, accepted_losses))
+            release_plan.check_keys(api, files[paths.INVENTORY], renderer)
     return plan

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
+from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound, parse, title
 
@@ -35,11 +36,19 @@ def distribute(bundle: Bundle, content: Client, *, has_peers: bool) -> None:
 
 def distribute_list(machines: UpdateRound, content: Client, *, has_peers: bool) -> dict[str, UpdateRound]:
     """Like distribute(), for machine_list.read(). Return the list as the only round."""
-    blob = machines.as_manifest().encode()
-    digest = hashlib.sha256(blob).hexdigest()
-    content.send("PUT", f"/blobs/{digest}", blob)
+    encoded = machines.as_manifest().encode()
+    digest = hashlib.sha256(encoded).hexdigest()
+    content.send("PUT", f"/blobs/{digest}", encoded)
     _put(content, MACHINE_LIST, [digest], has_peers=has_peers)
     return {digest: machines}
+
+
+def blob(content: Client, digest: str) -> bytes:
+    """Return a stored blob. The content service is not trusted, so its answer has to match the digest."""
+    data = content.send("GET", f"/blobs/{digest}")
+    if hashlib.sha256(data).hexdigest() != digest:
+        raise UpdateError(f"cannot read the stored update bundle: the content service has changed the blob {digest}")
+    return data
 
 
 def available(system: System, content: Client, build: Build) -> Build:
@@ -48,15 +57,15 @@ def available(system: System, content: Client, build: Build) -> Build:
     stored = bundles_for_catch_up(entries).values()
     intact = content.stored_blobs()
     for digest in sorted(intact.intersection(stored), key=lambda digest: digest != build.bundle):
-        if verify_manifest(system, content.send("GET", f"/blobs/{digest}")).generation == build.generation:
+        if verify_manifest(system, blob(content, digest)).generation == build.generation:
             return build._replace(bundle=digest)
     return build._replace(bundle="")
 
 
 def rounds(system: System, content: Client, digest: str) -> dict[str, UpdateRound]:
     """Return Bundle.rounds() of a stored bundle."""
-    last = verify_manifest(system, content.send("GET", f"/blobs/{digest}"))
-    return {name: parse(content.send("GET", f"/blobs/{name}")) for name in last.earlier_rounds} | {digest: last}
+    last = verify_manifest(system, blob(content, digest))
+    return {name: parse(blob(content, name)) for name in last.earlier_rounds} | {digest: last}
 
 
 def keep(content: Client, target: ClusterTarget, *, has_peers: bool) -> None:
@@ -64,7 +73,7 @@ def keep(content: Client, target: ClusterTarget, *, has_peers: bool) -> None:
     intact = content.stored_blobs()
     for name, build in ((PREVIOUS, target.way_back), (STARTED, target.confirmed)):
         if build and build.bundle in intact:
-            blobs = parse(content.send("GET", f"/blobs/{build.bundle}")).digests  # OFFERED may be another bundle by now
+            blobs = parse(blob(content, build.bundle)).digests  # OFFERED may be another bundle by now
             _put(content, name, [build.bundle, *sorted(blobs & intact)], has_peers=has_peers)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from nodebake.protocol import consent
 from nodebake.protocol.rollout import Rollout
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
 from ...controller import inventory_configmap, stored_consent
@@ -45,7 +46,7 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
         return ""
     if not record.has_deployed(target):
         return NOT_TRIED
-    reasons = list(_unapplied(api, record).values())
+    reasons = list(_unapplied(api, record, target).values())
     if rollout.restores_objects and record.deployed and not releases.has_helm(record.deployed.document):
         names = [f"{consent.RELEASE}{title}" for title in ledger.get(api).releases]  # the machines will lose Helm
         reasons += [f"uninstalling the {name}" for name in names if name in rollout.consent]
@@ -68,13 +69,20 @@ def helm_progress(api: Api, rollout: Rollout) -> HelmProgress:
     return HelmProgress(completed)
 
 
-def _unapplied(api: Api, record: InventoryRecord) -> dict[str, str]:
+def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget) -> dict[str, str]:
     """Return title -> progress message for the refused objects and the unfinished Helm releases."""
     messages = {
         title: f"waiting for Kubernetes objects: {describe_refusal(title, reason)}"
         for title, reason in record.refused.items()
     }
-    if record.deployed is not None and (digests := releases.digests(record.deployed.document)):
+    if target.is_rollback:
+        installed = ledger.get(api)
+        if installed.awaits_rollback(target):
+            errors = {title: outcome.error for title, outcome in installed.releases.items() if outcome.error}
+            messages |= {f"{consent.RELEASE}{title}": f"waiting for Helm: {error}" for title, error in errors.items()}
+            if not errors:
+                messages["Helm releases"] = "waiting for Helm: the releases are being rolled back"
+    elif record.deployed is not None and (digests := releases.digests(record.deployed.document)):
         installed = ledger.get(api)
         for title in installed.differing(digests):
             messages[f"{consent.RELEASE}{title}"] = f"waiting for Helm: {installed.describe_unfinished(title)}"
@@ -124,7 +132,7 @@ def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[
     with masters.connect(system) as api:
         failures = yield from removals.run(api, rollout)
         record = inventory_configmap.get(api) if rollout.skips_objects else None
-        skipped = _unapplied(api, record) if record else {}
+        skipped = _unapplied(api, record, rollout.target) if record and rollout.target else {}
         if rollout.has_bundle and not rollout.is_rollback:
             yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
             failures |= _retire_members(system, api, rollout, manifest)

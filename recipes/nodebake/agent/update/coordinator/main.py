@@ -17,6 +17,7 @@ from dataclasses import replace
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState, WaitingFor, poll_interval
+from nodebake.protocol.target import latest
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound, parse
 
@@ -26,6 +27,7 @@ from ...host.crypto import verify_manifest
 from ...host.log import printable
 from ...host.system import System
 from ...kube import events
+from ..machine import target_record
 from . import commit, drain, key_rotation, scheduler, transitions
 from .lease import TAKEOVER_S, Lease, LeaseLost
 from .readiness import WorkloadCheck
@@ -115,6 +117,9 @@ class Coordinator:
         rollout = self._config_map.read()
         if rollout:
             self._note(rollout)
+        if (confirmed := self._config_map.confirmed) and (target := target_record.of_rollout(confirmed)):
+            with suppress(OSError):  # a full disk must not stop the rollout
+                generations.remember_target(self._system, latest([generations.target(self._system), target]) or target)
         if time.monotonic() - self._changed_at > _SHOW_RESULT_S:
             standing = transitions.for_late_machines(rollout, generations.target(self._system))
             if standing and standing.manifest in self._content.stored_blobs():

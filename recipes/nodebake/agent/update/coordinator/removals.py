@@ -14,8 +14,9 @@ from ...controller import data_objects, inventory_configmap, object_record, prun
 from ...controller.charts import ledger, leftovers, releases
 from ...controller.charts.records import ReleaseRecords
 from ...controller.charts.stored_release import StoredRelease
+from ...controller.checkpoint import Checkpoint
 from ...controller.data_objects import DataObjects
-from ...kube.client import Api
+from ...kube.client import Api, get_object
 
 NOT_ALLOWED = "etcd was restored, or the cluster has changed, since the plan was confirmed"
 _DELETION_S = 30  # for finalizers, and for errors that pass
@@ -60,10 +61,20 @@ def delete_objects(api: Api, titles: Collection[str]) -> Generator[str, None, di
             return failures
         is_last_attempt = time.monotonic() >= deadline
         data = DataObjects(api)
+        rollout = stored_consent.rollout(api)
+        checkpoint = Checkpoint.begin(api, rollout.target) if rollout and rollout.target else None
+        base = checkpoint.base() if checkpoint else None
         # Without their pods, webhooks and APIServices would block the deletion of other objects.
         for name in sorted(names, key=lambda name: data_objects.api_group(name) not in data_objects.EXTENSIONS):
             yield f"deleting {name}"
             try:
+                if (
+                    checkpoint
+                    and base
+                    and name in base.entries
+                    and (live := get_object(api, record.entries[name].path))
+                ):
+                    checkpoint.save_object(name, live)
                 failures[name] = prune.delete(api, name, record.entries[name], data)
             except (AgentError, TimeoutError) as error:
                 failures[name] = str(error)

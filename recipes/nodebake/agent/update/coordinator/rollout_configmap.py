@@ -21,6 +21,7 @@ from nodebake.protocol.daemons import API_PORT
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
 from nodebake.protocol.types import Json
 
+from ...host import generations
 from ...host.system import System
 from ...kube.client import Api, ApiError, get_object
 from ...kube.client_certificates import Identity, kubernetes_ca
@@ -136,4 +137,5 @@ def _lost_rollout(system: System) -> Rollout | None:
     received = progress.last_rollout(system)
     if received is None or not (received.is_active or received.state == RolloutState.PAUSED):
         return None
-    return replace(received, sequence=-1)
+    # The copy has come from a content service, which must not be able to set the target.
+    return replace(received, sequence=-1, target=received.target and generations.target(system))

@@ -21,13 +21,14 @@ from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import ClusterTarget, Position, latest
 from nodebake.protocol.update_round import UpdateRound
 
-from ...content.client import Client, ContentError, local_client
+from ...content.client import Client, ContentError
+from ...etcd.client import EtcdError
 from ...host import generations, identity
 from ...host.crypto import verify_manifest
 from ...host.files import write_atomic
 from ...host.log import printable
 from ...host.system import System
-from ...install import accounts, generation_store, kept_downloads, removed_logins
+from ...install import accounts, cluster_head, generation_store, kept_downloads, removed_logins
 from ...kube import api_servers
 from ...status import health, send_diagnosis
 from ...status.monitor import HealthMonitor
@@ -36,7 +37,6 @@ from . import activation, assessment, convergence, local_state, prepare, target_
 from .catch_up import CatchUp
 from .convergence import Bundles, LocalState, Step
 from .download_meter import DownloadMeter
-from .kept_objects import Keeper
 from .report_clients import ReportClients
 
 log = logging.getLogger(__name__)
@@ -86,7 +86,6 @@ class Follower:
         self._diagnoses = ThreadPoolExecutor(1)  # a preparation that hangs must not block its own diagnosis
         self._health: tuple[float, str] | None = None  # monotonic time of the last check, and its problems
         self._download = DownloadMeter(system)
-        self._keeper = Keeper(system)
         self._catch_up = CatchUp(system, machine, self._end_preparation)
 
     def reconcile(self) -> float:
@@ -101,7 +100,6 @@ class Follower:
         with ThreadPoolExecutor(len(control_planes)) as pool:
             answers = list(filter(None, pool.map(self._send_report, control_planes)))
         self._remember(latest(answer.target for answer in answers))
-        self._keeper.reconcile(partial(local_client, 10))  # before an activation replaces the node files
         rollout = None
         if answers:
             newest = max(answers, key=lambda answer: answer.rollout.sequence if answer.rollout else -1)
@@ -186,6 +184,8 @@ class Follower:
         target = target_record.of_rollout(rollout)
         if target is None or rollout.state == RolloutState.OFFERED:
             return target
+        if self._machine.role == "control-plane":
+            self._require_in_etcd(target)
         stored = generations.target(self._system) or target
         is_alike = (stored.confirmed.number, stored.is_rollback) == (target.confirmed.number, target.is_rollback)
         self._remember(target)
@@ -194,8 +194,17 @@ class Follower:
         is_replaced = stored.sequence > target.sequence and stored.confirmed.number >= target.confirmed.number
         return None if is_replaced else target
 
+    def _require_in_etcd(self, target: ClusterTarget) -> None:
+        """Raise ContentError until etcd confirms a target, so that no content service can move a control plane."""
+        recorded = generations.target(self._system)
+        if not target_record.confirms(recorded, target):
+            with suppress(EtcdError):  # this works even if the control plane's API server is down
+                recorded = target_record.synchronize(self._system, cluster_head.ask_etcd(self._system)[0])
+        if not target_record.confirms(recorded, target):
+            raise ContentError("waiting until etcd confirms the target of the rollout")
+
     def _remember(self, target: ClusterTarget | None) -> None:
-        if target:
+        if target and self._machine.role != "control-plane":  # a control plane's copy comes only from etcd
             with suppress(OSError):  # a machine with a full disk must still report that
                 generations.remember_target(self._system, latest([generations.target(self._system), target]) or target)
 

@@ -23,6 +23,15 @@ def of_rollout(rollout: Rollout) -> ClusterTarget | None:
     return rollout.target and replace(rollout.target, keys_begun=rollout.keys_begun)
 
 
+def confirms(recorded: ClusterTarget | None, received: ClusterTarget) -> bool:
+    """Return whether a target from etcd has the builds of a received target, or is of a later plan."""
+    if recorded is None or recorded.sequence < received.sequence:
+        return False
+    builds = [(target.build.generation, target.confirmed.generation) for target in (recorded, received)]
+    is_replaced = recorded.sequence > received.sequence and recorded.confirmed.number >= received.confirmed.number
+    return is_replaced or builds[0] == builds[1]
+
+
 def synchronize(system: System, member: etcd.Etcd, confirmed: ClusterTarget | None = None) -> ClusterTarget:
     """Raise etcd's copy and this control plane's copy to the latest target, and return that target.
 

@@ -1,0 +1,199 @@
+"""Save a release before an update changes it, and prepare the records with which `helm rollback` returns to it.
+
+The undo record has a copy of Helm's deployed record, because upgrades prune old revisions and `helm uninstall` deletes
+them. It also has the release's live Secrets and Namespaces: Helm restores neither hooks nor values that were changed by
+hand. The functions raise AgentError or OSError.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from http import HTTPStatus
+
+from nodebake.protocol import kubeyaml
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.types import Json
+
+from ...kube.client import MERGE, METADATA, Api, get_object, try_call
+from .. import object_record, object_rollback, prune
+from ..checkpoint import Checkpoint, Kind
+from ..data_objects import DataObjects, holds_data
+from ..inventory import title as title_of
+from ..inventory_configmap import pack
+from ..object_rollback import Step
+from ..server_side_apply import ServerSideApply
+from . import releases
+from .ledger import Ledger, Outcome
+from .records import ReleaseRecords, is_manual
+from .stored_release import RESOURCE_POLICY, Revision, StoredRelease, annotations_of, titles_of
+
+_MANAGER = "helm"
+
+
+def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
+    """Save the release NAMESPACE/NAME, unless it has an undo record, or a rollback has to uninstall it."""
+    api = checkpoint.api
+    base = checkpoint.base()
+    is_added = title in ledger.releases and not (base and title in releases.digests(base.inventory.document))
+    records = ReleaseRecords(api, *title.split("/"))
+    revisions = records.trusted()
+    deployed = [revision for revision in revisions if revision["labels"]["status"] == "deployed"]
+    if is_added or not deployed or checkpoint.has(Kind.RELEASE, title):
+        return
+    revision = Revision.read(records, deployed[-1]["name"])
+    client = ServerSideApply(api)
+    items = [*revision.objects, *(item for _, item in revision.hooks)]
+    paths = {client.path(item) for item in items if title_of(item).startswith(("Secret ", "Namespace "))}
+    content = {
+        "release": revision.packed,
+        "is_manual": is_manual(deployed[-1]),
+        "earlier": [metadata["uid"] for metadata in revisions],
+        "digest": ledger.releases[title].digest if title in ledger.releases else None,
+        "claims": StoredRelease(api, title).claims,
+        "objects": [live for path in sorted(paths) if (live := get_object(api, path))],
+    }
+    checkpoint.save(Kind.RELEASE, title, content)
+
+
+class ReleaseRollback:
+    """The way from the live release NAMESPACE/NAME back to its undo record. Only prepared() changes the cluster.
+
+    Attributes:
+        records: The release's records.
+        stored: The release before the rollback.
+        saved: The revision to which the release returns.
+        outcome: The release's entry of the ledger at the checkpoint, or None if an update has adopted the release.
+    """
+
+    def __init__(self, api: Api, title: str, undo: Json) -> None:
+        self.records = ReleaseRecords(api, *title.split("/"))
+        self.stored = StoredRelease(api, title)
+        self.saved = Revision(self.records, "in the checkpoint", undo["release"])
+        self.outcome = None if undo["digest"] is None else Outcome(undo["digest"])
+        self._api = api
+        self._undo = undo
+        self._client = ServerSideApply(api)
+        self._saved_objects: dict[str, Json] = {title_of(item): item for item in undo["objects"]}
+
+    @cached_property
+    def manifest(self) -> list[Step]:
+        """The objects that Helm applies. Existing definitions, Namespaces, claims and volumes are left out."""
+        ownership = {
+            "labels": {"app.kubernetes.io/managed-by": "Helm"},
+            "annotations": {
+                "meta.helm.sh/release-name": self.records.name,
+                "meta.helm.sh/release-namespace": self.records.namespace,
+            },
+        }
+        steps = []
+        for item in self.saved.objects:
+            path = self._client.path(item)
+            name = self._client.title(item)
+            live = get_object(self._api, path, METADATA if holds_data(name) else "application/json")
+            if not (live and holds_data(name)):
+                owned = {key: (item["metadata"].get(key) or {}) | values for key, values in ownership.items()}
+                wanted = self._with_saved_values(name, item, live) | {"metadata": item["metadata"] | owned}
+                steps.append(Step(name, path, wanted, live, _MANAGER))
+        return steps
+
+    @cached_property
+    def beside_helm(self) -> list[Step]:
+        """The Namespaces, the Secrets that are hooks, and the deleted Secrets, which are restored before Helm runs."""
+        existing = {step.title for step in self.manifest if step.live}
+        saved = object_rollback.returning(self._saved_objects)
+        return [Step.back_to(self._client, item, _MANAGER) for name, item in saved.items() if name not in existing]
+
+    @cached_property
+    def added(self) -> dict[str, tuple[Json, str]]:
+        """Title -> object, and the reason to keep it or "", for the live objects that only later revisions have."""
+        items: dict[str, Json] = {}
+        for metadata in self.records.trusted():
+            if metadata["uid"] not in self._undo["earlier"]:
+                items |= {title_of(item): item for item in Revision.read(self.records, metadata["name"]).objects}
+        staying = self.saved.titles.union(object_record.get(self._api).wanted)
+        data = DataObjects(self._api)
+        added = {}
+        for item in items.values():
+            live = self._client.find(item) if titles_of([item]).isdisjoint(staying) else {}
+            if prune.release_of(live) == self.stored.title:
+                name = self._client.title(item)
+                reason = self.stored.reason_to_keep_key(name) or data.reason_to_keep(name, live)
+                is_annotated = RESOURCE_POLICY in annotations_of(item)
+                added[name] = item, reason or (f"its chart sets {RESOURCE_POLICY}" if is_annotated else "")
+        return added
+
+    @contextmanager
+    def prepared(self, consent: Mapping[str, str]) -> Iterator[int]:
+        """Restore what Helm does not, and yield the revision for `helm rollback`.
+
+        Helm deletes only the objects of its last record (Helm 4, pkg/action/rollback.go). So the saved copy is followed
+        by a record that also names the added objects. Both records exist only while Helm runs.
+        """
+        objects = [step.item for step in self.manifest]
+        removed = [_identity(item) for item, reason in self.added.values() if not reason]
+        namespace = f"/api/v1/namespaces/{self.records.namespace}"
+        if not get_object(self._api, namespace, METADATA):
+            self._api.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.records.namespace}})
+        for step in self.beside_helm:
+            object_rollback.restore(self._client, self._saved_objects[step.title], consent, _MANAGER)
+        version = max((int(metadata["labels"]["version"]) for metadata in self.records.trusted()), default=0) + 1
+        result = version + 2
+        try:
+            # The new revision inherits the labels of the copy, which therefore names that revision as Nodebake's.
+            self._write(version, result, {"manifest": kubeyaml.dump(objects)})
+            chart = {"metadata": self.saved.content["chart"]["metadata"]}
+            self._write(version + 1, version + 1, {"manifest": kubeyaml.dump(objects + removed), "chart": chart})
+            self.records.protect()
+            for step in self.manifest:
+                step.make_room(self._api, consent)
+            yield version
+            if self._undo["is_manual"]:
+                patch = {"metadata": {"labels": {REVISION_LABEL: str(version)}}}
+                self._api.call("PATCH", self._path(result), patch, kind=MERGE, accept=METADATA)
+        finally:
+            for number in (version + 1, version):
+                with suppress(AgentError, OSError):  # a superseded record blocks nothing
+                    try_call(self._api, "DELETE", self._path(number), tolerated=(HTTPStatus.NOT_FOUND,))
+
+    def _with_saved_values(self, name: str, item: Json, live: Json) -> Json:
+        """Return a manifest's object. A Secret gets the values that it really had, and keeps the keys of new claims."""
+        saved = self._saved_objects.get(name, {})
+        if saved.get("kind") != "Secret":
+            return item
+        keys = {*(item.get("data") or ()), *(item.get("stringData") or ())}
+        data = {key: value for key, value in saved.get("data", {}).items() if key in keys}
+        if set(self.stored.claims).difference(self._undo["claims"]):
+            data |= {key: value for key, value in live.get("data", {}).items() if key not in saved.get("data", {})}
+        rest = {key: value for key, value in item.items() if key not in ("data", "stringData")}
+        return rest | {"data": data} if data else rest
+
+    def _path(self, version: int) -> str:
+        return f"{self.records.path}/sh.helm.release.v1.{self.records.name}.v{version}"
+
+    def _write(self, version: int, own_revision: int, fields: Json) -> None:
+        """Store a superseded copy of the saved record (Helm 4, pkg/storage/driver/secrets.go)."""
+        status = {"status": "superseded"}
+        content = self.saved.content | fields | {"version": version, "info": self.saved.content["info"] | status}
+        labels = {
+            "owner": "helm",
+            "name": self.records.name,
+            "version": str(version),
+            REVISION_LABEL: str(own_revision),
+        }
+        secret = {
+            "metadata": {"name": self._path(version).rpartition("/")[2], "labels": labels | status},
+            "type": "helm.sh/release.v1",
+            "data": {"release": base64.b64encode(pack(json.dumps(content).encode()).encode()).decode()},
+        }
+        self._api.call("POST", self.records.path, secret, accept=METADATA)
+
+
+def _identity(item: Json) -> Json:
+    """Return what Helm needs to delete an object. Whole objects might not fit into the record."""
+    metadata = {key: item["metadata"][key] for key in ("name", "namespace")}
+    return {"apiVersion": item["apiVersion"], "kind": item["kind"], "metadata": metadata}

@@ -1,0 +1,158 @@
+"""The checkpoint: undo records of what updates have changed since the generation to which a rollback returns.
+
+The records are Secrets in kube-system, so etcd replicates, encrypts and backs them up with the objects that they
+describe. They have REVISION_LABEL, with which only cluster administrators can write a Secret (charts/records.py).
+
+The first record of a thing wins. A rollback deletes each record that it has carried out, so that the next update saves
+the state of its own time. All methods raise ApiError or OSError.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from dataclasses import dataclass
+from enum import StrEnum
+from http import HTTPStatus
+from typing import NamedTuple
+
+from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.types import Json
+
+from ..kube.client import METADATA, Api, get_object, try_call
+from ..kube.resources import NAMESPACE
+from . import inventory, inventory_configmap, object_record
+from .data_objects import holds_data
+from .object_record import AppliedObject
+
+LABEL = "nodebake.local/checkpoint"
+_KIND_LABEL = "nodebake.local/undo"
+_RECORD_LABEL = "nodebake.local/undo-record"
+_SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
+_PART_SIZE = 1_200_000  # characters of base64. A Secret holds 1 MiB, and so may the object that a record describes
+
+
+class Kind(StrEnum):
+    """The kinds of undo records."""
+
+    BASE = "base"
+    OBJECT = "object"  # the live object, or {} if the update has added it
+    RELEASE = "release"  # see charts/release_rollback.py
+
+
+class Base(NamedTuple):
+    """The cluster's own records at the checkpoint.
+
+    Attributes:
+        inventory: The inventory whose objects were applied.
+        entries: ObjectRecord.entries, without the pending removals.
+    """
+
+    inventory: inventory.Inventory
+    entries: dict[str, AppliedObject]
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The undo records that lead back to one build. Records of other checkpoints are ignored.
+
+    Attributes:
+        api: A client that may read and change all objects.
+    """
+
+    api: Api
+    build: Build
+
+    @classmethod
+    def begin(cls, api: Api, target: ClusterTarget) -> Checkpoint | None:
+        """Return the checkpoint in which an update has to save its changes, or None if no rollback can undo them."""
+        if target.is_rollback or target.way_back is None:
+            return None
+        checkpoint = cls(api, target.way_back)
+        if not checkpoint.has(Kind.BASE, ""):
+            checkpoint._delete_all(f"{LABEL},{LABEL}!={checkpoint._label}")
+            base = checkpoint.base()
+            if base is None:
+                return None
+            checkpoint.save(Kind.BASE, "", {"inventory": base.inventory.document.decode(), "entries": base.entries})
+        return checkpoint
+
+    def base(self) -> Base | None:
+        """Return None if the cluster has left the build without undo records, for example before a restore of etcd."""
+        # In this order, a concurrent update cannot change the records unnoticed, because it saves them first.
+        record = inventory_configmap.get(self.api)
+        applied = object_record.get(self.api)
+        if saved := self.read(Kind.BASE).get(""):
+            entries = {name: AppliedObject(*values) for name, values in saved["entries"].items()}
+            return Base(inventory.parse(saved["inventory"].encode()), entries)
+        if record and record.deployed and record.deployed.is_of(self.build):
+            return Base(record.deployed, {name: applied.entries[name] for name in applied.wanted})
+        return None
+
+    def has(self, kind: Kind, title: str) -> bool:
+        """Return whether a thing has an undo record. Delete a Secret of somebody else that occupies its name."""
+        path = f"{_SECRETS}/{self._name(kind, title)}"
+        stored = get_object(self.api, path, METADATA)
+        if stored and REVISION_LABEL not in stored["metadata"].get("labels", {}):
+            self.api.call("DELETE", path, {"preconditions": {"uid": stored["metadata"]["uid"]}})
+            return False
+        return bool(stored)
+
+    def save(self, kind: Kind, title: str, content: Json) -> None:
+        """Store an undo record, unless the thing has one. Its last Secret names the others, and completes it."""
+        if self.has(kind, title):
+            return
+        name = self._name(kind, title)
+        labels = {REVISION_LABEL: "0", LABEL: self._label, _KIND_LABEL: kind, _RECORD_LABEL: name}
+        packed = inventory_configmap.pack(json.dumps(content).encode())
+        others = []
+        for start in range(_PART_SIZE, len(packed), _PART_SIZE):
+            metadata = {"generateName": f"{name}-", "labels": labels}
+            part = {"metadata": metadata, "data": {"content": packed[start : start + _PART_SIZE]}}
+            others.append(self.api.call("POST", _SECRETS, part, accept=METADATA)["metadata"]["name"])
+        index = base64.b64encode(json.dumps([title, others]).encode()).decode()
+        secret = {
+            "metadata": {"name": name, "labels": labels},
+            "data": {"content": packed[:_PART_SIZE], "index": index},
+        }
+        if not try_call(self.api, "POST", _SECRETS, secret):
+            self.save(kind, title, content)  # usually, another control plane was faster
+
+    def save_object(self, title: str, live: Json) -> None:
+        """Save an object that is about to be changed or deleted, or {} for one that is about to be added."""
+        if not holds_data(title) or title.startswith("Namespace "):  # the others keep their newer form
+            self.save(Kind.OBJECT, title, live)
+
+    def read(self, kind: Kind) -> dict[str, Json]:
+        """Return title -> content of the undo records."""
+        selector = f"{REVISION_LABEL},{LABEL}={self._label},{_KIND_LABEL}={kind}"
+        secrets = {item["metadata"]["name"]: item["data"] for item in self.api.items(_SECRETS, labelSelector=selector)}
+        records = {}
+        for data in secrets.values():
+            if "index" in data:
+                title, others = json.loads(base64.b64decode(data["index"]))
+                packed = data["content"] + "".join(secrets[name]["content"] for name in others)
+                records[title] = json.loads(inventory_configmap.unpack(packed))
+        return records
+
+    def forget(self, kind: Kind, title: str) -> None:
+        """Delete an undo record."""
+        name = self._name(kind, title)
+        try_call(self.api, "DELETE", f"{_SECRETS}/{name}", tolerated=(HTTPStatus.NOT_FOUND,))
+        self._delete_all(f"{_RECORD_LABEL}={name}")
+
+    def command_to_forget(self, kind: Kind, title: str) -> str:
+        """Return the command with which an administrator leaves a thing out of the rollback."""
+        return f"kubectl -n {NAMESPACE} delete secret {self._name(kind, title)}"
+
+    @property
+    def _label(self) -> str:
+        return self.build.generation.digest or str(self.build.number)
+
+    def _name(self, kind: Kind, title: str) -> str:
+        return "nodebake-undo-" + hashlib.sha256(f"{self._label} {kind} {title}".encode()).hexdigest()[:32]
+
+    def _delete_all(self, selector: str) -> None:
+        self.api.call("DELETE", _SECRETS, query={"labelSelector": selector})
