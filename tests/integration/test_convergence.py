@@ -165,6 +165,8 @@ class Server(Machine):
 
     def report(self) -> MachineReport:
         """Let the machine prepare its next step, and return its report as the coordinator gets it."""
+        if identity.identity(self.system).role == "control-plane" and (target := self.site.rollout.target):
+            generations.remember_target(self.system, target)  # as its coordinator does, from etcd
         for _ in range(20):
             self.site.grant_turns()
             self.follower.reconcile()

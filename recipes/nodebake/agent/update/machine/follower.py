@@ -198,7 +198,7 @@ class Follower:
         """Raise ContentError until etcd confirms a target, so that no content service can move a control plane."""
         recorded = generations.target(self._system)
         if not target_record.confirms(recorded, target):
-            with suppress(EtcdError):  # this works even if the control plane's API server is down
+            with suppress(EtcdError, OSError):  # this works even if the control plane's API server is down
                 recorded = target_record.synchronize(self._system, cluster_head.ask_etcd(self._system)[0])
         if not target_record.confirms(recorded, target):
             raise ContentError("waiting until etcd confirms the target of the rollout")
