@@ -76,7 +76,7 @@ def test_the_invariants_hold_in_rare_histories(seed: int) -> None:
 
 @pytest.mark.slow
 def test_the_invariants_hold_in_150_histories() -> None:
-    assert run(range(150)) >= SITUATIONS
+    assert run([*range(150), 168]) >= SITUATIONS  # the last history has an unstable generation
 
 
 @pytest.mark.slow
