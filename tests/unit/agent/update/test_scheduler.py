@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from nodebake.agent.update.coordinator import transitions
-from nodebake.agent.update.coordinator.scheduler import MAX_BATCH, MAX_WORKLOADS, Observation, advance
+from nodebake.agent.update.coordinator.scheduler import MAX_BATCH, MAX_WORKLOADS, HelmProgress, Observation, advance
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 
 WORKERS = [f"w{number}" for number in range(6)]
@@ -267,3 +267,10 @@ def test_withdrawn_credentials_that_fail_do_not_stop_a_rollback(failed: str, exp
 def test_a_dead_control_plane_does_not_hold_up_a_late_worker() -> None:
     reports = dict.fromkeys(ROLES, DONE) | {"c2": MachineReport(phase=Phase.LOST), "w0": READY}
     assert run(run()[1], becomes=None, **reports)[0] == ["w0"]
+
+
+def test_a_late_machine_waits_for_a_running_hook() -> None:
+    verifying = replace(ROLLOUT, state=RolloutState.VERIFYING)
+    seen = Observation(ROLES, dict.fromkeys(ROLES, DONE) | {"w0": READY}, pending="Helm is running")
+    assert advance(verifying, replace(seen, helm=HelmProgress(is_hook_running=True))).state == RolloutState.VERIFYING
+    assert advance(verifying, seen).state == RolloutState.UPDATING

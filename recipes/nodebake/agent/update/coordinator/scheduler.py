@@ -227,6 +227,8 @@ def _step(rollout: Rollout, seen: Observation) -> Rollout:
             return replace(waiting, restores_objects=bool(seen.pending))
         case RolloutState.UPDATING:
             return _begin_batch(rollout, seen)
+        case RolloutState.VERIFYING if seen.helm.is_hook_running:  # the turn of a late machine could kill the hook
+            return _verify(rollout, seen)
         case RolloutState.VERIFYING | RolloutState.FINISHED if _candidates(rollout, seen):
             return move(rollout, Trigger.LATE_MACHINE, f"continuing with {abbreviate(_candidates(rollout, seen))}")
         case RolloutState.VERIFYING:
