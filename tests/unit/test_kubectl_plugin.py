@@ -81,7 +81,7 @@ def test_a_remedy_with_sudo_gets_a_hint(
     assert ("--node NAME" in capsys.readouterr().err) == has_hint
 
 
-def test_uploads_show_the_time_left_and_rollouts_only_the_machines(
+def test_uploads_show_the_time_left_and_rollouts_count_the_machines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(plugin, "time", Mock(monotonic=itertools.count(step=70).__next__))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
+from typing import NamedTuple
 
 from .target import ClusterTarget
 from .types import Json
@@ -139,6 +140,22 @@ def poll_interval(machines: int, *, at_least: float = 5) -> float:
     return max(at_least, machines / _REPORTS_PER_S)
 
 
+class Pace(NamedTuple):
+    """How fast the batches of workers go. Servers and canaries are much slower, so their turns are not measured.
+
+    Attributes:
+        turns: Identifies the round, the attempt and the kind of the measured turns, or "" for no measurement.
+        since: When the first of these batches began, in seconds since 1970.
+        workers: The number of workers that were waiting then.
+        minutes_left: The estimate from the beginning of the current batch, or 0.
+    """
+
+    turns: str = ""
+    since: float = 0
+    workers: int = 0
+    minutes_left: int = 0
+
+
 @dataclass(frozen=True)
 class Rollout:
     """The state of an update of the whole cluster. The coordinator writes it, and all machines follow it.
@@ -181,6 +198,7 @@ class Rollout:
         is_reboot: Whether machines only restart.
         batch_reboots: Whether machines of the last batch restart.
         batch_goes_back: Whether the last batch's turn excludes optional steps, which may restart more.
+        pace: The basis of the time that `message` estimates.
         target: What the plan proposes or has confirmed. None in a restart, and in an aborted offer.
         is_rollback: Whether the target is older than the manifest.
         restores_objects: Whether a rollback still waits for its objects and releases, which go back first.
@@ -226,6 +244,7 @@ class Rollout:
     is_reboot: bool = False
     batch_reboots: bool = False
     batch_goes_back: bool = False
+    pace: Pace = field(default_factory=Pace)
     target: ClusterTarget | None = None
     is_rollback: bool = False
     restores_objects: bool = False
@@ -257,6 +276,7 @@ class Rollout:
             waiting_for=WaitingFor(rollout.waiting_for),
             target=ClusterTarget.parse(fields["target"]),
             absent=tuple(rollout.absent),
+            pace=Pace(*rollout.pace),
         )
 
     @property

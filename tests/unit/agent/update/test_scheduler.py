@@ -274,3 +274,29 @@ def test_a_late_machine_waits_for_a_running_hook() -> None:
     seen = Observation(ROLES, dict.fromkeys(ROLES, DONE) | {"w0": READY}, pending="Helm is running")
     assert advance(verifying, replace(seen, helm=HelmProgress(is_hook_running=True))).state == RolloutState.VERIFYING
     assert advance(verifying, seen).state == RolloutState.UPDATING
+
+
+def estimates(**reports: MachineReport) -> list[str]:
+    """Return the estimate at the start of each batch. Turns of servers and of the canary take ten times as long."""
+    roles = dict.fromkeys(("c1", "c2", "c3"), "control-plane") | {f"w{number}": "worker" for number in range(80)}
+    reports = dict.fromkeys(roles, READY) | reports
+    rollout = replace(ROLLOUT, batch_percent=10)
+    now = 0
+    texts = []
+    while rollout.state == RolloutState.UPDATING:
+        seen = Observation(roles, reports, released=rollout.assigned(Assignment.RELEASE), now=now)
+        rollout = Rollout.parse(json.loads(json.dumps(advance(rollout, seen).document())))
+        if batch := rollout.assigned(Assignment.ACTIVATE):
+            texts.append(rollout.message.partition("; ")[2].removesuffix(" left for the workers"))
+            reports |= dict.fromkeys(batch, DONE)
+            now += 60 if len(batch) > 1 else 600
+    return texts
+
+
+def test_only_completed_batches_of_workers_predict_the_time_left() -> None:
+    """When seven minutes are left, the average of all turns would give more than an hour."""
+    assert estimates() == [""] * 5 + [f"about {minutes} min" for minutes in range(9, 0, -1)]
+
+
+def test_there_is_no_estimate_while_turns_of_another_kind_remain() -> None:
+    assert set(estimates(w79=replace(READY, restarts_nothing=True))) == {""}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,6 +14,7 @@ from nodebake.protocol.rollout import (
     WORKING_STATES,
     Assignment,
     MachineReport,
+    Pace,
     Phase,
     Rollout,
     RolloutState,
@@ -367,6 +369,8 @@ def _batch_wait(rollout: Rollout, seen: Observation, blocker: _Wait | None) -> _
     for assignment in _ACTIVITIES:
         if names := rollout.assigned(assignment):
             parts.append(f"{_activity(rollout, assignment)} {abbreviate(names)}")
+    if parts and rollout.pace.minutes_left > 0 and rollout.state == RolloutState.UPDATING:
+        parts.append(f"about {rollout.pace.minutes_left} min left for the workers")
     return _Wait(WaitingFor.DRAIN if draining else WaitingFor.ACTIVATION, "; ".join(parts) or rollout.message)
 
 
@@ -401,6 +405,7 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     rollout = replace(rollout, assignments=assignments, batch_reboots=batch_reboots, batch_goes_back=goes_back)
     if Assignment.FINALIZE in assignments.values():
         rollout = replace(rollout, finalized_generation=rollout.generation)
+    rollout = replace(rollout, pace=_pace(batch, candidates, rollout, seen))
     if _needs_canary(batch[0], rollout, seen):
         rollout = replace(
             rollout, canary=batch[0], tried_impacts=(*rollout.tried_impacts, seen.reports[batch[0]].impact)
@@ -408,6 +413,22 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
     waiting = [name for name in _in_phase(seen, "worker", Phase.READY, Phase.STALE) if name not in assignments]
     rollout = replace(rollout, upcoming=tuple(_choose_batch(waiting, rollout, seen)))
     return _wait(rollout, _batch_wait(rollout, seen, None))
+
+
+def _pace(batch: Sequence[str], candidates: Sequence[str], rollout: Rollout, seen: Observation) -> Pace:
+    """Measure the workers' turns when a batch begins. Only turns of the same kind predict each other."""
+    reports = [seen.reports[name] for name in candidates]
+    kinds = {
+        f"{report.phase} {report.restarts_nothing} {report.needs_drain} {report.needs_reboot}" for report in reports
+    }
+    if seen.roles[batch[0]] != "worker" or len(kinds) > 1 or _needs_canary(batch[0], rollout, seen):
+        return Pace()
+    turns = f"{rollout.attempt_id} {kinds.pop()}"
+    completed = rollout.pace.workers - len(candidates)
+    if turns != rollout.pace.turns or completed <= 0:
+        return Pace(turns, seen.now, len(candidates))
+    seconds_each = (seen.now - rollout.pace.since) / completed
+    return rollout.pace._replace(minutes_left=math.ceil(seconds_each * len(candidates) / 60))
 
 
 def _in_phase(seen: Observation, role: str, *phases: Phase) -> list[str]:
