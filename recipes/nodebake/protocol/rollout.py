@@ -203,7 +203,7 @@ class Rollout:
         is_rollback: Whether the target is older than the manifest.
         restores_objects: Whether a rollback still waits for its objects and releases, which go back first.
         images: Tag with new content -> beginnings of the digests that pods may run. If there are such tags, all
-            machines go before the objects and releases, also in a rollback.
+            machines go before the objects and releases, also in a rollback unless that removes Helm.
         absent: The machines other than workers that the operator has allowed to be offline.
         is_outdated: Whether the rollout was aborted because etcd had an old copy.
     """
@@ -368,7 +368,8 @@ class Rollout:
         """Return whether this rollout is carrying out a target now, so that objects and Helm releases may change."""
         is_same = self.target is not None and self.target.sequence == target.sequence
         is_working = self.is_started and self.state in WORKING_STATES and bool(self.provisional_generation)
-        awaits_images = bool(self.images) and (self.state, self.round) == (RolloutState.UPDATING, 1)
+        has_first_turns = (self.state, self.round) == (RolloutState.UPDATING, 1) and not self.restores_objects
+        awaits_images = bool(self.images) and has_first_turns
         return is_same and is_working and not (awaits_images or target.is_restored or target.keeps_objects)
 
     def assigned(self, assignment: Assignment) -> list[str]:

@@ -96,6 +96,22 @@ def test_objects_wait_until_the_machines_have_the_images(is_rollback: bool) -> N
     assert transitions.move(rollout, Trigger.DONE, "").deploys(target)
 
 
+@pytest.mark.parametrize("keeps_helm", [False, True])
+def test_a_rollback_uninstalls_releases_before_the_machines_lose_helm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_helm: bool
+) -> None:
+    system = System(tmp_path)
+    monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
+    monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
+    write_atomic(system.path(f"{paths.CURRENT_PAYLOAD}/bin/helm"), "")
+    if keeps_helm:
+        write_atomic(system.path("/staged/bin/helm"), "")
+    assert ROLLBACK.target
+    offer = Rollout("digest", 7, 1.0, 10, 60, target=ROLLBACK.target, is_rollback=True, images={TAG: [NEW]})
+    rollout = transitions.start(offer, 0, removes_helm=image_plan.removes_helm(system))
+    assert rollout.restores_objects == rollout.deploys(ROLLBACK.target) == (not keeps_helm)
+
+
 @pytest.mark.parametrize(("created", "is_evicted"), [("1970-01-01T00:01:00Z", True), ("1970-01-01T00:02:00Z", False)])
 def test_a_pod_that_a_late_machine_has_started_is_evicted_once(created: str, is_evicted: bool) -> None:
     annotations = {"annotations": {"nodebake.local/restarted": "5"}}

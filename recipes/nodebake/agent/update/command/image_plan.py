@@ -17,6 +17,7 @@ from ...install import generation_store
 from ...kube import masters
 from ..coordinator import image_digests
 
+_HELM = "bin/helm"
 _DIGITS = 16  # of a digest, because the rollout has to fit into a ConfigMap
 
 
@@ -58,6 +59,14 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
         verb = "pods are replaced" if owner.is_restartable else "keeps its old content until you replace it"
         lines.append(f"{verb}: {owner} ({pods[0].image})")
     return ImagePlan({name: images[name] for name in sorted(changed)}, lines)
+
+
+def removes_helm(system: System) -> bool:
+    """Return whether this control plane has Helm, and has prepared a payload without Helm."""
+    staged = generation_store.prepared(system)
+    if staged is None or not system.exists(f"{paths.CURRENT_PAYLOAD}/{_HELM}"):
+        return False
+    return not any(system.exists(f"{mount_point(layer)}/{_HELM}") for layer in staged.payload.layers)
 
 
 def _differing(wanted: Catalog, other: Catalog) -> set[str]:

@@ -291,7 +291,8 @@ def _propose(
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 
         def begin(stored: Rollout | None) -> Rollout:
-            begun = transitions.start(replace(require_offer(stored, offer), images=images.images), keys_begun)
+            confirmed = replace(require_offer(stored, offer), images=images.images)
+            begun = transitions.start(confirmed, keys_begun, removes_helm=image_plan.removes_helm(system))
             return transitions.confirm(begun, objects.announced, objects.revision)
 
         started = control.modify(config_map, begin)  # this write moves the target

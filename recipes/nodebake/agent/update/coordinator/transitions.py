@@ -44,12 +44,16 @@ def move(rollout: Rollout, trigger: Trigger, message: str) -> Rollout:
     )
 
 
-def start(offer: Rollout, keys_number: int) -> Rollout:
-    """Turn an offer into a running rollout, whose first round has this Keys.number."""
+def start(offer: Rollout, keys_number: int, *, removes_helm: bool = False) -> Rollout:
+    """Turn an offer into a running rollout, whose first round has this Keys.number.
+
+    Args:
+        removes_helm: Whether the control planes lose Helm in their turns, so that releases cannot wait for images.
+    """
     rollout = move(offer, Trigger.START, "starting the rollout")
     if offer.is_reboot:
         return rollout
-    objects_first = offer.is_rollback and not offer.images
+    objects_first = offer.is_rollback and (removes_helm or not offer.images)
     return replace(
         rollout, keys_begun=keys_number, provisional_generation=offer.generation, restores_objects=objects_first
     )
