@@ -49,6 +49,7 @@ class Cluster:
         self.commit = Mock(unapplied_objects=Mock(return_value=""), run=Mock(side_effect=lambda *_: iter(())))
         self.commit.configure_mock(NOT_TRIED="not tried", revoke=Mock(side_effect=lambda *_: iter(())))
         self.commit.helm_progress.return_value = HelmProgress()
+        self.commit.running_hook.return_value = ""
         self.content = Mock(poll=lambda *_, **__: {name: asdict(report) for name, report in self.reports.items()})
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from nodebake.agent.controller.charts import hooks
 from nodebake.agent.controller.charts.hooks import Hook, State
-from nodebake.agent.controller.charts.ledger import HookRun
+from nodebake.agent.controller.charts.ledger import HookRun, Ledger, Outcome
+from nodebake.agent.update.coordinator import commit
 from nodebake.agent.update.coordinator.scheduler import HelmProgress, Observation, advance
 from nodebake.protocol.rollout import RolloutState
 from tests.support.coordinator import STARTED
@@ -38,6 +39,15 @@ def test_each_attempt_of_a_rollout_starts_the_hooks_once() -> None:
 def test_only_a_new_plan_replaces_a_hook_that_has_not_ended(state: State, expected: list[bool]) -> None:
     started = [FAILED._replace(state=state)]
     assert [hooks.must_wait(started, rollout) for rollout in (None, RESUMED, STARTED)] == expected
+
+
+@pytest.mark.parametrize("state", State)
+def test_only_a_running_hook_holds_up_a_drain(monkeypatch: pytest.MonkeyPatch, state: State) -> None:
+    unfinished = Ledger(releases={"shop/shop": Outcome()})
+    monkeypatch.setattr("nodebake.agent.controller.charts.ledger.get", Mock(return_value=unfinished))
+    monkeypatch.setattr("nodebake.agent.kube.masters.connect", MagicMock())
+    monkeypatch.setattr(hooks, "of_unfinished_run", Mock(return_value=[FAILED._replace(state=state)]))
+    assert commit.running_hook(Mock(), Mock()) == (FAILED.title if state == State.RUNNING else "")
 
 
 def test_the_log_has_no_secrets_and_outlives_the_job() -> None:

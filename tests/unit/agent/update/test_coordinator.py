@@ -29,6 +29,20 @@ def test_the_leader_drains_activates_and_uncordons_a_worker(cluster: Cluster) ->
     assert cluster.node["metadata"]["annotations"]["nodebake.local/update"].startswith("done: update to generation 7")
 
 
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_a_drain_waits_for_a_running_hook_unless_it_is_forced(
+    cluster: Cluster, tmp_path: Path, *, is_forced: bool
+) -> None:
+    overwrite(tmp_path, replace(STARTED, blocked_drains=("worker-1",), is_forced=is_forced))
+    cluster.commit.running_hook.return_value = "Job shop/migrate"
+    reconcile(cluster, 3)
+    if not is_forced:
+        assert cluster.rollout.message == "draining worker-1: waiting until the hook Job shop/migrate has ended"
+        cluster.commit.running_hook.return_value = ""
+        reconcile(cluster, 1)
+    assert cluster.rollout.message == "activating the update on worker-1"
+
+
 def test_a_drain_sees_every_pod_that_arrived_before_the_cordon(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

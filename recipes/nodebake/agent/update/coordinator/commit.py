@@ -69,6 +69,14 @@ def helm_progress(api: Api, rollout: Rollout) -> HelmProgress:
     return HelmProgress(completed)
 
 
+def running_hook(system: System, api: Api) -> str:
+    """Return the title of a running hook, also of an earlier rollout, or "". Raise like unapplied_objects()."""
+    if all(outcome.digest for outcome in ledger.get(api).releases.values()):
+        return ""
+    with masters.connect(system) as administrator:
+        return next((hook.title for hook in hooks.repeated(administrator) if hook.state == hooks.State.RUNNING), "")
+
+
 def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget) -> dict[str, str]:
     """Return title -> progress message for the refused objects and the unfinished Helm releases."""
     messages = {

@@ -296,10 +296,14 @@ class Coordinator:
         for name in self._within_step(rollout.assigned(Assignment.DRAIN) - self._drains.keys()):
             self._drains[name] = drain.NodeDrain(self._api, name)
         version = drain.pods_version(self._api)
+        hook = commit.running_hook(self._system, self._api)  # any Node may have the hook's pod, or its database
         results = {}
         workloads: dict[str, int] = {}
         for name in self._within_step(self._drains):
             is_forced = rollout.is_forced and name in rollout.blocked_drains
+            if hook and not is_forced:
+                results[name] = f"waiting until the hook {hook} has ended"
+                continue
             results[name] = self._drains[name].step(
                 version, rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots
             )
