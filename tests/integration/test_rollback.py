@@ -190,6 +190,25 @@ def test_a_chart_that_would_overwrite_the_key_of_a_stateful_sets_claim_is_refuse
     assert site.secret("random", "key") == key
 
 
+def test_a_key_that_an_update_has_added_to_a_secret_outlasts_a_retry_and_a_rollback(site: Site) -> None:
+    secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: app}\ndata:\n  word: YQ==\n"
+    with_key = secret + "  key: {{ randAlphaNum 20 | b64enc }}"
+    site.update(site.chart("added", secret))
+    second = site.build(site.chart("added", with_key, charts.CLAIM, charts.FAILING_HOOK))
+    site.ship(second, fails_with="cannot install")
+    keys = site.secret("added", "app")
+    refusal = "overwrite key in Secret added/app"
+    with pytest.raises(UpdateError, match=refusal):
+        site.ship(second, fails_with="cannot install")
+
+    site.roll_back()
+
+    with pytest.raises(UpdateError, match=refusal):
+        site.ship(second, fails_with="cannot install")
+    site.update(site.chart("added", secret, values="word: new"))
+    assert site.secret("added", "app") == keys and "key" in keys
+
+
 def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(site: Site) -> None:
     def hook(name: str, events: str) -> str:
         metadata = f"{{name: {name}, annotations: {{helm.sh/hook: '{events}'}}}}"

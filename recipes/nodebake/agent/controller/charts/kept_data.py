@@ -7,6 +7,7 @@ live object (Helm 4, pkg/kube/client.go), and `helm uninstall` in the stored man
 from __future__ import annotations
 
 import base64
+import json
 from collections.abc import Collection, Iterable
 from http import HTTPStatus
 
@@ -38,24 +39,31 @@ def kept(data: DataObjects, release: StoredRelease) -> dict[str, str]:
 
 
 def check_keys(api: Api, release: StoredRelease, rendered: Collection[Json]) -> None:
-    """Raise HelmError if a rendered chart would overwrite a Secret that has stayed for the release's claims."""
+    """Raise HelmError if a rendered chart would overwrite what may be the key to one of the release's claims.
+
+    A chart may change only those keys of a Secret that its deployed revision has. The other keys have stayed after a
+    rollback or an uninstallation, or a failed revision has generated them.
+    """
     operation = "upgrade" if release.deployed else "install"
     for item in rendered:
         name = title(item)
-        if not name.startswith("Secret ") or name in release.used:
+        if not name.startswith("Secret "):
             continue
         if operation not in str(annotations_of(item).get(HOOK, operation)):
             continue
         live = get_object(api, ServerSideApply(api).path(item)).get("data", {})
         texts = item.get("stringData") or {}
         wanted = (item.get("data") or {}) | {key: base64.b64encode(str(texts[key]).encode()).decode() for key in texts}
-        changed = sorted(key for key in live.keys() & wanted.keys() if live[key] != wanted[key])
+        protected = live.keys() - release.deployed_keys(name)
+        changed = sorted(key for key in protected & wanted.keys() if live[key] != wanted[key])
         if changed and (claims := release.claims_with(rendered)):
             metadata = item["metadata"]
+            removal = json.dumps({"data": dict.fromkeys(changed)})
             raise KeyLossError(
                 f"the chart would overwrite {', '.join(changed)} in {name}, which may be the key to {claims[0]}",
                 "Put the present value into the chart's values, or let the chart use this Secret as an existing one."
-                f" If the data needs no key: kubectl -n {metadata['namespace']} delete secret {metadata['name']}",
+                " If no data needs that value:"
+                f" kubectl -n {metadata['namespace']} patch secret {metadata['name']} -p '{removal}'",
             )
 
 

@@ -15,6 +15,7 @@ from functools import cached_property
 from http import HTTPStatus
 
 from nodebake.protocol import kubeyaml
+from nodebake.protocol.consent import RECREATED
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
@@ -30,9 +31,10 @@ from ..server_side_apply import ServerSideApply
 from . import releases
 from .ledger import Ledger, Outcome
 from .records import ReleaseRecords, is_manual
-from .stored_release import RESOURCE_POLICY, Revision, StoredRelease, annotations_of, titles_of
+from .stored_release import RESOURCE_POLICY, Revision, StoredRelease, annotations_of, keys_of, titles_of
 
 _MANAGER = "helm"
+_MAX_MANAGER = 128  # characters in the name of a field manager
 
 
 def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
@@ -123,8 +125,8 @@ class ReleaseRollback:
             if prune.release_of(live) == self.stored.title:
                 name = self._client.title(item)
                 reason = self.stored.reason_to_keep_key(name) or data.reason_to_keep(name, live)
-                is_annotated = RESOURCE_POLICY in annotations_of(item)
-                added[name] = item, reason or (f"its chart sets {RESOURCE_POLICY}" if is_annotated else "")
+                is_annotated = RESOURCE_POLICY in annotations_of(item) | live["annotations"]
+                added[name] = item, reason or (f"it has the annotation {RESOURCE_POLICY}" if is_annotated else "")
         return added
 
     @contextmanager
@@ -134,7 +136,7 @@ class ReleaseRollback:
         Helm deletes only the objects of its last record (Helm 4, pkg/action/rollback.go). So the saved copy is followed
         by a record that also names the added objects. Both records exist only while Helm runs.
         """
-        objects = [step.item for step in self.manifest]
+        objects = [self._hand_over_keys(step, consent) for step in self.manifest]
         removed = [_identity(item) for item, reason in self.added.values() if not reason]
         namespace = f"/api/v1/namespaces/{self.records.namespace}"
         if not get_object(self._api, namespace, METADATA):
@@ -165,12 +167,25 @@ class ReleaseRollback:
         saved = self._saved_objects.get(name, {})
         if saved.get("kind") != "Secret":
             return item
-        keys = {*(item.get("data") or ()), *(item.get("stringData") or ())}
-        data = {key: value for key, value in saved.get("data", {}).items() if key in keys}
+        data = {key: value for key, value in saved.get("data", {}).items() if key in keys_of(item)}
         if set(self.stored.claims).difference(self._undo["claims"]):
             data |= {key: value for key, value in live.get("data", {}).items() if key not in saved.get("data", {})}
         rest = {key: value for key, value in item.items() if key not in ("data", "stringData")}
         return rest | {"data": data} if data else rest
+
+    def _hand_over_keys(self, step: Step, consent: Mapping[str, str]) -> Json:
+        """Return a step's object for Helm, after each key of a new claim has got a field manager of its own.
+
+        If such a key were in Helm's manifest, the next upgrade would remove it, or replace it without a check.
+        """
+        saved = self._saved_objects.get(step.title, {})
+        if saved.get("kind") != "Secret" or f"{RECREATED}{step.title}" in consent:
+            return step.item
+        data = dict(step.item.get("data", {}))
+        for key in data.keys() - saved.get("data", {}).keys():
+            manager = f"nodebake-key-{key}"[:_MAX_MANAGER]
+            self._client.patch(_identity(step.item) | {"data": {key: data.pop(key)}}, manager)
+        return step.item | {"data": data} if "data" in step.item else step.item
 
     def _path(self, version: int) -> str:
         return f"{self.records.path}/sh.helm.release.v1.{self.records.name}.v{version}"

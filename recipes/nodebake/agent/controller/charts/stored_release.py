@@ -97,6 +97,14 @@ class StoredRelease:
         hooks = [item for revision in self._revisions for event, item in revision.hooks if event in events]
         return list({title(item): item for item in hooks}.values())
 
+    def deployed_keys(self, name: str) -> set[str]:
+        """Return the keys that the Secret with this title has in the last deployed revision, also as a hook."""
+        if name not in self.settled:
+            return set()
+        revision = self._revisions[0]
+        items = [*revision.objects, *(item for _, item in revision.hooks)]
+        return {key for item in items if title(item) == name for key in keys_of(item)}
+
     def mark_as_kept(self, titles: Collection[str]) -> None:
         """Annotate the objects with these titles in the last revision's manifest, for `helm uninstall`."""
         last = self._revisions[-1]
@@ -179,6 +187,11 @@ def _claim_names(item: Json) -> Iterator[str]:
 def titles_of(objects: Iterable[Json]) -> set[str]:
     """Return the titles that a manifest's objects can have in the cluster."""
     return {name for item in objects for name in possible_titles(item)}
+
+
+def keys_of(secret: Json) -> set[str]:
+    """Return the keys of a manifest's Secret."""
+    return {*(secret.get("data") or ()), *(secret.get("stringData") or ())}
 
 
 def annotations_of(item: Json) -> Json:
