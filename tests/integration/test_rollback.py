@@ -12,14 +12,16 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import inventory_configmap, object_record
+from nodebake.agent.controller import inventory_configmap, object_record, object_rollback
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.stored_release import named_objects
 from nodebake.agent.controller.checkpoint import LABEL, Checkpoint, Kind
+from nodebake.agent.controller.deployment import Plan
 from nodebake.agent.controller.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
@@ -277,6 +279,30 @@ def test_an_object_that_two_unfinished_updates_drop_and_change_returns(site: Sit
     assert site.secret("default", "twice") == {"word": "third"}
     site.roll_back()
     assert site.secret("default", "twice") == {"word": "first"}
+
+
+def test_an_aborted_rollback_stops_and_the_same_bundle_applies_its_objects_again(site: Site) -> None:
+    def secrets(word: str) -> list[Json]:
+        return [resource("v1", "Secret", name, stringData={"word": word}) for name in ("early", "late")]
+
+    def words() -> list[str]:
+        return [site.secret("default", name)["word"] for name in ("early", "late")]
+
+    site.update(*secrets("old"))
+    outdated = site.target
+    second = site.build(*secrets("new"))
+    site.ship(second)
+    assert Checkpoint.begin(site.stand.admin, outdated) is None, "a slow control plane deletes no undo record"
+    site.target, _ = site.plan_rollback()
+    plan = Plan(site.target, is_running=True)
+
+    def read_plan() -> Plan:
+        return replace(plan, is_running="old" not in words())
+
+    object_rollback.run(site.stand.control_plane, plan, read_plan, lambda _: True, Mock())
+    assert words() == ["old", "new"]
+    site.ship(second)
+    assert words() == ["new", "new"]
 
 
 def test_a_repeated_rollback_repairs_nodebakes_own_objects(site: Site, tmp_path: Path) -> None:

@@ -217,7 +217,7 @@ class Applier:
         wanted = None
         delay = float("inf")
         if plan.is_running and plan.target.is_rollback and record.deployed:
-            delay = self._roll_back(masters, plan, local, record)
+            delay = self._roll_back(masters, plan, read_plan, local, record)
             if not delay:
                 return plan, delay
         elif plan.is_running and local.inventory.is_of(plan.target.build):  # new objects may need new software
@@ -228,14 +228,16 @@ class Applier:
             work.run(masters, read_plan, partial(self._postpone, record))
         return plan, min(delay, work.delay)
 
-    def _roll_back(self, masters: Api, plan: Plan, local: DesiredState, record: InventoryRecord) -> float:
+    def _roll_back(
+        self, masters: Api, plan: Plan, read_plan: Callable[[], Plan], local: DesiredState, record: InventoryRecord
+    ) -> float:
         """Carry out the undo records. Return the seconds until one is due, or 0 after objects were restored."""
         refused = record.refused.keys() - credential_objects.maintained(local).keys()
         delay = min(map(self._backoff.remaining, refused), default=float("inf"))
         if delay and record.has_deployed(plan.target):
             return delay
         postpone = partial(self._postpone, record)
-        object_rollback.run(masters, plan, lambda name: not self._backoff.remaining(name), postpone)
+        object_rollback.run(masters, plan, read_plan, lambda name: not self._backoff.remaining(name), postpone)
         return 0
 
     def _pending_removals(self, record: InventoryRecord) -> list[str]:

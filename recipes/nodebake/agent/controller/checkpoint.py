@@ -72,10 +72,10 @@ class Checkpoint:
             return None
         checkpoint = cls(api, target.way_back)
         if not checkpoint.has(Kind.BASE, ""):
-            checkpoint._delete_all(f"{LABEL},{LABEL}!={checkpoint._label}")
             base = checkpoint.base()
-            if base is None:
+            if base is None:  # also for an outdated plan, which must not delete the records of its successor
                 return None
+            checkpoint._delete_all(f"{LABEL},{LABEL}!={checkpoint._label}")
             checkpoint.save(Kind.BASE, "", {"inventory": base.inventory.document.decode(), "entries": base.entries})
         return checkpoint
 

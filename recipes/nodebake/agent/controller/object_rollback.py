@@ -5,9 +5,10 @@ The functions raise AgentError or OSError.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from nodebake.protocol.consent import RECREATED
 from nodebake.protocol.errors import AgentError
@@ -115,11 +116,18 @@ def record_after(record: ObjectRecord, base: Base, records: Mapping[str, Json]) 
     return ObjectRecord(entries, list(filter(is_added, entries)))
 
 
-def run(api: Api, plan: Plan, is_due: Callable[[str], bool], on_refusal: Callable[[str, Json, Exception], str]) -> None:
+def run(
+    api: Api,
+    plan: Plan,
+    read_plan: Callable[[], Plan],
+    is_due: Callable[[str], bool],
+    on_refusal: Callable[[str, Json, Exception], str],
+) -> None:
     """Restore the objects, and then make the checkpoint's inventory the deployed one. This can be repeated.
 
     Args:
         api: A client that may do everything.
+        read_plan: Returns the present plan. The function stops if that is another plan.
         is_due: Gets a title. Returns False while a refused object has to wait.
         on_refusal: Gets the title, the object and the error. Returns the reason for the record.
     """
@@ -136,11 +144,14 @@ def run(api: Api, plan: Plan, is_due: Callable[[str], bool], on_refusal: Callabl
     restored = {}
     refused = {}
     waiting = {name for name in returning(records) if not is_due(name)}
-    for name, saved in returning(records).items():
+    due = {name: saved for name, saved in returning(records).items() if name not in waiting}
+    object_record.modify(api, partial(_without_revisions, titles=due))
+    for name, saved in due.items():
+        if read_plan() != plan:
+            return
         try:
-            if name not in waiting:
-                metadata = restore(client, saved, plan.consent)
-                restored[name] = AppliedObject(client.path(saved), metadata["uid"], revision_of(metadata))
+            metadata = restore(client, saved, plan.consent)
+            restored[name] = AppliedObject(client.path(saved), metadata["uid"], revision_of(metadata))
         except Exception as error:  # no error of one object may delay the others
             if is_unavailable(error):
                 api.ready()  # raises if the API server is the cause, so that no object is blamed
@@ -150,6 +161,8 @@ def run(api: Api, plan: Plan, is_due: Callable[[str], bool], on_refusal: Callabl
         after = record_after(stored, base, records)
         return replace(after, entries={name: restored.get(name, entry) for name, entry in after.entries.items()})
 
+    if read_plan() != plan:
+        return
     object_record.modify(api, update)
     for name in records.keys() - waiting - refused.keys():
         try:
@@ -165,3 +178,9 @@ def run(api: Api, plan: Plan, is_due: Callable[[str], bool], on_refusal: Callabl
         result = replace(record, deployed=base.inventory, sequence=plan.target.sequence)
         if inventory_configmap.put(api, replace(result, applied=applied, refused=remaining)):
             return
+
+
+def _without_revisions(record: ObjectRecord, titles: Collection[str]) -> ObjectRecord:
+    """Let the next update check these objects. After an interrupted rollback, it would take them for applied."""
+    unknown = {name: entry._replace(revision="") for name, entry in record.entries.items() if name in titles}
+    return replace(record, entries={**record.entries, **unknown})
