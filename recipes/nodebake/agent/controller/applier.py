@@ -214,15 +214,12 @@ class Applier:
             self._plan = plan
             self._backoff = _new_backoff()
             self._on_new_artifact()
-        wanted = None
         delay = float("inf")
-        if plan.is_running and plan.target.is_rollback and record.deployed:
+        if plan.undoes(record):
             delay = self._roll_back(masters, plan, read_plan, local, record)
             if not delay:
                 return plan, delay
-        elif plan.is_running and local.inventory.is_of(plan.target.build):  # new objects may need new software
-            wanted = replace(local, objects={**local.objects, **credential_objects.of(local)})
-        work = ApplyRound(record, plan, local, wanted, self._backoff)
+        work = ApplyRound(record, plan, local, self._backoff)
         if not work.delay:
             log.debug("applying the Kubernetes objects of generation %d that are due", plan.target.build.number)
             work.run(masters, read_plan, partial(self._postpone, record))

@@ -27,35 +27,28 @@ class ApplyRound:
 
     Args:
         local: This machine's artifact.
-        wanted: The target's objects, or None if this machine lacks them or no update runs.
         backoff: The pauses of refused objects, by title.
 
     Attributes:
         delay: Seconds until an object is due. Infinite if no object waits for this control plane.
     """
 
-    def __init__(
-        self,
-        record: InventoryRecord,
-        plan: Plan,
-        local: DesiredState,
-        wanted: DesiredState | None,
-        backoff: KeyedBackoff,
-    ) -> None:
+    def __init__(self, record: InventoryRecord, plan: Plan, local: DesiredState, backoff: KeyedBackoff) -> None:
+        # New objects may need new software, so only a control plane with the target's build applies them.
+        self._deploys = plan.is_running and local.inventory.is_of(plan.target.build) and not plan.undoes(record)
         newest = record.inventory or local.inventory
-        target = wanted.inventory if wanted else record.deployed or newest
+        target = local.inventory if self._deploys else record.deployed or newest
         local = credential_objects.restricted(local, newest, target)
-        wanted = credential_objects.restricted(wanted, newest, target) if wanted else None
+        identity = credential_objects.of(local)
         self._plan = plan
-        self._local = local
-        self._wanted = wanted
+        self._local = replace(local, objects={**local.objects, **identity})
         self._is_newest = record.holds(local.inventory)
         self._credentials = credential_objects.maintained(local) if self._is_newest else {}
-        self._superseded = credential_objects.of(wanted) if wanted and not self._is_newest else {}
-        self._objects = {**self._credentials, **(wanted.objects if wanted else {})}
+        self._superseded = {} if self._is_newest else identity
+        self._objects = {**self._credentials, **(self._local.objects if self._deploys else {})}
         self._has_new_credentials = self._is_newest and not record.applied
         is_next_round = self._has_new_credentials and plan.target.sequence > 0  # of a key rotation
-        self._is_full = wanted is not None and (is_next_round or not record.has_deployed(plan.target))
+        self._is_full = self._deploys and (is_next_round or not record.has_deployed(plan.target))
         delays = {name: backoff.remaining(name) for name in record.refused if name in self._objects}
         if self._is_full or self._has_new_credentials:
             delays |= dict.fromkeys(self._objects if self._is_full else self._credentials, 0.0)
@@ -71,8 +64,8 @@ class ApplyRound:
         """
         client = ServerSideApply(api)
         # On first use, so that a webhook which refuses undo records delays no credential.
-        checkpoint = cache(lambda: Checkpoint.begin(api, self._plan.target) if self._wanted else None)
-        recorded = RecordedApply(api, self._wanted or self._local, self._plan, checkpoint)
+        checkpoint = cache(lambda: Checkpoint.begin(api, self._plan.target) if self._deploys else None)
+        recorded = RecordedApply(api, self._local, self._plan, checkpoint)
         refused = {}
         checked_at = time.monotonic()
         is_complete = False
@@ -88,7 +81,7 @@ class ApplyRound:
                     if is_unavailable(error):
                         api.ready()  # raises if the API server is the cause, so that no object is blamed
                     refused[name] = on_refusal(name, self._objects[name], error)
-            is_complete = self._wanted is not None and read_plan() == self._plan
+            is_complete = self._deploys and read_plan() == self._plan
         finally:
             checkpoint()  # it saves the records that change now
             recorded.save(is_complete=is_complete)
@@ -99,7 +92,7 @@ class ApplyRound:
 
     def _apply(self, name: str, client: ServerSideApply, recorded: RecordedApply) -> None:
         item = self._objects[name]
-        if self._wanted and name in self._wanted.objects:
+        if self._deploys:
             if name not in self._superseded or not client.find(item):
                 recorded.apply(name)
         elif not is_recorded(self._local, name) or ADDON_LABEL in client.find(item).get("labels", {}):
@@ -116,9 +109,9 @@ class ApplyRound:
         if is_newest and self._has_new_credentials and not record.applied:
             remaining |= refused
             record = replace(record, applied=True)
-        if self._wanted and self._is_full:
+        if self._is_full:
             if not record.has_deployed(self._plan.target):
                 remaining = dict(refused)
-                record = replace(record, deployed=self._wanted.inventory, sequence=self._plan.target.sequence)
+                record = replace(record, deployed=self._local.inventory, sequence=self._plan.target.sequence)
             record = replace(record, applied=is_newest)  # otherwise the control plane with the newest inventory follows
         return replace(record, refused=remaining)

@@ -30,6 +30,10 @@ class Plan:
     consent: Mapping[str, str] = field(default_factory=dict)
     attempt: int = 0
 
+    def undoes(self, record: InventoryRecord) -> bool:
+        """Return whether undo records are carried out now. An empty cluster has none, and needs a build's objects."""
+        return self.is_running and self.target.is_rollback and record.deployed is not None
+
 
 @dataclass(frozen=True, slots=True)
 class Deployment:

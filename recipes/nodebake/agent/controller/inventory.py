@@ -26,7 +26,7 @@ from ..kube.resources import ROLE
 STORAGE_LABEL = "node-restriction.kubernetes.io/storage"
 _RBAC_FILE = "00-rights.yaml"
 _OBJECTS_FILE = "10-cluster.yaml"
-TOKENS_FILE = "90-tokens.yaml"
+_TOKENS_FILE = "90-tokens.yaml"
 _FIRST_KINDS = ("Namespace", "CustomResourceDefinition")  # other objects need them
 
 
@@ -184,12 +184,12 @@ def _parse_kubelet(entry: Json) -> Kubelet:
     )
 
 
-def read_artifact(folder: Path, *, has_tokens: bool = True) -> DesiredState:
+def read_artifact(folder: Path) -> DesiredState:
     """Return parse_artifact() for a folder, usually /etc/nodebake."""
-    return parse_artifact(lambda name: (folder / name).read_bytes(), has_tokens=has_tokens)
+    return parse_artifact(lambda name: (folder / name).read_bytes())
 
 
-def parse_artifact(read: Callable[[str], bytes], *, has_tokens: bool) -> DesiredState:
+def parse_artifact(read: Callable[[str], bytes]) -> DesiredState:
     """Parse an artifact. `read` returns the content of a file, whose path is relative to /etc/nodebake.
 
     The inventory contains the digests of the object files. So objects of an earlier artifact are never applied as part
@@ -204,8 +204,6 @@ def parse_artifact(read: Callable[[str], bytes], *, has_tokens: bool) -> Desired
     document = read("inventory.json")
     lists: dict[str, Json] = {}
     for name, digest in json.loads(document)["objects"].items():
-        if name == TOKENS_FILE and not has_tokens:
-            continue
         data = read(f"objects/{name}")
         if hashlib.sha256(data).hexdigest() != digest:
             raise ValueError(f"objects/{name} and inventory.json come from different builds")
@@ -215,7 +213,7 @@ def parse_artifact(read: Callable[[str], bytes], *, has_tokens: bool) -> Desired
     return DesiredState(
         inventory=parse(document),
         objects={title(item): item for item in (*items[_RBAC_FILE], *cluster)},  # the last duplicate wins
-        tokens={secret["stringData"]["token-id"]: secret for secret in items[TOKENS_FILE]} if has_tokens else {},
+        tokens={secret["stringData"]["token-id"]: secret for secret in items[_TOKENS_FILE]},
         digests=lists[_OBJECTS_FILE].get("digests", {}),
         authorities=lists[_OBJECTS_FILE].get("authorities", {}),
         forms={title(item): item for item in lists[_OBJECTS_FILE].get("forms", ())},
@@ -234,6 +232,6 @@ def title(item: Json) -> str:
 def file_stamps(folder: Path, *others: Path) -> tuple[tuple[int, int, int], ...]:
     """Return a value that changes whenever a file of the artifact, or one of the other files, is replaced."""
     files = [folder / "inventory.json", *others]
-    files += [folder / "objects" / name for name in (_RBAC_FILE, _OBJECTS_FILE, TOKENS_FILE)]
+    files += [folder / "objects" / name for name in (_RBAC_FILE, _OBJECTS_FILE, _TOKENS_FILE)]
     stats = [file.stat() for file in files if file.exists()]
     return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats)

@@ -1,4 +1,4 @@
-"""Verify the manifest of an update, and encrypt and decrypt node files with age."""
+"""Verify the manifest of an update, and decrypt node files with age."""
 
 from __future__ import annotations
 
@@ -16,15 +16,6 @@ def verify_manifest(system: System, signed: bytes) -> UpdateRound:
     """Verify and parse the untrusted manifest of an update, or raise InstallError."""
     public_key = system.path(paths.SIGNING_PUBLIC_KEY).read_bytes()
     return UpdateRound.of(manifest.verify(signed, manifest.ManifestKind.UPDATE, public_key))
-
-
-def encrypt(content: bytes, key: Path) -> bytes:
-    """Encrypt data for the holders of an age key, or raise UpdateError."""
-    command = [str(paths.PROGRAMS / "age"), "--encrypt", "-i", str(key)]
-    result = subprocess.run(command, input=content, capture_output=True, check=False)
-    if result.returncode != 0:
-        raise UpdateError(f"cannot encrypt with {key}: age has failed with exit code {result.returncode}")
-    return result.stdout
 
 
 def decrypt(encrypted: bytes, key: Path) -> bytes:

@@ -46,7 +46,7 @@ def build(number: int, cluster: Cluster) -> DesiredState:
     return DesiredState(listed, {inventory.title(item): item for item in items}, {}, {}, forms=forms)
 
 
-@pytest.mark.parametrize("case", ["ISO", "rollback", "rollback by another control plane"])
+@pytest.mark.parametrize("case", ["ISO", "rollback", "update by another control plane"])
 @pytest.mark.parametrize(
     ("target", "newest", "expected"),
     [
@@ -67,9 +67,11 @@ def test_new_members_count_but_only_the_target_widens_access(
     monkeypatch.setattr(object_record, "modify", Mock())
     old = build(1, target)
     new = build(2, newest)
-    plan = Plan(ClusterTarget.first(Build(old.inventory.lineage.generation)), is_running=case != "ISO")
-    record = InventoryRecord(new.inventory, deployed=(new if plan.is_running else old).inventory)
-    work = ApplyRound(record, plan, old if "another" in case else new, old if plan.is_running else None, KeyedBackoff())
+    wanted = Build(old.inventory.lineage.generation)
+    confirmed = Build(new.inventory.lineage.generation) if case == "rollback" else wanted
+    plan = Plan(ClusterTarget(wanted, confirmed), is_running=case != "ISO")
+    record = InventoryRecord(new.inventory, deployed=None if "another" in case else old.inventory)
+    work = ApplyRound(record, plan, old if "another" in case else new, KeyedBackoff())
     work.run(Mock(), lambda: plan, Mock())
     assert [call.args[0] for call in apply_once.call_args_list] == list(build(3, expected).objects.values())
 

@@ -78,8 +78,8 @@ def test_each_round_of_a_key_rotation_applies_the_objects_again() -> None:
     local = state(inventory_of(3, "b"), resource("apps/v1", "Deployment", "metrics-server"))
     record = InventoryRecord(local.inventory, deployed=NEW, sequence=UPDATE.sequence)
     plan = deployment.Plan(UPDATE, is_running=True)
-    assert not ApplyRound(record, plan, local, local, KeyedBackoff()).delay
-    assert ApplyRound(replace(record, applied=True), plan, local, local, KeyedBackoff()).delay
+    assert not ApplyRound(record, plan, local, KeyedBackoff()).delay
+    assert ApplyRound(replace(record, applied=True), plan, local, KeyedBackoff()).delay
 
 
 def test_an_add_on_returns_with_the_current_authorities() -> None:

@@ -44,7 +44,7 @@ def find(system: System, content: Client, build: Build) -> dict[str, bytes] | No
 
 def objects(files: Mapping[str, bytes]) -> inventory.DesiredState:
     """Return the objects in a control plane's node files."""
-    return inventory.parse_artifact(lambda name: files[f"{_ROOT}{name}"], has_tokens=False)
+    return inventory.parse_artifact(lambda name: files[f"{_ROOT}{name}"])
 
 
 def facts(system: System, content: Client, build: Build) -> Facts | None:

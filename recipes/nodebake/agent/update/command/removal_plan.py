@@ -169,7 +169,7 @@ def create(
             plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
         if target.is_rollback and not target.keeps_objects:
             if files is not None:
-                local = read_artifact(system.path(paths.INVENTORY).parent, has_tokens=False)
+                local = read_artifact(system.path(paths.INVENTORY).parent)
                 saved = Checkpoint(api, target.build).read(Kind.OBJECT)
                 plan.repairs = object_changes.repairs(api, node_files.objects(files), local, saved)
             plan.add_rollback(target.build)
