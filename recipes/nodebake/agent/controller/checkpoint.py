@@ -34,6 +34,11 @@ _SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 _PART_SIZE = 1_200_000  # characters of base64. A Secret holds 1 MiB, and so may the object that a record describes
 
 
+def keeps_newer_form(title: str) -> bool:
+    """Return whether a rollback leaves the existing object with this title as it is."""
+    return holds_data(title) and not title.startswith("Namespace ")
+
+
 class Kind(StrEnum):
     """The kinds of undo records."""
 
@@ -122,7 +127,7 @@ class Checkpoint:
 
     def save_object(self, title: str, live: Json) -> None:
         """Save an object that is about to be changed or deleted, or {} for one that is about to be added."""
-        if not holds_data(title) or title.startswith("Namespace "):  # the others keep their newer form
+        if not keeps_newer_form(title):
             self.save(Kind.OBJECT, title, live)
 
     def read(self, kind: Kind) -> dict[str, Json]:

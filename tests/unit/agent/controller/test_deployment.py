@@ -14,6 +14,7 @@ from nodebake.agent.controller.apply_round import ApplyRound
 from nodebake.agent.controller.inventory import DesiredState, Inventory
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
 from nodebake.agent.kube.backoff import KeyedBackoff
+from nodebake.agent.update.command import object_changes
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.cluster import Cluster
@@ -80,6 +81,15 @@ def test_each_round_of_a_key_rotation_applies_the_objects_again() -> None:
     plan = deployment.Plan(UPDATE, is_running=True)
     assert not ApplyRound(record, plan, local, KeyedBackoff()).delay
     assert ApplyRound(replace(record, applied=True), plan, local, KeyedBackoff()).delay
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_rollback_repairs_only_a_missing_definition(monkeypatch: pytest.MonkeyPatch, exists: bool) -> None:
+    client = Mock(title=inventory.title, find=lambda item: item["metadata"] if exists else {})
+    monkeypatch.setattr(object_changes, "ServerSideApply", lambda api: client)
+    monkeypatch.setattr(object_changes, "get_object", lambda api, path: {})
+    old = state(NEW, resource("apiextensions.k8s.io/v1", "CustomResourceDefinition", "policies.a.test"))
+    assert bool(object_changes.repairs(Mock(), old, old, ())) != exists
 
 
 def test_an_add_on_returns_with_the_current_authorities() -> None:

@@ -13,6 +13,7 @@ from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 
 from ...controller import credential_objects
+from ...controller.checkpoint import keeps_newer_form
 from ...controller.deployment import Plan
 from ...controller.inventory import DesiredState
 from ...controller.recorded_apply import RecordedApply
@@ -66,6 +67,8 @@ def repairs(api: Api, desired: DesiredState, local: DesiredState, saved: Collect
         with suppress(AgentError, TimeoutError):  # a repair must not stop a rollback
             if client.title(item) in saved:
                 is_needed = item != desired.objects[name]
+            elif keeps_newer_form(name):
+                is_needed = not client.find(item)
             else:
                 is_needed = not is_intact(get_object(api, client.path(item)), item, revision)
             if is_needed:

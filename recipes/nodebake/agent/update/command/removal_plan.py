@@ -141,7 +141,7 @@ def save_repairs(system: System, build: Build, repairs: Mapping[str, Json]) -> N
         checkpoint = Checkpoint(api, build)
         for name, item in repairs.items():
             checkpoint.forget(Kind.OBJECT, name)
-            checkpoint.save_object(name, item)
+            checkpoint.save(Kind.OBJECT, name, item)
 
 
 def create(
