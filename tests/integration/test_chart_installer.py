@@ -16,17 +16,16 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import definitions, inventory_configmap, object_record, stored_consent
+from nodebake.agent.controller import definitions, inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
@@ -34,8 +33,7 @@ from nodebake.agent.controller.charts.releases import HelmRelease
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
 from nodebake.agent.controller.inventory_configmap import pack, unpack
 from nodebake.agent.host.system import System
-from nodebake.agent.kube.client import MERGE, Api, ApiError
-from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update.command import control, removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
@@ -43,39 +41,53 @@ from nodebake.agent.update.coordinator import commit, removals, scheduler, trans
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
-from nodebake.builder.util.errors import Location
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.consent import LOSS
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.generation import Generation
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.rollout import CONFIG_MAP, Phase, Rollout, Trigger
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support import samples, upstream, widgets
+from tests.support.chart_installer import (
+    ADMINISTRATOR,
+    CLAIM,
+    CLAIM_SPEC,
+    DEFINITIONS,
+    EDITOR,
+    FAILING_HOOK,
+    GENERATIONS,
+    INSTALL_HOOK,
+    ROLE_BINDINGS,
+    SECRET,
+    SEQUENCES,
+    api_as,
+    build_of,
+    carry_out,
+    chart,
+    children,
+    claim_path,
+    controller,
+    helm_as,
+    role_binding,
+    statuses,
+    stored_rollout,
+    update_waits_for,
+)
 from tests.support.charts import REMOTE_SCHEMA, job, package
 from tests.support.layout import Running, on_loopback
 from tests.support.plane import Stand, bake, begun, eventually, is_ready
 from tests.support.removals import confirm_target, plan_for, status_warnings, store
 
 pytestmark = pytest.mark.built  # they need helm
-GENERATIONS = itertools.count(1)
-SEQUENCES = itertools.count(1)
-SECRET = (
-    "apiVersion: v1\nkind: Secret\nmetadata: {name: app}\nstringData: {word: '{{ .Values.word | default \"none\" }}'}"
-)
 HOOK = job("hook", "app:1", "helm.sh/hook: 'pre-install,pre-upgrade'")
 WAITING_HOOK = f"{{{{ if .Values.wait }}}}\n{HOOK}{{{{ end }}}}"
 SERVICE = (
     "apiVersion: v1\nkind: Service\nmetadata: {name: app}\nspec: {type: '{{ .Values.type }}', ports: [{port: 80}]}"
 )
-INSTALL_HOOK = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: installed, annotations: {helm.sh/hook: post-install}}"
-ADMINISTRATOR = "alice"
-EDITOR = "mallory"
 GITOPS = "system:serviceaccount:gitops:controller"
 REFUSAL = "only cluster administrators may write the records"
-ROLE_BINDINGS = f"/apis/{RBAC}/v1/clusterrolebindings"
 
 
 @pytest.fixture(scope="module")
@@ -98,45 +110,9 @@ def stand(started: Stand, monkeypatch: pytest.MonkeyPatch) -> Stand:
     return started
 
 
-def role_binding(name: str, role: str, *users: str) -> Json:
-    subjects = [{"apiGroup": RBAC, "kind": "User", "name": user} for user in users]
-    reference = {"apiGroup": RBAC, "kind": "ClusterRole", "name": role}
-    return resource(f"{RBAC}/v1", "ClusterRoleBinding", name, roleRef=reference, subjects=subjects)
-
-
-def api_as(stand: Stand, user: str) -> Api:
-    return Api(stand.server, stand.authority.certificate, Identity(stand.authority, stand.folder / f"{user}.pem", user))
-
-
-def helm_as(stand: Stand, user: str, namespace: str, *arguments: str) -> list[str]:
-    """Return the command line with which a user runs Helm."""
-    certificate = stand.folder / "admin.pem"
-    login = {"client-certificate": str(certificate), "client-key": str(certificate), "as": user}
-    cluster = {"server": stand.server, "certificate-authority": str(stand.authority.certificate)}
-    kubeconfig = {
-        "clusters": [{"name": "a", "cluster": cluster}],
-        "users": [{"name": "a", "user": login}],
-        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
-        "current-context": "a",
-    }
-    file = stand.folder / f"{user}.conf"
-    file.write_text(json.dumps(kubeconfig))
-    return [str(upstream.helm()), *arguments, f"--namespace={namespace}", f"--kubeconfig={file}"]
-
-
-def chart(stand: Stand, namespace: str, archive: Path, values: str = "") -> HelmChart:
-    file = stand.folder / f"values-{time.monotonic_ns()}.yaml"
-    file.write_text(values)
-    return HelmChart("app", namespace, archive.name, Location(file), file=archive, values_files=(file,))
-
-
 def build(stand: Stand, *charts: HelmChart) -> Path:
     """Return the files of the next generation."""
     return stand.artifact(next(GENERATIONS), replace(stand.cluster, helm_charts=charts, has_helm=True))
-
-
-def build_of(folder: Path) -> Build:
-    return Build(Generation(json.loads((folder / "inventory.json").read_text())["generation"]))
 
 
 def confirm(stand: Stand, folder: Path, plan: RemovalPlan | None = None, back_to: Path | None = None) -> Rollout:
@@ -152,28 +128,6 @@ def artifact(stand: Stand, *charts: HelmChart) -> Path:
     folder = build(stand, *charts)
     confirm(stand, folder)
     return folder
-
-
-def stored_rollout(stand: Stand) -> Rollout:
-    rollout = stored_consent.rollout(stand.admin)
-    assert rollout
-    return rollout
-
-
-def carry_out(stand: Stand, plan: RemovalPlan) -> dict[str, str]:
-    """Take the running rollout through its last step with a plan's consent. Return what still exists."""
-    rollout = transitions.confirm(stored_rollout(stand), plan.announced, plan.revision)
-    work = removals.run(stand.control_plane, store(stand, rollout, Trigger.DONE, Trigger.DONE))
-    try:
-        while True:
-            next(work)
-    except StopIteration as end:
-        store(stand, replace(rollout, consent={}))
-        return dict(end.value)
-
-
-def controller(stand: Stand, folder: Path, node: str = "control-1") -> AbstractContextManager[Running]:
-    return stand.daemon(folder, f"--helm={upstream.helm()}", node=node)
 
 
 def remaining(stand: Stand, folder: Path, node: str = "control-1") -> list[str] | None:
@@ -192,20 +146,9 @@ def converge(stand: Stand, *charts: HelmChart) -> Path:
     return folder
 
 
-def statuses(stand: Stand, namespace: str) -> list[str]:
-    """Return the status of each revision of Helm in a namespace."""
-    listing = stand.admin.call("GET", f"/api/v1/namespaces/{namespace}/secrets", query={"labelSelector": "owner=helm"})
-    return [item["metadata"]["labels"]["status"] for item in listing["items"]]
-
-
 def word(stand: Stand, namespace: str) -> str:
     secret = stand.admin.call("GET", f"/api/v1/namespaces/{namespace}/secrets/app")
     return base64.b64decode(secret["data"]["word"]).decode()
-
-
-def children(running: Running) -> list[int]:
-    tasks = Path(f"/proc/{running.process.pid}/task").iterdir()
-    return [int(pid) for task in tasks for pid in (task / "children").read_text().split()]
 
 
 def crash_in_hook(stand: Stand, namespace: str, running: Running) -> None:
@@ -215,14 +158,6 @@ def crash_in_hook(stand: Stand, namespace: str, running: Running) -> None:
     for pid in (*children(running), running.process.pid)[::-1]:
         os.kill(pid, signal.SIGKILL)
     stand.admin.call("DELETE", hook, {"propagationPolicy": "Background"})
-
-
-def update_waits_for(stand: Stand) -> str:
-    """Return what the coordinator of an update waits for, with the coordinator's own permissions."""
-    identity = Identity(stand.authority, stand.folder / "update.pem", "nodebake:update")
-    manifest = cast(Any, SimpleNamespace(generation=Generation(1)))
-    api = Api(stand.server, stand.authority.certificate, identity)
-    return commit.unapplied_objects(api, stored_rollout(stand), manifest)
 
 
 def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: Stand) -> None:
@@ -693,8 +628,6 @@ def test_helm_does_not_run_without_the_policy(stand: Stand, helm: Helm) -> None:
 
 # ---- data in stored manifests
 
-CLAIM_SPEC = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-CLAIM = json.dumps(resource("v1", "PersistentVolumeClaim", "files", spec=CLAIM_SPEC))
 BLOCK_CLAIM = f"apiVersion: v1\nkind: PersistentVolumeClaim\nspec: {json.dumps(CLAIM_SPEC)}\nmetadata:\n"
 CLAIM_STYLES = {
     "comment": BLOCK_CLAIM + "    # a comment\n  labels:\n    name: other\n  name: files",
@@ -706,10 +639,6 @@ CLAIM_STYLES = {
 
 def install(helm: Helm, namespace: str, *templates: str) -> None:
     helm.install(HelmRelease(f"{namespace}/app", "", package(helm.runtime / "data.tgz", SECRET, *templates), ""))
-
-
-def claim_path(namespace: str) -> str:
-    return f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/files"
 
 
 def is_intact(stand: Stand, path: str) -> bool:
@@ -838,8 +767,6 @@ def test_an_unparsable_manifest_stops_its_release_and_the_remedy_keeps_a_claim(s
 
 
 # ---- failed runs, rollbacks and corrections
-
-FAILING_HOOK = job("hook", "", "helm.sh/hook: 'post-install,post-upgrade'")
 
 
 def binding(name: str, *users: str, kind: str = "RoleBinding", hook: str = "") -> str:
@@ -1023,8 +950,6 @@ def test_without_a_plan_helm_runs_only_for_the_first_installation(stand: Stand, 
 
 
 # ---- definitions
-
-DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 
 
 def with_definition(stand: Stand, item: Json, place: str, *objects: Json) -> Path:

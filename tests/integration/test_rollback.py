@@ -37,7 +37,7 @@ from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import CONFIG_MAP
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
-from tests.integration import test_chart_installer as charts
+from tests.support import chart_installer as charts
 from tests.support import samples, upstream
 from tests.support.charts import job, package
 from tests.support.layout import on_loopback
