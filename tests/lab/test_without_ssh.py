@@ -10,7 +10,7 @@ from tests.lab import workload
 from tests.lab.lab import Lab
 from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
-from tests.lab.updates import WHOLE, built_releases, change_payloads, releases
+from tests.lab.updates import built_releases, change_payloads, on_workstation, releases
 from tests.support.cluster_files import edit
 
 MACHINE = "only"
@@ -35,20 +35,13 @@ def test_a_cluster_is_operated_with_only_a_kubeconfig(bake: Baker) -> None:
         )
 
 
-def run(lab: Lab, script: str, exit_code: int = 0) -> str:
-    result = lab.namespaces.run(lab.workstation(f"exec 2>&1; {script}"), check=False, timeout=WHOLE)
-    print(script, result.stdout, sep="\n")
-    assert result.returncode == exit_code, result.stdout
-    return result.stdout
-
-
 def update_from_pieces(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine(MACHINE)
     change_payloads(operator.project, os.urandom(3_000_000).hex())  # restarts the API server, and fills a piece
     edit(lab.cluster.file, "kubelet: {maxPods: 90}", "media: {maxFileSize: 2M}")
     operator.project.doit(f"cluster={lab.cluster.file}", "update")
-    run(lab, f"cp {lab.build}/{{update-*.tar.*,SHA256SUMS,kubectl-nodebake}} {lab.admin_conf} .")
+    on_workstation(lab, f"cp {lab.build}/{{update-*.tar.*,SHA256SUMS,kubectl-nodebake}} {lab.admin_conf} .")
     first, *others = sorted(lab.folder.glob("update-*.tar.*"))
     assert others
     machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
@@ -63,7 +56,7 @@ def kill_the_plugin_at_the_prompt(operator: Operator) -> None:
     lab = operator.lab
     start = "mkfifo keys; touch plan; kubectl nodebake update update-*.tar.000 <>keys >plan 2>&1 &"
     wait = "until grep -F '[y/N]' plan; do kill -0 $! || { cat plan; exit 1; }; sleep 1; done"
-    run(lab, f"{start} {wait}; kill -KILL $!")
+    on_workstation(lab, f"{start} {wait}; kill -KILL $!")
     lab.wait(lambda: state(lab) == "finished", 60, "the plan is withdrawn")
     lab.wait(lambda: not files_and_units(lab), 60, "the upload is gone")
 
@@ -71,7 +64,7 @@ def kill_the_plugin_at_the_prompt(operator: Operator) -> None:
 def name_a_damaged_piece(operator: Operator) -> None:
     piece = max(operator.lab.folder.glob("update-*.tar.*"))
     script = f"truncate -s -1 {piece}; kubectl nodebake update --dry-run {piece.stem}.000"
-    assert f"{piece.stem}: {piece.name} is damaged" in run(operator.lab, script, 1)
+    assert f"{piece.stem}: {piece.name} is damaged" in on_workstation(operator.lab, script, 1)
 
 
 def transfer_files(operator: Operator) -> None:
@@ -79,15 +72,15 @@ def transfer_files(operator: Operator) -> None:
     archive = workload.archive(lab.folder / "my $HOME %n.tar", "lab.local/app:1")
     operator.follow("add-container-images", FILE=f"'{archive}'")
     operator.follow("back-up-etcd", by_hand={2: None}, FILE="backup.age")
-    digest = run(lab, "sha256sum backup.age").split()[0]
+    digest = on_workstation(lab, "sha256sum backup.age").split()[0]
     assert digest in lab.machine(MACHINE).run("sha256sum /var/lib/nodebake-backups/*.age").stdout
-    assert "about.txt" in run(lab, "kubectl nodebake diagnose; tar -tf nodebake-*.tar.gz")
+    assert "about.txt" in on_workstation(lab, "kubectl nodebake diagnose; tar -tf nodebake-*.tar.gz")
 
 
 def find_the_user_in_the_audit_log(operator: Operator) -> None:
     lab = operator.lab
     expected = lab.machine(MACHINE).run("nodebake admit stranger", check=False)
-    assert expected.stderr in run(lab, "kubectl nodebake admit stranger", expected.returncode)
+    assert expected.stderr in on_workstation(lab, "kubectl nodebake admit stranger", expected.returncode)
     search = "grep -h 'command=admit.*command=stranger' /var/log/kubernetes/*.log"
     assert "nodebake:admin:admin" in lab.wait(lambda: lab.machine(MACHINE).run(search).stdout, 60, "it is logged")
     lab.wait(lambda: not jobs_and_pods(lab), BOOT, "Kubernetes has deleted the killed plug-in's Job")
@@ -97,10 +90,10 @@ def reboot(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine(MACHINE)
     wait_healthy(machine)
-    command = ThreadPoolExecutor(1).submit(run, lab, "echo y | kubectl nodebake reboot")
+    command = ThreadPoolExecutor(1).submit(on_workstation, lab, "echo y | kubectl nodebake reboot")
     lab.wait(lambda: machine.wants_reboot or command.done(), 2 * BOOT, "the machine reboots")
     assert not command.done(), command.result()
-    assert "console or with SSH" in run(lab, "kubectl nodebake status", 1)
+    assert "console or with SSH" in on_workstation(lab, "kubectl nodebake status", 1)
     machine.power_on()
     assert "finished" in command.result().partition("waiting for the API server")[2]
 
@@ -118,12 +111,12 @@ def roll_back(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine(MACHINE)
     wait_healthy(machine)
-    assert "not confirmed" in run(lab, "echo n | kubectl nodebake update rollback", 1)
-    output = run(lab, "echo y | kubectl nodebake update rollback")
+    assert "not confirmed" in on_workstation(lab, "echo n | kubectl nodebake update rollback", 1)
+    output = on_workstation(lab, "echo y | kubectl nodebake update rollback")
     assert "finished rolling back" in output and "since=" not in output, output
     assert releases(lab) != built_releases(lab)
     wait_healthy(machine)
-    assert "finished rolling back" in run(lab, "kubectl nodebake update")
+    assert "finished rolling back" in on_workstation(lab, "kubectl nodebake update")
 
 
 def state(lab: Lab) -> str:

@@ -35,6 +35,14 @@ def build(lab: Lab, project: Project, *lines: str, isos: Sequence[str] = ()) -> 
     return last_bundle(lab.build)
 
 
+def on_workstation(lab: Lab, script: str, exit_code: int = 0, timeout_s: float = WHOLE) -> str:
+    """Run a script with kubectl and its plug-in, and assert its exit code. Print and return all of its output."""
+    result = lab.namespaces.run(lab.workstation(f"exec 2>&1; {script}"), check=False, timeout=timeout_s)
+    print(script, result.stdout, sep="\n", flush=True)
+    assert result.returncode == exit_code, f"{script}: exit code {result.returncode}\n{result.stdout}"
+    return result.stdout
+
+
 def change_payloads(project: Project, name: str = "later") -> Path:
     """Add a file to all payloads of the next build, and return it. No unit names the file, so all units restart."""
     file = project.root / "overlays/common/etc/lab-build"
