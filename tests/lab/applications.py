@@ -24,7 +24,12 @@ CERT_MANAGER_CHART = "charts/cert-manager-v1.11.5.tgz"
 KUBE_PROMETHEUS = "manifests/kube-prometheus-v0.18.0.tar.gz"
 KUBE_ROUTER = "manifests/kube-router-v2.1.0-all-features.yaml"
 _ESSENTIAL = (f"--keyring={rootfs.KEYRING}", "--format=directory", "--variant=essential")
-_POSTGRESQL = rootfs.Root(("postgresql",), _ESSENTIAL)
+# Without the JIT compiler, the documentation and Debian's own database, the image is much faster to build and to load.
+_UNUSED = (
+    "usr/lib/*/libLLVM* usr/lib/*/libz3* usr/lib/postgresql/*/lib/bitcode usr/lib/postgresql/*/lib/llvmjit*"
+    " usr/share/doc usr/share/i18n usr/share/locale usr/share/man var/lib/postgresql/*"
+)
+_POSTGRESQL = rootfs.Root(("postgresql",), (*_ESSENTIAL, f'--customize-hook=cd "$1" && rm -r {_UNUSED}'))
 _NETWORK_TOOLS = rootfs.Root(("conntrack", "iproute2", "ipset", "iptables", "nftables"), _ESSENTIAL)
 # Like the official image, it starts as root, takes over the volume, and reads its settings from the environment.
 _START_POSTGRESQL = """
@@ -59,9 +64,13 @@ def podinfo_image(target: Path, tag: str) -> None:
 def postgresql(folder: Path) -> None:
     """Write Debian's PostgreSQL. The manifest is this project's, because the PostgreSQL project publishes none."""
     shutil.copy(Path(__file__).with_name("postgresql.yaml"), folder)
+    postgresql_image(folder / "postgresql.tar")
+
+
+def postgresql_image(target: Path) -> Path:
+    """Write the image lab.local/postgresql:1, with the server and its clients, and return its path."""
     command = ["sh", "-ec", _START_POSTGRESQL]
-    files = _files_of(_POSTGRESQL)
-    write_image(folder / "postgresql.tar", "lab.local/postgresql:1", files, Cmd=command, StopSignal="SIGINT")
+    return write_image(target, "lab.local/postgresql:1", _files_of(_POSTGRESQL), Cmd=command, StopSignal="SIGINT")
 
 
 def kube_router(folder: Path) -> None:

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.lab import applications, benchmark, openscap, rootfs
+from tests.lab import applications, benchmark, notes, openscap, rootfs
 from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
 from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
 from tests.support import upstream
@@ -45,6 +45,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "kube-bench": lambda _: benchmark.obtain(),
     "openscap": lambda _: openscap.obtain(),
     "applications": _applications,
+    "notes": notes.write_images,
     "cert-manager": applications.cert_manager_images,
     "prometheus-operator": applications.prometheus_operator,
     "multus": applications.multus,

@@ -17,10 +17,11 @@ PORT = 30080
 STORAGE = "node-restriction.kubernetes.io/storage"
 
 
-def archive(target: Path, name: str = IMAGE) -> Path:
+def archive(target: Path, name: str = IMAGE, extra_files: Mapping[str, Path] = {}) -> Path:
     """Write an OCI archive with Debian's static busybox, unless it exists. All test pods use this image.
 
     name: the image's reference; it is also in the configuration, so that each name gives a different digest
+    extra_files: path in the image -> file on this host
     """
     if target.exists():
         return target
@@ -30,7 +31,7 @@ def archive(target: Path, name: str = IMAGE) -> Path:
         subprocess.run(["dpkg-deb", "-x", package, folder], check=True)
         shell = Path(folder, "sh")
         shell.symlink_to("busybox")
-        files = {"bin/busybox": next(Path(folder).glob("**/bin/busybox")), "bin/sh": shell}
+        files = {"bin/busybox": next(Path(folder).glob("**/bin/busybox")), "bin/sh": shell, **extra_files}
         return write_image(target, name, files, Entrypoint=["/bin/busybox"])
 
 

@@ -29,6 +29,7 @@ _BUILD = ["build", "-ldflags=-s -w"]
 _MODULES = {
     "cert-manager": ("github.com/cert-manager/cert-manager@v1.11.5", "K2LurvwIE4hIhODQZnkOW6ljYe3lVMAliS/to+gI05o="),
     "kube-router": ("github.com/cloudnativelabs/kube-router/v2@v2.1.0", "xWsptKtmZ44L+NjwFKoFAFlVdxCz8fka9A/eYJe95Ok="),
+    "migrate": ("github.com/golang-migrate/migrate/v4@v4.20.1", "2N/ToVTKrKl58ynBpgeVJ4In7VcLCjWTZtm4eP1LxhU="),
     "multus": ("gopkg.in/k8snetworkplumbingwg/multus-cni.v4@v4.3.0", "kPiUUo48VIwd2oIHydo2kkvHkrnJ+E6Pz+KWziqkpFg="),
     "podinfo": (
         "github.com/stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
@@ -80,9 +81,10 @@ def _sources(name: str) -> Path:
     return Path(module["Dir"])
 
 
-def program(name: str, command: str) -> Path:
-    """Return the program cmd/COMMAND of a project. The first call builds it."""
-    return _build(f"{command}-{_MODULES[name][0].rpartition('@')[2]}", _sources(name), f"./cmd/{command}", *_BUILD)
+def program(name: str, command: str, *options: str) -> Path:
+    """Return the program cmd/COMMAND of a project. The first call builds it, with these options for `go build`."""
+    version = _MODULES[name][0].rpartition("@")[2]
+    return _build(f"{command}-{version}", _sources(name), f"./cmd/{command}", *_BUILD, *options)
 
 
 def source_controller() -> tuple[Path, Path]:

@@ -1,0 +1,2 @@
+# The name of a Secret to use instead of the generated one
+existingSecret: ""
