@@ -63,6 +63,13 @@ def test_the_log_has_no_secrets_and_outlives_the_job() -> None:
     )
 
 
+def test_the_progress_names_only_the_hook_of_the_current_run() -> None:
+    running = Ledger(releases={"shop/app": Outcome()}, hooks={"shop/app": HookRun(hook=FAILED.title)})
+    assert running.describe_unfinished("shop/app") == "the Helm release shop/app has started the hook Job shop/migrate"
+    queued = replace(running, releases={"shop/app": Outcome("earlier")})
+    assert "hook" not in queued.describe_unfinished("shop/app")
+
+
 def test_a_rollback_changes_no_machine_while_a_hook_runs() -> None:
     rollout = replace(STARTED, timeout=600, is_rollback=True, restores_objects=True)
     seen = Observation(pending="waiting for Helm", helm=HelmProgress(0, "the hook runs", True), elapsed=400)

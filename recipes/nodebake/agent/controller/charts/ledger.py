@@ -114,7 +114,13 @@ class Ledger:
 
     def describe_unfinished(self, title: str) -> str:
         """Return why a release of differing() is not installed."""
-        return self.releases.get(title, Outcome()).error or f"the Helm release {title} is being installed or upgraded"
+        outcome = self.releases.get(title, Outcome())
+        hook = self.hooks.get(title, HookRun()).hook
+        if outcome.error:
+            return outcome.error
+        if hook and not outcome.digest:  # with a digest, the hook is from an earlier run
+            return f"the Helm release {title} has started the hook {hook}"
+        return f"the Helm release {title} is being installed or upgraded"
 
 
 def get(api: Api) -> Ledger:
