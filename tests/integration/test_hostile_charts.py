@@ -120,7 +120,11 @@ def test_schemas_and_dependencies_reach_no_file_or_server(site: Site) -> None:
     file.write_text('{"required": ["hunter2"]}')
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://localhost:{listener.getsockname()[1]}/"
-        schemas = {"file": {"$ref": file.as_uri()}, "relative": {"$ref": str(file)}, "loopback": {"$schema": url}}
+        schemas: dict[str, object] = {"file": {"$ref": file.as_uri()}, "relative": {"$ref": str(file)}}
+        schemas["loopback"] = {"$schema": url}
+        inner = {"allOf": [{"$ref": "#"}]}
+        schemas["base"] = {"$id": f"file:{file}", **inner}
+        schemas["draft"] = {"$schema": "http://json-schema.org/draft-04/schema#", "id": f"{file}?", **inner}
         for name, schema in schemas.items():
             site.chart(name, files={"values.schema.json": json.dumps(schema)})
         dependency = {"name": "sub", "version": "1.0.0", "repository": url}

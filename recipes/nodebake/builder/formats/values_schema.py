@@ -11,7 +11,8 @@ from typing import Final
 
 from nodebake.builder.model.settings import leaves
 
-_KEYWORDS: Final = ("$dynamicRef", "$recursiveRef", "$ref", "$schema")
+# "$id", or "id" in draft 4, sets the base of "#". Helm loads a base that it spells differently, such as file:/a.
+_KEYWORDS: Final = ("$dynamicRef", "$id", "$recursiveRef", "$ref", "$schema", "id")
 # The document itself, or a URL for which Helm uses its dead proxy. Go exempts "localhost" and loopback addresses.
 _HARMLESS: Final = re.compile(r"#|https?://([a-z0-9-]+\.)+[a-z]+/")
 

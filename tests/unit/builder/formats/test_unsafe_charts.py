@@ -41,6 +41,9 @@ def test_a_link_must_not_leave_an_archive(kind: bytes, target: str) -> None:
         (b'{"$dynamicRef": "http://127.0.0.1/a"}', True),
         (b'{"$ref": "http://a.example@localhost/a"}', True),
         (b'{"$ref": "file:///a", "b": "\xff"}', True),
+        (b'{"$id": "https://a.example/a.json", "properties": {"id": {"$id": "#/properties/id"}}}', False),
+        (b'{"$id": "file:/root/.docker/config.json", "$ref": "#"}', True),
+        (b'{"id": "root/.docker/config.json?", "allOf": [{"$ref": "#"}]}', True),
     ],
 )
 def test_a_schema_that_refers_to_the_build_host_is_left_out(schema: bytes, is_unsafe: bool) -> None:
