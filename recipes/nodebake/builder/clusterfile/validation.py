@@ -709,10 +709,16 @@ class _Rules:
 
     def _password_file(self, entry: RegistryEntry | schema.BackupTargetEntry, loc: Loc) -> Path | None:
         password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
+        self._check_password_links(entry.password_file, loc)
         if password and not _head(password).partition(b"\n")[0].strip():
             problem = f"the first line of {entry.password_file} is empty"
             self.error(problem, "Write the password on the first line.", *loc, "passwordFile")
         return password
+
+    def _check_password_links(self, text: str | None, loc: Loc) -> None:
+        """Refuse a link with which a supplier's token file would send another secret to the supplier's server."""
+        if text and os.path.exists(self._resolve(text)):  # noqa: PTH110 - takes any text
+            self._check_links(text, *loc, "passwordFile")
 
     def _backup_target(self) -> BackupTarget | None:
         entry = self.spec.kubernetes.etcd.backup_target
@@ -740,6 +746,7 @@ class _Rules:
                 self.error(problem, remedy, *loc, "mirror")
             ca = self._resolve(entry.ca) if entry.ca else None
             password = self._resolve(entry.password_file) if entry.password_file else None
+            self._check_password_links(entry.password_file, loc)
             host = server_of(entry.host.removesuffix(":443"))
             yield DownloadHost(host, self.document.place(*loc), entry.mirror, ca, entry.username, password)
 

@@ -77,6 +77,8 @@ def test_no_link_is_left_out_silently(target: str, message: str, tmp_path: Path)
         "[]\nhelmCharts: [{name: a, chart: vendor/link.tgz}]",
         "[]\nhelmCharts: [{name: a, chart: private/a.tgz, valuesFile: vendor/link.tgz}]",
         "[]\noperatingSystem: {files: [{path: /etc/agent.conf, source: vendor/link.tgz}]}",
+        "[]\ndownloads: {hosts: [{host: a.test, username: a, passwordFile: vendor/link.tgz}]}",
+        "[]\nregistries: [{host: a.test, username: a, passwordFile: vendor/link.tgz, machinesPull: all}]",
     ],
 )
 def test_a_supplier_cannot_redirect_a_path_of_the_cluster_file(entries: str, tmp_path: Path) -> None:
@@ -85,6 +87,12 @@ def test_a_supplier_cannot_redirect_a_path_of_the_cluster_file(entries: str, tmp
     (tmp_path / "vendor/folder").symlink_to("../private")
     with pytest.raises(BakeErrors, match=r"c.yaml:\d:\d+: .* leaves its directory"):
         load(tmp_path, entries, "private/a.tgz", "private/a.yaml")
+
+
+def test_a_link_to_the_password_for_downloads_may_be_broken_inside_the_air_gap(tmp_path: Path) -> None:
+    (tmp_path / "logins").mkdir()
+    (tmp_path / "logins/a").symlink_to("gone")
+    assert load(tmp_path, "[]\ndownloads: {hosts: [{host: a.test, username: a, passwordFile: logins/a}]}") == []
 
 
 def test_the_operators_link_and_a_link_within_the_folder_are_followed(tmp_path: Path) -> None:
