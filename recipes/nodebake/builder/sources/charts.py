@@ -120,7 +120,7 @@ def _look_up_in_index(chart: HelmChart, repo: str, build_host: BuildHost) -> tup
     if not is_reference and not url.startswith(("https://", "http://")):
         problem = f"cannot download the chart {chart.source}: the repository refers to {url}"
         raise BakeError(problem, where=chart.where, remedy=_WITHOUT_INDEX)
-    known_hosts.require(url.split("/")[2], build_host, chart.where)
+    known_hosts.require(url.split("/")[2], build_host, chart.where, also=repo.split("/")[2])
     return url, str(entry.get("digest", "")).removeprefix("sha256:")
 
 

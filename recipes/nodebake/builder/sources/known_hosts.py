@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import urlsplit
 
-from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.cluster import OCI_SCHEME, Cluster
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol.image_names import parse, server_of
@@ -30,17 +30,18 @@ PUBLIC: Final = (
 
 
 def named_in(cluster: Cluster) -> frozenset[str]:
-    """Return the registries and chart repositories that the operator has written into the cluster file."""
+    """Return the hosts that the operator has allowed or used as registries. A chart's `repo` is not a registry."""
     hosts = {entry.host for entry in cluster.download_hosts}
     hosts |= {registry.host for registry in cluster.registries}
     hosts |= {parse(image).registry for image in cluster.images if not image.startswith("/")}
-    hosts |= {urlsplit(chart.repo or chart.chart).netloc for chart in cluster.helm_charts if not chart.file}
+    hosts |= {urlsplit(chart.chart).netloc for chart in cluster.helm_charts if chart.chart.startswith(OCI_SCHEME)}
     return frozenset(hosts)
 
 
-def require(host: str, build_host: BuildHost, where: Location) -> None:
-    """Raise BakeError unless HOST[:PORT] is public or named by the operator, or the site downloads nothing."""
-    if not build_host.imported and _server(host) not in map(_server, (*PUBLIC, *build_host.named_hosts)):
+def require(host: str, build_host: BuildHost, where: Location, *, also: str = "") -> None:
+    """Raise BakeError unless HOST[:PORT] is public, named by the operator or `also`, or the site downloads nothing."""
+    allowed = filter(None, (*PUBLIC, *build_host.named_hosts, also))
+    if not build_host.imported and _server(host) not in map(_server, allowed):
         raise BakeError(
             f"cannot contact {host}: the cluster file does not name this host",
             where=where,

@@ -23,11 +23,14 @@ LINE = '- host: "supplier.test:5000"'
 def site(folder: Path, monkeypatch: pytest.MonkeyPatch, image: NamedImage, keys: str = "") -> Build:
     monkeypatch.setattr(sources, "images_of_charts", lambda _: {"default/a": [image]})
     host = Host(folder)
-    charts = "helmCharts: [{name: a, chart: 'oci://charts.test/a', version: 1.0.0}]"
+    in_repository = "{name: b, chart: b, repo: 'https://repository.test', version: 1.0.0}"
+    charts = f"helmCharts: [{{name: a, chart: 'oci://charts.test/a', version: 1.0.0}}, {in_repository}]"
     return host.create_build(host.file("c.yaml", f"{FILE}{charts}\n{keys}"))
 
 
-@pytest.mark.parametrize("registry", ["supplier.test:5000", "secret.charts.test", "charts.test:1", "secret.ghcr.io"])
+@pytest.mark.parametrize(
+    "registry", ["supplier.test:5000", "secret.charts.test", "charts.test:1", "secret.ghcr.io", "repository.test"]
+)
 def test_an_unknown_registry_is_not_even_looked_up(
     registry: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
