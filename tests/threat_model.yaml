@@ -214,6 +214,7 @@ A chart or manifest is malicious:
   - unit/builder/clusterfile/test_manifest_folders.py::test_a_supplier_cannot_redirect_a_path_of_the_cluster_file
   - unit/builder/formats/test_helm.py::test_a_link_cannot_add_a_file_of_the_site
   - unit/builder/formats/test_unsafe_charts.py::test_a_link_must_not_leave_an_archive
+  - unit/builder/site/test_secret_files.py::test_git_runs_no_command_of_a_suppliers_repository
   - unit/builder/sources/test_known_hosts.py::test_an_unknown_registry_is_not_even_looked_up
 
 A signed image or chart is replaced:

@@ -11,7 +11,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.util.warnings import BakeWarning
 
 _NOT_IGNORED = 1  # exit code of `git check-ignore`, also for a file that is committed already
-_NO_REPOSITORY = 128
+_NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodule
 
 
 def warnings(build: Build) -> list[BakeWarning]:
@@ -36,7 +36,8 @@ def warnings(build: Build) -> list[BakeWarning]:
 
 
 def _would_be_committed(file: Path, site: Path) -> bool:
-    code = _git(file.parent, "check-ignore", str(file))
+    # Beside the file, git could find a supplier's repository, whose configuration names commands to run.
+    code = _git(site, "check-ignore", str(file))
     if code == _NO_REPOSITORY and file.is_relative_to(site) and (site / ".gitignore").exists():
         # A new site becomes a repository later. Until then, git needs an empty repository to read the site's rules.
         with tempfile.TemporaryDirectory() as repository:

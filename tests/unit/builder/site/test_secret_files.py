@@ -46,6 +46,22 @@ def test_a_password_file_that_git_does_not_ignore_gives_a_warning(host: Host, is
     assert secret_files.warnings(build) == []
 
 
+@pytest.mark.parametrize("is_repository", [False, True])
+def test_git_runs_no_command_of_a_suppliers_repository(host: Host, is_repository: bool) -> None:
+    if is_repository:
+        subprocess.run(["git", "init", "--quiet", str(host.root)], check=True)
+    vendor = host.root / "vendor"
+    marker = host.root / "executed"
+    subprocess.run(["git", "init", "--quiet", vendor], check=True)
+    host.file("vendor/password", "hunter2\n")
+    subprocess.run(["git", "-C", vendor, "add", "password"], check=True)
+    subprocess.run(["git", "-C", vendor, "config", "core.fsmonitor", f"touch {marker} #"], check=True)
+    host.file(".gitignore", "/build/\n")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY.replace(": password", ": vendor/password")))
+    assert len(secret_files.warnings(build)) == 1
+    assert not marker.exists()
+
+
 def test_encrypt_and_decrypt_say_what_must_not_be_committed(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.file(".gitignore", "/build/\n")
     key = host.file("key", f"{pyrage.x25519.Identity.generate()}\n")
