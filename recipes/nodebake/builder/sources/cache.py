@@ -147,7 +147,7 @@ class Cache:
     def _temporary_root(self) -> Path:
         folder = self.root / "temp"
         folder.mkdir(parents=True, exist_ok=True)
-        if not self._cleaned:
+        if not self._cleaned and not folder.is_symlink():  # a link may lead to a directory with other files
             self._cleaned = True
             _remove_stale(folder)
         return folder

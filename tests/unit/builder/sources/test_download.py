@@ -316,6 +316,22 @@ def test_parallel_runs_download_a_file_once(build_host: BuildHost, server: Serve
     assert len(server.requests) == 1
 
 
+@pytest.mark.parametrize("is_link", [False, True])
+def test_the_cache_removes_old_temporary_files_but_none_behind_a_link(tmp_path: Path, *, is_link: bool) -> None:
+    cache = Cache(tmp_path / "cache")
+    cache.root.mkdir()
+    folder = tmp_path / "site" if is_link else cache.root / "temp"
+    folder.mkdir()
+    if is_link:
+        (cache.root / "temp").symlink_to(folder)
+    old_file = folder / "old"
+    old_file.touch()
+    os.utime(old_file, (0, 0))
+
+    with cache.temporary():
+        assert old_file.exists() == is_link
+
+
 def test_the_cache_rejects_damaged_files(tmp_path: Path) -> None:
     cache = Cache(tmp_path / "cache")
     new = tmp_path / "new"
