@@ -182,5 +182,6 @@ def test_the_changelog_the_readme_and_the_previous_release_follow_the_version() 
     current, previous, *_ = sections
     released = sections[current] != "unreleased"
     assert (current if released else f"{current}.dev0") == NODEBAKE_VERSION
-    assert f"[Version {current if released else previous}]" in (ROOT / "README.md").read_text()
+    link = f"[Version {current if released else previous}](.github/CHANGELOG.md)"
+    assert f"{link}{'' if released else ' and unreleased changes'}, with" in (ROOT / "README.md").read_text()
     assert previous == previous_release.VERSION
