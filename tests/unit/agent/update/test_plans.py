@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import update as cli
+from nodebake.agent.cli.main import main
 from nodebake.agent.content import index
 from nodebake.agent.host import generations
 from nodebake.agent.update import progress
@@ -25,6 +26,7 @@ from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.machine import assessment
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.facts import REQUESTED, Facts, Topic
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
@@ -70,6 +72,26 @@ def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Ou
     assert not cluster.rollout.is_active
     with pytest.raises(UpdateError, match="no other target than generation 1"):
         site.run(command.roll_back)
+
+
+def test_the_plan_gets_the_accepted_losses_and_stops_before_any_offer(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    create = Mock(side_effect=UpdateError("existing objects may lose data"))
+    monkeypatch.setattr("nodebake.agent.update.command.removal_plan.create", create)
+    monkeypatch.setattr(cli, "System", lambda: cluster.system)
+    monkeypatch.setattr(cli, "local_content_service", lambda: cluster.content)
+    monkeypatch.setattr(cli, "_exit_on_signals", Mock())
+    for name in ("signal", "configure"):  # they would change the whole test process
+        monkeypatch.setattr(f"nodebake.agent.cli.main.{name}", Mock())
+    options = ["--yes", "--accept-loss=a.test", "--accept-loss=b.test"]
+
+    assert main(["update", "reapply", *options]) == ExitCode.FAILURE
+
+    assert "may lose data" in caplog.text
+    assert create.call_args.args[-1] == ["a.test", "b.test"]
+    assert not cluster.config_map
+    assert main(["update", "rollback", *options]) == ExitCode.USAGE
 
 
 def test_a_machine_that_refuses_prevents_the_start(site: Site, cluster: Cluster) -> None:
