@@ -76,7 +76,7 @@ def test_the_invariants_hold_in_rare_histories(seed: int) -> None:
 
 @pytest.mark.slow
 def test_the_invariants_hold_in_150_histories() -> None:
-    assert run([*range(150), 168]) >= SITUATIONS  # the last history has an unstable generation
+    assert run([*range(150), 298]) >= SITUATIONS  # the last history has an unstable generation
 
 
 @pytest.mark.slow
@@ -119,12 +119,18 @@ def without_waiting_for_workloads(rollout: Rollout, seen: scheduler.Observation)
 
 
 class Fault(NamedTuple):
-    """A simpler rule in place of one of the agent's. `finding` is part of the violated invariant's message."""
+    """A simpler rule in place of one of the agent's.
+
+    Attributes:
+        finding: Part of the violated invariant's message.
+        seeds: Histories that are known to reach the fault.
+    """
 
     owner: object
     name: str
     rule: object
     finding: str
+    seeds: Iterable[int] = range(200)
 
 
 FAULTS = {
@@ -149,7 +155,7 @@ FAULTS = {
     "newer ISO": Fault(convergence, "decide", deciding_with(highest_generation=0), "no way leads"),
     "broken network": Fault(scheduler, "_without_failed_credentials", lambda _, seen: seen, "no way leads"),
     "unfinished way back": Fault(ClusterTarget, "last_finished", property(lambda self: self.build), "rollback misses"),
-    "unstable way back": Fault(ClusterTarget, "moved_to", lambda *plan, **_: MOVED_TO(*plan), "rollback misses"),
+    "unstable way back": Fault(ClusterTarget, "moved_to", lambda *plan, **_: MOVED_TO(*plan), "rollback misses", [298]),
     "withdrawn update": Fault(
         convergence,
         "without_a_turn",
@@ -164,7 +170,7 @@ FAULTS = {
 def test_the_simulation_finds_the_faults_of_simpler_rules(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
     monkeypatch.setattr(fault.owner, fault.name, fault.rule)
     findings = []
-    for seed in range(200):  # these seeds are known to reach each fault
+    for seed in fault.seeds:
         try:
             simulate(seed)
         except AssertionError as error:
