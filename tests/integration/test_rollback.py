@@ -396,6 +396,7 @@ def test_undo_records_hold_a_mebibyte_and_only_administrators_write_them(site: S
         ("cert-manager", {"crds": {"enabled": True}}, {"replicaCount": 2, "podDisruptionBudget": {"enabled": True}}),
         ("kube-prometheus-stack", {}, {"commonLabels": {"a": "b"}, "alertmanager": {"enabled": False}}),
     ],
+    ids=["cert-manager", "kube-prometheus-stack"],
 )
 def test_a_public_chart_is_upgraded_and_rolled_back(site: Site, name: str, values: Json, changes: Json) -> None:
     without_jobs: Json = {
