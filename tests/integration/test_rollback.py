@@ -26,7 +26,7 @@ from nodebake.agent.controller.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update.command import removal_plan
+from nodebake.agent.update.command import node_files, removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import removals, transitions
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
@@ -72,6 +72,7 @@ class Site:
     helm: Helm
     folder: Path
     target: ClusterTarget
+    system: System
 
     def build(self, *entries: HelmChart | Json) -> Path:
         file = self.stand.folder / f"objects-{time.monotonic_ns()}.json"
@@ -100,7 +101,7 @@ class Site:
     def plan_rollback(self) -> tuple[ClusterTarget, RemovalPlan]:
         assert self.target.way_back
         target = replace(self.target.moved_to(self.target.way_back, 0), sequence=next(charts.SEQUENCES))
-        return target, removal_plan.create(System(), target, None, None)
+        return target, removal_plan.create(self.system, target, None, None)
 
     def roll_back(self, fails_with: str = "") -> str:
         return self._run(*self.plan_rollback(), fails_with)
@@ -152,7 +153,7 @@ def site(started: Stand, monkeypatch: pytest.MonkeyPatch) -> Site:
     monkeypatch.setattr(removal_plan, "Helm", lambda *_: helm)
     record = inventory_configmap.get(stand.admin)
     assert record and record.deployed
-    return Site(stand, helm, stand.folder, ClusterTarget.first(Build(record.deployed.lineage.generation)))
+    return Site(stand, helm, stand.folder, ClusterTarget.first(Build(record.deployed.lineage.generation)), System())
 
 
 def deployment(name: str, label: str = "a", image: str = "app:1", **fields: object) -> Json:
@@ -305,17 +306,26 @@ def test_an_aborted_rollback_stops_and_the_same_bundle_applies_its_objects_again
     assert words() == ["new", "new"]
 
 
-def test_a_repeated_rollback_repairs_nodebakes_own_objects(site: Site, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_bundle", [True, False])
+def test_a_repeated_rollback_repairs_nodebakes_own_objects(site: Site, tmp_path: Path, has_bundle: bool) -> None:
     first = site.build()
     site.ship(first)
+    installed = shutil.copytree(first, tmp_path / "etc/nodebake")
+    (installed / "facts.json").write_text('{"settings": {"name": "first"}}')
+    node_files.save(System(tmp_path), Mock(), site.target.build)
+    shutil.rmtree(installed)
     site.update()
+    shutil.copytree(site.folder, installed)
+    site.system = System(tmp_path)
     site.roll_back()
     dns = "/apis/apps/v1/namespaces/kube-system/deployments/coredns"
     site.stand.remove(dns)
     site.edit(f"{CONFIG_MAPS}/coredns", {"data": {"Corefile": "edited"}})
     target, _ = site.plan_rollback()
-    shutil.copytree(site.folder, tmp_path / "etc/nodebake")
-    plan = removal_plan.create(System(tmp_path), target, files_of(first), None)
+    (installed / "node.json").write_text('{"node": "control-1", "role": "control-plane"}')
+    content = Mock(send=Mock(return_value=b"{}"), stored_blobs=set)
+    assert node_files.facts(site.system, content, target.build) == {"settings": {"name": "first"}}
+    plan = removal_plan.create(site.system, target, files_of(first) if has_bundle else None, None)
     assert plan.lines == [
         "changed back: ConfigMap kube-system/coredns: .data.Corefile",
         "created again: Deployment.apps kube-system/coredns",

@@ -14,6 +14,7 @@ from tests.support.charts import publish_helm
 CLUSTER = "single"
 MACHINE = "only"
 WEB = Release("web", "web")
+CHANGED_CHART = "changed Helm charts: default/web"
 
 
 @dataclass(frozen=True)
@@ -68,8 +69,10 @@ def update(lab: Lab) -> None:
 
 def roll_back(lab: Lab) -> None:
     output = on_workstation(lab, "kubectl nodebake update rollback --yes --timeout=180")
-    assert "finished rolling back" in output, output
+    assert "finished rolling back" in output and CHANGED_CHART in output, output
     check_running(lab, OLD)
+    plan = on_workstation(lab, f"kubectl nodebake update {lab.build}/update-2.tar --dry-run")
+    assert CHANGED_CHART in plan and "compared with the withdrawn" not in plan, plan
 
 
 def check_running(lab: Lab, contents: Contents) -> None:

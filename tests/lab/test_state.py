@@ -205,6 +205,7 @@ def roll_back(site: Site) -> None:
     lab = site.lab
     output = on_workstation(lab, "kubectl nodebake update rollback --yes --canary=5 --timeout=180 <<<restore")
     assert "finished rolling back" in output and NEW_CONTENT in output, output
+    assert f"removed Helm charts: default/{ADDED.name}" in output, output
     expected = {
         **OLD_ANSWERS,
         "switched": site.vaults["switched"],
@@ -223,7 +224,9 @@ def roll_back(site: Site) -> None:
 def ship_the_update_again(site: Site) -> None:
     """The added vault must find its volume and its key. The hooks run again, and find nothing to migrate."""
     delete_the_immutable_deployment(site.lab)
-    check_updated(site, site.update(GOOD), dump_count=2)
+    output = site.update(GOOD)
+    assert f"added Helm charts: default/{ADDED.name}" in output and "compared with the withdrawn" not in output, output
+    check_updated(site, output, dump_count=2)
 
 
 def pause_for_a_crash_loop(site: Site) -> None:

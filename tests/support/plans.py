@@ -37,6 +37,7 @@ class Site:
         entries: Those of the content store.
         objects: The objects' part of each plan.
         backups: Replaces the module backups.py.
+        save_build: Replaces node_files.save().
         readiness: Replaces the module readiness.py.
     """
 
@@ -46,6 +47,7 @@ class Site:
         self.entries: dict[str, Entry] = {}
         self.objects = MagicMock(lines=[], announced={}, returning=[], repairs={}, revision=5)
         self.backups = Mock()
+        self.save_build = Mock()
         self.readiness = Mock(unstable=Mock(return_value=[]))
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
@@ -107,6 +109,7 @@ class Site:
             "update.command.main.readiness": self.readiness,
             "update.command.way_back.readiness": self.readiness,
             "update.command.node_files.find": Mock(return_value={paths.FACTS: b"{}"}),
+            "update.command.node_files.save": self.save_build,
             "update.command.removal_plan.has_checkpoint": Mock(return_value=True),
             "update.command.preflight.check_cluster": lambda *_, **__: [],
             "update.command.removal_plan.create": Mock(return_value=self.objects),

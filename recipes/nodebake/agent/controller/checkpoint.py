@@ -43,6 +43,7 @@ class Kind(StrEnum):
     """The kinds of undo records."""
 
     BASE = "base"
+    BUILD = "build"  # see update/command/node_files.py
     OBJECT = "object"  # the live object, or {} if the update has added it
     RELEASE = "release"  # see charts/release_rollback.py
 

@@ -33,6 +33,7 @@ def test_a_crashing_generation_is_not_the_way_back(site: Site, capsys: pytest.Ca
     site.finish(NEWEST)
     plan = capsys.readouterr().out
     assert "generation 2 is not the way back" in plan and "a rollback would return to generation 1\n" in plan
+    assert site.save_build.call_args.args[-1].generation == FIRST.generation
     site.run(command.roll_back)
     assert site.target.build.generation == FIRST.generation
 

@@ -287,6 +287,8 @@ def _propose(
         if objects.repairs:
             with suppress(ApiError, TimeoutError):  # the update may have added a webhook that refuses Secrets
                 removal_plan.save_repairs(system, target.build, objects.repairs)
+        if target.way_back and not target.is_rollback:
+            node_files.save(system, content, target.way_back)
         stored_bundles.keep(content, target, has_peers=_has_peers(system, options))
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 

@@ -1,8 +1,13 @@
-"""Find this control plane's node files of a build, for a plan. The functions raise AgentError or OSError."""
+"""Find this control plane's node files of a build, for a plan. The functions raise AgentError or OSError.
+
+An update deletes the previous files with their credentials, and the cluster's first generation has no bundle. So the
+checkpoint keeps what later plans need of its build: the facts, and Nodebake's own objects.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -13,11 +18,14 @@ from nodebake.protocol.target import Build
 
 from ...content.client import Client
 from ...controller import inventory
+from ...controller.checkpoint import Checkpoint, Kind
 from ...host import identity
 from ...host.system import System
-from ...install import generation_store
+from ...kube import masters
 from ..bundle import decrypt_node_files, unpack_node_files
 from . import stored_bundles
+
+log = logging.getLogger(__name__)
 
 _ROOT = "/etc/nodebake/"
 _NEEDED = (paths.INVENTORY, paths.FACTS, f"{_ROOT}objects/", f"{paths.CHARTS}/")
@@ -25,13 +33,12 @@ _NEEDED = (paths.INVENTORY, paths.FACTS, f"{_ROOT}objects/", f"{paths.CHARTS}/")
 
 def find(system: System, content: Client, build: Build) -> dict[str, bytes] | None:
     """Return path -> content of the files, from this machine's disk or from a stored bundle, or None."""
-    for root in (system, *(generation.node_files for generation in generation_store.earlier(system))):
-        folder = root.path(_ROOT)
-        with suppress(FileNotFoundError, ValueError, LookupError):  # the files may be half replaced
-            sources = {f"{_ROOT}{file.relative_to(folder)}": file for file in folder.rglob("[!.]*")}
-            files = {path: file.read_bytes() for path, file in sources.items() if path.startswith(_NEEDED)}
-            if objects(files).inventory.is_of(build):
-                return files
+    folder = system.path(_ROOT)
+    with suppress(FileNotFoundError, ValueError, LookupError):  # the files may be half replaced
+        sources = {f"{_ROOT}{file.relative_to(folder)}": file for file in folder.rglob("[!.]*")}
+        files = {path: file.read_bytes() for path, file in sources.items() if path.startswith(_NEEDED)}
+        if objects(files).inventory.is_of(build):
+            return files
     node = identity.identity(system).node
     if digest := stored_bundles.available(system, content, build).bundle:
         with suppress(AgentError):  # a part may be gone, and this machine's key may be newer than the bundle
@@ -48,6 +55,35 @@ def objects(files: Mapping[str, bytes]) -> inventory.DesiredState:
 
 
 def facts(system: System, content: Client, build: Build) -> Facts | None:
-    """Return the facts of a build, or None if this control plane has none of its files."""
-    files = find(system, content, build)
-    return dict(json.loads(files[paths.FACTS])) if files else None
+    """Return the facts of a build, or None if neither its files nor the checkpoint have them."""
+    if files := find(system, content, build):
+        return dict(json.loads(files[paths.FACTS]))
+    with masters.connect(system) as api:
+        saved = Checkpoint(api, build).read(Kind.BUILD).get("")
+    return dict(saved["facts"]) if saved else None
+
+
+def save(system: System, content: Client, build: Build) -> None:
+    """Add a build's facts and own objects to its checkpoint. A failure is only logged: the update may be its repair."""
+    try:
+        with masters.connect(system) as api:
+            checkpoint = Checkpoint(api, build)
+            if not checkpoint.has(Kind.BUILD, "") and (files := find(system, content, build)):
+                desired = objects(files)
+                record = {
+                    "facts": json.loads(files[paths.FACTS]),
+                    "objects": {name: desired.objects[name] for name in desired.own_titles},
+                    "authorities": desired.authorities,
+                }
+                checkpoint.save(Kind.BUILD, "", record)
+    except (AgentError, OSError) as error:
+        log.warning("cannot save the description of generation %d for a rollback: %s", build.number, error)
+
+
+def saved_objects(checkpoint: Checkpoint) -> inventory.DesiredState | None:
+    """Return Nodebake's own objects of a checkpoint's build, or None if save() has not stored them."""
+    saved = checkpoint.read(Kind.BUILD).get("")
+    base = checkpoint.base()
+    if not (saved and base):
+        return None
+    return inventory.DesiredState(base.inventory, saved["objects"], {}, {}, authorities=saved["authorities"])

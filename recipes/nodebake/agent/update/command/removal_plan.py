@@ -168,10 +168,10 @@ def create(
         if staying is not None:
             plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
         if target.is_rollback and not target.keeps_objects:
-            if files is not None:
+            checkpoint = Checkpoint(api, target.build)
+            if earlier := node_files.objects(files) if files else node_files.saved_objects(checkpoint):
                 local = read_artifact(system.path(paths.INVENTORY).parent)
-                saved = Checkpoint(api, target.build).read(Kind.OBJECT)
-                plan.repairs = object_changes.repairs(api, node_files.objects(files), local, saved)
+                plan.repairs = object_changes.repairs(api, earlier, local, checkpoint.read(Kind.OBJECT))
             plan.add_rollback(target.build)
         elif files is not None and not target.is_rollback:
             desired = node_files.objects(files)
