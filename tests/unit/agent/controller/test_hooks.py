@@ -70,6 +70,19 @@ def test_the_progress_names_only_the_hook_of_the_current_run() -> None:
     assert "hook" not in queued.describe_unfinished("shop/app")
 
 
+def test_a_rollback_does_not_report_the_error_of_the_withdrawn_update() -> None:
+    failed = Ledger(releases={"shop/app": Outcome(error="no table")}, hooks={"shop/app": HookRun("1/0")})
+    assert failed.rollback_errors("1/0") == {"shop/app": "no table"}
+    assert failed.rollback_errors("2/0") == {"shop/app": "the Helm release shop/app is being rolled back"}
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_a_failed_hook_of_an_update_suggests_the_rollback(is_rollback: bool) -> None:
+    rollout = replace(STARTED, state=RolloutState.VERIFYING, is_rollback=is_rollback)
+    paused = advance(rollout, Observation(helm=HelmProgress(0, "the hook has failed", failure="no table")))
+    assert paused.state == RolloutState.PAUSED and ("nodebake update rollback" in paused.message) != is_rollback
+
+
 def test_a_rollback_changes_no_machine_while_a_hook_runs() -> None:
     rollout = replace(STARTED, timeout=600, is_rollback=True, restores_objects=True)
     seen = Observation(pending="waiting for Helm", helm=HelmProgress(0, "the hook runs", True), elapsed=400)

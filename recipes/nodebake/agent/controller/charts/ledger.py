@@ -104,6 +104,15 @@ class Ledger:
         """Return whether the target is a rollback for which releases may still have undo records."""
         return target.is_rollback and self.version is not None and self.undone != target.sequence
 
+    def rollback_errors(self, attempt: str) -> dict[str, str]:
+        """Return NAMESPACE/NAME -> message for failed releases, with the errors of one Rollout.deployment_id."""
+        tried = {title for title, run in self.hooks.items() if run.attempt == attempt}
+        return {
+            title: outcome.error if title in tried else f"the Helm release {title} is being rolled back"
+            for title, outcome in self.releases.items()
+            if outcome.error
+        }
+
     def has_tried(self, title: str, digest: str) -> bool:
         """Return whether the last operation on a release was for the entry with this digest."""
         return self.attempts.get(title, Attempt()).digest == digest

@@ -46,7 +46,7 @@ def unapplied_objects(api: Api, rollout: Rollout, manifest: UpdateRound) -> str:
         return ""
     if not record.has_deployed(target):
         return NOT_TRIED
-    reasons = list(_unapplied(api, record, target).values())
+    reasons = list(_unapplied(api, record, target, rollout.deployment_id).values())
     if rollout.restores_objects and record.deployed and not releases.has_helm(record.deployed.document):
         names = [f"{consent.RELEASE}{title}" for title in ledger.get(api).releases]  # the machines will lose Helm
         reasons += [f"uninstalling the {name}" for name in names if name in rollout.consent]
@@ -77,8 +77,12 @@ def running_hook(system: System, api: Api) -> str:
         return next((hook.title for hook in hooks.repeated(administrator) if hook.state == hooks.State.RUNNING), "")
 
 
-def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget) -> dict[str, str]:
-    """Return title -> progress message for the refused objects and the unfinished Helm releases."""
+def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget, attempt: str) -> dict[str, str]:
+    """Return title -> progress message for the refused objects and the unfinished Helm releases.
+
+    Args:
+        attempt: Rollout.deployment_id.
+    """
     messages = {
         title: f"waiting for Kubernetes objects: {describe_refusal(title, reason)}"
         for title, reason in record.refused.items()
@@ -86,7 +90,7 @@ def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget) -> dict
     if target.is_rollback:
         installed = ledger.get(api)
         if installed.awaits_rollback(target):
-            errors = {title: outcome.error for title, outcome in installed.releases.items() if outcome.error}
+            errors = installed.rollback_errors(attempt)
             messages |= {f"{consent.RELEASE}{title}": f"waiting for Helm: {error}" for title, error in errors.items()}
             if not errors:
                 messages["Helm releases"] = "waiting for Helm: the releases are being rolled back"
@@ -140,7 +144,7 @@ def run(system: System, rollout: Rollout, manifest: UpdateRound, warn: Callable[
     with masters.connect(system) as api:
         failures = yield from removals.run(api, rollout)
         record = inventory_configmap.get(api) if rollout.skips_objects else None
-        skipped = _unapplied(api, record, rollout.target) if record and rollout.target else {}
+        skipped = _unapplied(api, record, rollout.target, rollout.deployment_id) if record and rollout.target else {}
         if rollout.has_bundle and not rollout.is_rollback:
             yield "retiring the etcd members of removed machines"  # last, because this control plane may be among them
             failures |= _retire_members(system, api, rollout, manifest)

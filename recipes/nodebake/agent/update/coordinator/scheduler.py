@@ -306,6 +306,8 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
 def _pause_for_objects(rollout: Rollout, reason: str, seen: Observation) -> Rollout:
     if seen.helm.hook:
         reason += f"; {seen.helm.hook}. {_REPEAT_REMEDY}"
+    if not rollout.is_rollback:
+        reason += f". {_UNDO_REMEDY}"
     rollout = replace(rollout, blocked_drains=(), has_blocked_objects=True, is_forced=False)
     return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_SKIP_REMEDY}")
 
