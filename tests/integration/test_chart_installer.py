@@ -245,8 +245,10 @@ def test_an_upgrade_deletes_nothing_that_holds_data(stand: Stand, tmp_path: Path
         f"{base}/persistentvolumeclaims/files": resource("v1", "PersistentVolumeClaim", "files", spec=spec),
         f"{base}/configmaps/database": resource("v1", "ConfigMap", "database"),
         "/api/v1/namespaces/tenant": resource("v1", "Namespace", "tenant"),
+        f"{base}/secrets/key": resource("v1", "Secret", "key"),
     }
-    converge(stand, chart(stand, "data", package(tmp_path / "a.tgz", SECRET, *map(json.dumps, kept.values()))))
+    objects = [resource("v1", "ConfigMap", "settings"), *kept.values()]
+    converge(stand, chart(stand, "data", package(tmp_path / "a.tgz", *map(json.dumps, objects))))
     uid = stand.admin.call("GET", f"{base}/configmaps/database")["metadata"]["uid"]
     owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": "database", "uid": uid}
     claim = {"metadata": {"name": "owned", "ownerReferences": [owner]}, "spec": spec}
@@ -259,7 +261,7 @@ def test_an_upgrade_deletes_nothing_that_holds_data(stand: Stand, tmp_path: Path
 
     converge(stand, chart(stand, "data", package(tmp_path / "b.tgz", SERVICE), "type: ClusterIP"))
 
-    assert stand.found(f"{base}/secrets/app") is None
+    assert stand.found(f"{base}/configmaps/settings") is None
     for path in kept:
         assert "deletionTimestamp" not in stand.admin.call("GET", path)["metadata"], path
 
@@ -687,8 +689,8 @@ def test_uninstalling_keeps_a_claim_in_any_yaml_style(stand: Stand, helm: Helm, 
     assert f"kept: PersistentVolumeClaim {style}/files" in release_plan(stand, style)
     helm.uninstall(f"{style}/app")
     assert is_intact(stand, claim_path(style))
-    for collection in ("secrets", "services"):
-        assert stand.admin.call("GET", f"/api/v1/namespaces/{style}/{collection}")["items"] == []
+    assert is_intact(stand, f"/api/v1/namespaces/{style}/secrets/app"), "a Secret may have the key of the claim's data"
+    assert stand.found(f"/api/v1/namespaces/{style}/services/app") is None and statuses(stand, style) == []
 
 
 def test_an_upgrade_after_a_failure_keeps_a_claim_of_the_deployed_revision(stand: Stand, helm: Helm) -> None:
