@@ -28,6 +28,7 @@ from nodebake.builder.credentials import certificates, machine_certificates, sto
 from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render import objects, overlays
+from nodebake.protocol.paths import NODE_ENV, SETTINGS_ENV
 from nodebake.protocol.restarts import ENVIRONMENT_FILES
 from tests.support import samples
 
@@ -155,7 +156,14 @@ class Layout:
 
     @property
     def environment(self) -> dict[str, str]:
-        lines = [line for path in ENVIRONMENT_FILES for line in self.path(path).read_text().splitlines()]
+        return self._variables(*ENVIRONMENT_FILES)
+
+    def _environment_for(self, unit_text: str) -> dict[str, str]:
+        """Return the variables of node.env, and those of settings.env if the unit reads that file."""
+        return self.environment if SETTINGS_ENV in unit_text else self._variables(NODE_ENV)
+
+    def _variables(self, *files: str) -> dict[str, str]:
+        lines = [line for file in files for line in self.path(file).read_text().splitlines()]
         return dict(word.split("=", 1) for line in lines for word in shlex.split(line, comments=True))
 
     def command(self, unit: str) -> list[str]:
@@ -164,7 +172,7 @@ class Layout:
         (line,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
         line = line.replace("%d/", f"{self.root}/run/credentials/{unit}/")
         line = line.replace("$EMULATION", "")
-        env = self.environment  # systemd drops an empty $WORD
+        env = self._environment_for(text)  # systemd drops an empty $WORD
         words = [re.sub(r"\$\{(\w+)\}", lambda match: env[match[1]], word) for word in shlex.split(line)]
         assert "%" not in "".join(words)
         if self.binaries is not None:
@@ -177,8 +185,8 @@ class Layout:
     def running(self, unit: str, *more: str, path: str | None = None) -> Iterator[Running]:
         log = self.root / f"{unit}.log"
         with log.open("wb") as out:
-            environment = {**os.environ, **self.environment}
             text = self.path(f"/etc/systemd/system/{unit}").read_text()
+            environment = {**os.environ, **self._environment_for(text)}
             for name in " ".join(re.findall(r"^UnsetEnvironment=(.*)$", text, re.MULTILINE)).split():
                 environment.pop(name, None)
             if path is not None:
