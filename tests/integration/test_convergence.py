@@ -19,7 +19,6 @@ import pytest
 from nodebake.agent.cli import main as cli
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, PREVIOUS
-from nodebake.agent.etcd.finished import Finished
 from nodebake.agent.host import generations, identity
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import CommandResult, System
@@ -39,6 +38,7 @@ from nodebake.builder.render import overlays
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.facts import LOGINS, login_ids
+from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.support import artifacts, samples
@@ -109,7 +109,7 @@ class Site:
             4: Media(folder, smaller, new, child(NEWEST, 4), "c", "alice"),
         }
         head = Head(NEWEST.lineage, {LOGINS: login_ids("alice", [samples.SSH_KEY], None)})
-        generations.remember_cluster(System(self.plane.root), head)
+        generations.remember(System(self.plane.root), ClusterRecord(head))
         self.rollout = Rollout("", 0, 0, 10, 60, state=RolloutState.UPDATING)
 
     def confirm(self, *numbers: int) -> None:
@@ -217,7 +217,7 @@ def server(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve
         "install.main.share_payloads": Mock(),
         "install.main._prepare_system": server.apply_accounts,
         "install.accounts.apply": server.apply_accounts,
-        "install.cluster_head.ask_etcd": Mock(side_effect=ConnectionRefusedError),
+        "install.cluster_record.ask_etcd": Mock(side_effect=ConnectionRefusedError),
         "install.entry.run": lambda command, **_: CommandResult("", cli.main(command[1:])),
         "install.transient_unit.run_in_unit": lambda system, command, title, **_: cli.main(command[1:]),
         "status.health.find_problems": lambda system: [],
@@ -302,7 +302,7 @@ def test_a_control_plane_keeps_the_credentials_that_it_has_prepared(site: Site, 
     site.confirm(2, 3, 2)
     assert server.report().is_optional
     for _ in range(2):
-        catch_up.maintain_record(server.system, Mock(), Finished(REKEYED.generation, Mock(), {}))
+        catch_up.record_installation(server.system, ClusterRecord(finished=Finished(REKEYED.generation, Mock(), {})))
     server.take_turn()
     server.assert_has(software=2, credentials=3)
 

@@ -43,8 +43,8 @@ from pathlib import Path
 from unittest.mock import MagicMock
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_head, descent_check
-from nodebake.agent.update.machine import behind, target_record
+from nodebake.agent.install import cluster_record, descent_check
+from nodebake.agent.update.machine import behind
 from nodebake.agent.update.command import main as command
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
@@ -114,9 +114,7 @@ def run(machine: Layout, code: str, answer: str = "") -> str:
 
 
 def synchronize(machine: Layout) -> str:
-    return run(
-        machine, "print(cluster_head.synchronize(System(), cluster_head.ask_etcd(System())[0]).generation)"
-    ).strip()
+    return run(machine, "print(cluster_record.synchronize(System()).newest.generation)").strip()
 
 
 def assert_waits(machine: Layout, reason: str) -> None:
@@ -175,14 +173,13 @@ def site(binaries: Path, module_path: Path) -> Iterator[Site]:
             newest.write(plane.machine)
             plane.applied(3)
             assert synchronize(plane.machine) == str(NEWEST.generation)
-            assert not run(plane.machine, "target_record.synchronize(System(), cluster_head.ask_etcd(System())[0])")
             yield Site(plane, first, newest, build(FORK, plane.secrets, "alice mallory", first))
 
 
 def test_the_bundle_of_a_stale_clone_is_refused_even_by_a_control_plane_that_is_behind(site: Site) -> None:
     machine = site.plane.machine
     site.first.write(machine)
-    machine.path(paths.CLUSTER_GENERATION).unlink()
+    machine.path(paths.CLUSTER_RECORD).unlink()
     assert f"doit update after={NEWEST.generation.argument}" in site.fork.update(machine)
     assert "has replaced it" in site.first.update(machine)
     assert not is_admin(site.plane, site.first)
@@ -209,7 +206,8 @@ def test_control_planes_judge_the_iso_of_a_new_machine(site: Site) -> None:
     assert_waits(worker, "it is a fork")
     site.first.write(worker)
     assert run(worker, first_boot) == "installs\n"
-    assert run(worker, "print(cluster_head.find(System()).facts)") == "{}\n", "facts are only for control planes"
+    known_facts = run(worker, "print(cluster_record.find_newest(System()).facts)")
+    assert known_facts == "{}\n", "facts are only for control planes"
 
 
 def test_revocations_outlast_old_files_together_with_an_old_backup(site: Site) -> None:
@@ -218,7 +216,7 @@ def test_revocations_outlast_old_files_together_with_an_old_backup(site: Site) -
     status = plane.machine.path(paths.CONTROLLER_STATUS)
     digest = hashlib.sha256(plane.machine.path(paths.INVENTORY).read_bytes()).hexdigest()
     eventually(lambda: json.loads(status.read_text())["artifact"] == digest, "the controller has the old files")
-    assert run(plane.machine, "cluster_head.ask_etcd(System())[0].delete('/nodebake/generation')") == ""
+    assert run(plane.machine, "cluster_record.ask_etcd(System()).member.delete('/nodebake/record')") == ""
     plane.remove(RECORD)
     plane.applied(1)
     assert synchronize(plane.machine) == str(NEWEST.generation)

@@ -102,7 +102,7 @@ class Site:
     def _replace_services(self) -> None:
         replacements = {
             "etcd.client.Etcd": Mock(return_value=Mock(call=self._call_etcd)),
-            "install.cluster_head._ask_control_planes": lambda system: [],
+            "install.cluster_record._ask_control_planes": lambda system: [],
             "update.command.control.time": Mock(),
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.main.backups": self.backups,

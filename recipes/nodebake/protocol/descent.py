@@ -7,10 +7,11 @@ because two clones of a repository count independently.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import lru_cache
+from typing import Any
 
 from . import facts, paths, rotation, versions
 from .errors import InstallError
@@ -97,17 +98,25 @@ class Head:
         """Return the cluster's head after a machine has activated a generation, which the cluster may refuse."""
         return self if activated is None or refusal(activated, self) else self.merge(activated)
 
+    def document(self) -> dict[str, Any]:
+        """Return the fields for JSON."""
+        return {**self.lineage.document(), "facts": self.facts}
+
     def to_json(self) -> str:
         """Serialize the head."""
-        return json.dumps({**self.lineage.document(), "facts": self.facts}, sort_keys=True)
+        return json.dumps(self.document(), sort_keys=True)
+
+    @classmethod
+    def from_document(cls, fields: Mapping[str, Any]) -> Head:
+        """Parse the result of document(). Raise ValueError, LookupError or TypeError if it is damaged."""
+        return cls(Lineage.parse(fields), dict(fields.get("facts", {})))
 
     @classmethod
     @lru_cache(maxsize=8)  # several loops read the same files, which have the facts of up to 5,000 machines
     def parse(cls, text: str | bytes | None) -> Head | None:
         """Parse the result of to_json() or of Lineage.to_json(). Return None if the text is missing or damaged."""
         try:
-            fields = json.loads(text or "")
-            return cls(Lineage.parse(fields), dict(fields.get("facts", {})))
+            return cls.from_document(json.loads(text or ""))
         except (ValueError, LookupError, TypeError, RecursionError):
             return None
 

@@ -290,6 +290,11 @@ class Rollout:
         return f"{self.target.sequence if self.target else 0}/{self.attempt}"
 
     @property
+    def current_target(self) -> ClusterTarget | None:
+        """The target, with the progress of this rollout's key rotation."""
+        return self.target and replace(self.target, keys_begun=self.keys_begun)
+
+    @property
     def title(self) -> str:
         """The name of the rollout for operators."""
         if self.is_rollback and self.target:

@@ -49,7 +49,7 @@ class Build(NamedTuple):
 
 @dataclass(frozen=True)
 class ClusterTarget:
-    """The record in etcd, on each machine's disk, and in the rollout that carries it out.
+    """The target in the cluster's record, and in the rollout that carries it out.
 
     Attributes:
         build: Provides software, settings, objects and Helm releases.
@@ -99,6 +99,14 @@ class ClusterTarget:
     def accepts(self, generation: Generation) -> bool:
         """Return whether a plan may name a generation although the cluster knows a later generation."""
         return any(build and build.generation == generation for build in (self.build, self.previous, self.confirmed))
+
+    def is_confirmed_by(self, recorded: ClusterTarget | None) -> bool:
+        """Return whether a target from etcd has the builds of this target, or is of a later plan."""
+        if recorded is None or recorded.sequence < self.sequence:
+            return False
+        builds = [(target.build.generation, target.confirmed.generation) for target in (recorded, self)]
+        is_replaced = recorded.sequence > self.sequence and recorded.confirmed.number >= self.confirmed.number
+        return is_replaced or builds[0] == builds[1]
 
     def moved_to(self, build: Build, now: float, *, is_stable: bool = True) -> ClusterTarget:
         """Return the target that a plan for a build proposes.

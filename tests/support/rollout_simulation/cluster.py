@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import TRANSITIONS, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import ClusterTarget
 
@@ -35,12 +38,24 @@ class Etcd:
     objects_sequence: int = 0
     rollout: Rollout | None = None
     confirmed: Rollout | None = None
-    by_hand: dict[str, Edition] = field(default_factory=dict)
+    by_hand: dict[str, Generation] = field(default_factory=dict)
     cordoned: set[str] = field(default_factory=set)
 
     @property
     def record(self) -> InventoryRecord:
         return InventoryRecord(None, deployed=self.objects.inventory, sequence=self.objects_sequence)
+
+    @property
+    def generations(self) -> ClusterRecord:
+        return ClusterRecord(None, self.target, self.finished.as_finished, self.by_hand)
+
+    def store(self, record: ClusterRecord, editions: Iterable[Edition | None]) -> None:
+        """Replace `generations`. If the record has another finished generation, that is among the editions."""
+        assert record.target
+        self.target = record.target
+        self.by_hand = dict(record.installed_by_hand)
+        candidates = filter(None, (self.finished, *editions))
+        self.finished = next(edition for edition in candidates if edition.as_finished == record.finished)
 
     def copy(self) -> Etcd:
         return replace(self, by_hand=dict(self.by_hand), cordoned=set(self.cordoned))

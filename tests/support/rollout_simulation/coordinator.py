@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from nodebake.agent.content.index import FINISHED
 from nodebake.agent.controller import deployment
 from nodebake.agent.update.coordinator import scheduler, transitions
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import RotationStep
 
@@ -80,8 +81,7 @@ def _observe(cluster: Cluster, rollout: Rollout) -> scheduler.Observation:
 def _commit(cluster: Cluster, rollout: Rollout) -> None:
     if (rollout.has_bundle and not rollout.is_rollback) or rollout.rotates_keys:
         edition = cluster.entries[FINISHED] = cluster.media.editions[rollout.manifest]
-        if edition.number > cluster.etcd.finished.number:
-            cluster.etcd.finished = edition
+        cluster.etcd.store(cluster.etcd.generations.merge(ClusterRecord(finished=edition.as_finished)), [edition])
 
 
 def _pending(cluster: Cluster, rollout: Rollout, reports: Mapping[str, MachineReport]) -> str:

@@ -5,16 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 
 from nodebake.agent.content.index import FINISHED, PREVIOUS
-from nodebake.agent.update.machine import assessment, behind, catch_up, convergence, target_record
+from nodebake.agent.update.machine import assessment, behind, catch_up, convergence
 from nodebake.agent.update.machine.activation import Action, Activation, ActivationPhase
 from nodebake.agent.update.machine.convergence import Bundles, Decision, Step
 from nodebake.protocol import descent, versions
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import ClusterTarget, latest
+from nodebake.protocol.target import ClusterTarget
 
 from . import invariants
 from .cluster import Cluster
@@ -56,15 +57,18 @@ def reconcile(cluster: Cluster, machine: Machine) -> None:
 
 
 def synchronize(cluster: Cluster) -> None:
-    """Keep the target in etcd and on the control planes' disks in step, like target_record.synchronize()."""
+    """Keep the record in etcd and on the control planes' disks in step, like cluster_record.synchronize()."""
     etcd = cluster.etcd
     planes = [plane for plane in cluster.planes if plane.is_on]
-    copies = [*(plane.disk.target for plane in planes), etcd.confirmed.target if etcd.confirmed else None]
-    if not cluster.is_news("targets", etcd.target, copies, cluster.etcd_id):
+    confirmed = etcd.confirmed.target if etcd.confirmed else None
+    copies = [(plane.disk.target, plane.disk.finished) for plane in planes]
+    if not cluster.is_news("records", etcd.target, etcd.finished, copies, confirmed, cluster.etcd_id):
         return
-    target = latest([etcd.target, *copies])
-    assert target
-    etcd.target = target.found_in(cluster.etcd_id)
+    record = etcd.generations
+    for copy in (*(plane.disk.record for plane in planes), ClusterRecord(target=confirmed)):
+        record = record.merge(copy)
+    etcd.store(record, [plane.disk.finished for plane in planes])
+    etcd.target = etcd.target.found_in(cluster.etcd_id)
     for plane in planes:
         plane.remember(etcd.target)
 
@@ -100,7 +104,7 @@ def _follow(cluster: Cluster, machine: Machine, rollout: Rollout) -> MachineRepo
         return report
     if machine.remaining_ticks:
         return MachineReport(phase=Phase.ACTIVATING)
-    target = target_record.of_rollout(rollout)
+    target = rollout.current_target
     if target and rollout.state != RolloutState.OFFERED:
         machine.remember(target)
         merged = machine.disk.target
@@ -218,7 +222,7 @@ def _check_control_plane(cluster: Cluster, machine: Machine) -> None:
     local = behind.Installed(Head(machine.disk.highest.manifest.lineage), machine.disk.credentials.manifest.keys)
     machine.problem = behind.reason(local, finished)
     if not machine.problem:
-        _maintain_record(cluster, machine)
+        _record_installation(cluster, machine)
         return
     head = Head(cluster.head.manifest.lineage)
     suitable = [
@@ -230,22 +234,17 @@ def _check_control_plane(cluster: Cluster, machine: Machine) -> None:
         _install(cluster, machine, max(suitable, key=lambda offer: offer.number))
 
 
-def _maintain_record(cluster: Cluster, machine: Machine) -> None:
-    """Act like catch_up.maintain_record()."""
+def _record_installation(cluster: Cluster, machine: Machine) -> None:
+    """Act like catch_up.record_installation()."""
     etcd = cluster.etcd
     disk = machine.disk
     running = disk.credentials
     if etcd.finished.number >= running.number:
         if etcd.finished is running and disk.finished is not running:
             machine.disk = replace(disk, finished=running)
-    elif disk.finished is running:
-        etcd.finished = running
-    elif (stored := cluster.entries.get(FINISHED)) and stored is disk.finished and stored.number > etcd.finished.number:
-        etcd.finished = stored
     elif disk.software is running and running.digest != disk.last.target_node_files_digest:
-        etcd.by_hand[machine.name] = running
-        if all(etcd.by_hand.get(plane.name) is running for plane in cluster.planes):
-            etcd.finished = running
+        names = [plane.name for plane in cluster.planes]
+        etcd.store(etcd.generations.with_installation(machine.name, running.as_finished, names), [running])
 
 
 def _install(cluster: Cluster, machine: Machine, offer: Edition) -> None:

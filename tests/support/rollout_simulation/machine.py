@@ -11,6 +11,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.update.machine.activation import Action, Activation
 from nodebake.agent.update.machine.convergence import LocalState, Step
 from nodebake.protocol import paths
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import MachineReport
 from nodebake.protocol.target import ClusterTarget, latest
 
@@ -42,6 +43,10 @@ class Disk:
     is_new: bool = False
     target: ClusterTarget | None = field(default=None, repr=False)
     last: Activation = field(default_factory=Activation, repr=False)
+
+    @property
+    def record(self) -> ClusterRecord:
+        return ClusterRecord(target=self.target, finished=self.finished.as_finished if self.finished else None)
 
 
 @dataclass
@@ -116,7 +121,7 @@ class Machine:
                 read_text=lambda: json.dumps(documents[name]),
                 is_symlink=lambda: {paths.HEALTHY_ARTIFACT: not self.disk.is_new}[name],
             ),
-            read=lambda name: {paths.TARGET: self.disk.target and self.disk.target.to_json()}[name],
+            read=lambda name, limit: {paths.CLUSTER_RECORD: self.disk.record.to_json()}[name],
             exists={paths.NEW_MACHINE: self.disk.is_new}.__getitem__,
         )
         return cast(System, files)

@@ -23,7 +23,7 @@ def admit(name: str) -> None:
         desired = inventory.read_artifact(system.path(paths.NODE_JSON).parent)
     except (ValueError, LookupError, TypeError):  # the error might quote a secret
         raise AgentError("this machine's files are damaged or being updated", "Run: sudo nodebake status") from None
-    head = generations.of_cluster(system)
+    head = generations.record(system).newest
     with masters.connect(system, "nodebake:admit") as api:
         until = admission.admit(api, desired, head.facts if head else {}, name, datetime.now(UTC))
     print(f"{name} may join until {until:%Y-%m-%d %H:%M} UTC. Install the machine from its ISO, unless it is waiting.")

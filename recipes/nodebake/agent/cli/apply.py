@@ -117,7 +117,7 @@ def _report_objects(system: System) -> ExitCode:
 
 def _offer_plan(system: System) -> ExitCode:
     """Show the plan that makes this control plane's generation the target, once all control planes have it."""
-    target = generations.target(system)
+    target = generations.record(system).target
     running = generations.running(system)
     if not (target and running and running.number > target.confirmed.number and system.exists(paths.INVENTORY)):
         return ExitCode.OK

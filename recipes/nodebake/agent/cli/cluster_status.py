@@ -83,7 +83,7 @@ def show(*, as_json: bool) -> ExitCode:
         print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows)), "warnings": warnings}, indent=1))
     else:
         wrapped = [table([[warning]]) for warning in warnings]
-        print(text(rows), *wrapped, *next_bundle_advice(generations.target(System())), sep="\n")
+        print(text(rows), *wrapped, *next_bundle_advice(generations.record(System()).target), sep="\n")
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 

@@ -7,6 +7,7 @@ from http import HTTPStatus
 from threading import Lock
 
 from nodebake.protocol import facts, rotation
+from nodebake.protocol.record import ClusterRecord
 
 from ..host import generations
 from ..host.system import System
@@ -15,6 +16,11 @@ from .membership import Membership
 from .request import AccessLevel, Request
 
 _READING = Lock()  # thousands of requests must not hold copies of a large file at the same time
+
+
+def _record() -> ClusterRecord:
+    with _READING:
+        return generations.record(System())
 
 
 def send_bundles_of_server(membership: Membership, request: Request) -> None:
@@ -31,14 +37,13 @@ def send_bundles_of_server(membership: Membership, request: Request) -> None:
 
 def send_bundles(request: Request, digests: Mapping[str, str]) -> None:
     """Send entry -> digest of a manifest. The target shows whether a bundle is withdrawn."""
-    target = generations.target(System()) if digests else None
+    target = _record().target if digests else None
     request.answer_json({**digests, "target": target.to_json()} if target else digests)
 
 
 def send_generation(request: Request) -> None:
     """Send the cluster's generation. Anybody may read the IDs, but only a control plane gets the facts."""
-    with _READING:
-        head = generations.of_cluster(System())
+    head = _record().newest
     if head is None:
         text = ""
     elif request.peer.access == AccessLevel.CONTROL_PLANE:
@@ -55,8 +60,7 @@ def send_key_round(request: Request) -> None:
 
 def send_refusal(request: Request, name: str, token_id: str) -> None:
     """Tell a worker why no admission can help it, if that is so. The ID is the public part of its bootstrap token."""
-    with _READING:
-        head = generations.of_cluster(System())
+    head = _record().newest
     refusal = b""
     if head and facts.is_denied(head.facts, name):
         refusal = b"denied"
@@ -67,6 +71,5 @@ def send_refusal(request: Request, name: str, token_id: str) -> None:
 
 def send_logins(request: Request, generation_id: str) -> None:
     """Send the IDs of the current logins if the cluster has replaced the asker's generation, and otherwise null."""
-    with _READING:
-        head = generations.of_cluster(System())
+    head = _record().newest
     request.answer_json(head.logins_after(generation_id) if head else None)

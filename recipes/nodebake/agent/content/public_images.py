@@ -70,7 +70,7 @@ class PublicImages:
 
     def _private_names(self) -> Container[str]:
         with self._parsing:
-            newest = descent.combine([generations.of_cluster(System()), generations.highest(System())])
+            newest = descent.combine([generations.record(System()).newest, generations.highest(System())])
         return newest.facts.get(facts.PRIVATE, {}) if newest else ()
 
 

@@ -83,9 +83,9 @@ def _parse_stored(store: Store, digest: str) -> UpdateRound:
 @lru_cache(maxsize=1)
 def _records(_second: int) -> dict[str, object]:
     """Return the number of the cluster's generation, and the target. They are read once in a second."""
-    head = generations.of_cluster(System())
-    target = generations.target(System())
-    return {"generation": head.generation.number if head else 0, "target": asdict(target) if target else None}
+    record = generations.record(System())
+    number = record.newest.generation.number if record.newest else 0
+    return {"generation": number, "target": asdict(record.target) if record.target else None}
 
 
 class Relay:

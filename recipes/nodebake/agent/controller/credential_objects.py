@@ -77,7 +77,7 @@ def without_revoked(binding: Json, facts: Facts) -> Json:
 
 def read_facts() -> Facts:
     """Return the facts in this machine's copy of the cluster's generation."""
-    head = generations.of_cluster(System())
+    head = generations.record(System()).newest
     return head.facts if head else {}
 
 

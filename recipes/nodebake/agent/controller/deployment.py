@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget, latest
 
@@ -52,7 +53,7 @@ class Deployment:
 def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRecord) -> Plan:
     """Combine this machine's copy of the target with the stored rollout. Raise ApiError or OSError."""
     rollout = stored_consent.rollout(api)
-    on_disk = ClusterTarget.parse(target_file.read_bytes()) if target_file.exists() else None
+    on_disk = ClusterRecord.parse(target_file.read_bytes()).target if target_file.exists() else None
     return plan_of(rollout, on_disk, local, record)
 
 

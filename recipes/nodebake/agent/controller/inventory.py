@@ -91,7 +91,7 @@ class Inventory:
             return False
         if relation(self.lineage, other.lineage) in (Relation.SAME, Relation.DESCENDANT):
             return True
-        head = generations.of_cluster(System()) if self.lineage.adopted else None  # it shows a confirmed adoption
+        head = generations.record(System()).newest if self.lineage.adopted else None  # it shows a confirmed adoption
         return head is not None and head.includes(self.lineage) and head.includes(other.lineage)
 
 

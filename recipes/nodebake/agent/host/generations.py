@@ -1,16 +1,19 @@
-"""The generations on this machine's disk: the running one, the highest that it has had, the cluster's and the target.
+"""The generations on this machine's disk: the running one, the highest that it has had, and the cluster's record.
 
 A rollback lowers only the first. So nobody can replay an older update afterwards. An installation does not change
-the copy of the cluster's generation, because a machine that is cut off cannot know whether it installs a fork.
+the copy of the record, because a machine that is cut off cannot know whether it installs a fork.
 """
 
 from __future__ import annotations
 
+import fcntl
+import os
 from dataclasses import replace
 
 from nodebake.protocol import paths
 from nodebake.protocol.descent import MAX_BYTES, Head
 from nodebake.protocol.generation import Generation
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.target import ClusterTarget, latest
 
 from .files import write_atomic
@@ -51,11 +54,6 @@ def remember_highest(system: System) -> None:
         write_atomic(system.path(paths.HIGHEST_GENERATION), head.to_json(), mode=0o644)
 
 
-def of_cluster(system: System) -> Head | None:
-    """Return this machine's copy of the cluster's generation, or None if the cluster has confirmed none yet."""
-    return Head.parse(system.read(paths.CLUSTER_GENERATION, MAX_BYTES))
-
-
 def last_finished(system: System) -> Head | None:
     """Return the last generation that was finished while this control plane ran it."""
     return Head.parse(system.read(paths.FINISHED_GENERATION, MAX_BYTES))
@@ -66,30 +64,34 @@ def last_followed(system: System) -> Head | None:
 
     Other machines get None: their copy of the cluster's generation comes from etcd, and may be ahead of the rollout.
     """
-    return None if system.exists(paths.FACTS) else of_cluster(system)
+    return None if system.exists(paths.FACTS) else record(system).newest
 
 
-def remember_cluster(system: System, head: Head) -> None:
-    """Replace the copy of the cluster's generation."""
-    if head != of_cluster(system):
-        write_atomic(system.path(paths.CLUSTER_GENERATION), head.to_json(), mode=0o644)
+def record(system: System) -> ClusterRecord:
+    """Return this machine's copy of the cluster's record, which is empty until the machine has reached the cluster."""
+    return ClusterRecord.parse(system.read(paths.CLUSTER_RECORD, MAX_BYTES))
 
 
-def target(system: System) -> ClusterTarget | None:
-    """Return this machine's copy of the target, or None if the machine has not reached the cluster yet."""
-    return ClusterTarget.parse(system.read(paths.TARGET))
+def remember(system: System, received: ClusterRecord) -> None:
+    """Merge a record into this machine's copy. The received record wins a contradiction. Raise OSError."""
+    stored = record(system)
+    if received.merge(stored) == stored:
+        return
+    lock_path = system.path(paths.CLUSTER_RECORD_LOCK)
+    lock_path.parent.mkdir(parents=True, exist_ok=True)
+    with os.fdopen(os.open(lock_path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # another thread or program may be adding another part
+        write_atomic(system.path(paths.CLUSTER_RECORD), received.merge(record(system)).to_json(), mode=0o644)
 
 
 def remember_target(system: System, received: ClusterTarget) -> None:
-    """Replace the copy of the target, unless that copy is of a later plan."""
-    stored = target(system)
-    if (merged := latest([received, stored])) and merged != stored:
-        write_atomic(system.path(paths.TARGET), merged.to_json(), mode=0o644)
+    """Like remember(), for the target of a rollout or of a control plane. The stored target wins a contradiction."""
+    remember(system, ClusterRecord(target=latest([record(system).target, received])))
 
 
 def hold(system: System) -> None:
     """Keep rollouts from undoing an operator's change of this machine, until the next plan."""
-    current = target(system)
+    current = record(system).target
     write_atomic(system.path(paths.CHANGED_BY_HAND), str(current.sequence if current else 0))
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from nodebake.protocol import descent, paths
+from nodebake.protocol.record import ClusterRecord
 
 from ..host import generations
 from ..host.system import System
-from . import cluster_head
+from . import cluster_record
 
 
 def check(system: System, node_files: System, *, is_dry_run: bool) -> bool:
@@ -21,7 +22,7 @@ def check(system: System, node_files: System, *, is_dry_run: bool) -> bool:
     offered = generations.of_node_files(node_files)
     if offered is None:
         return True
-    cluster = cluster_head.find(system, node_files)
+    cluster = cluster_record.find_newest(system, node_files)
     # A machine that has never been part of a cluster may change to any build, such as that of the other machines.
     highest = generations.highest(system) if cluster or system.exists(paths.INSTALLED) else None
     newest = cluster.advance(highest) if cluster else highest
@@ -33,5 +34,5 @@ def check(system: System, node_files: System, *, is_dry_run: bool) -> bool:
         for line in descent.describe(offered, newest, generations.of_node_files(system)):
             print(line)
     elif newest and needed_id:
-        generations.remember_cluster(system, newest.merge(offered))
+        generations.remember(system, ClusterRecord(newest.merge(offered)))
     return highest is None or descent.refusal(highest, cluster) is None

@@ -264,7 +264,7 @@ def collect_unless_busy(system: System) -> bool:
 
 def _leaves_a_target(outgoing: Artifact, artifact: Artifact) -> bool:
     """Return whether an activation takes the machine beyond the target or the previous target."""
-    target = generations.target(outgoing.system)
+    target = generations.record(outgoing.system).target
     old = generations.running(outgoing.node_files)
     new = generations.running(artifact.node_files)
     if old is None or new is None:

@@ -14,7 +14,7 @@ from ..host.system import System
 
 def state(system: System) -> tuple[str, list[str]]:
     """Return a line for `nodebake status`, or "" if the machine knows no target, and warnings."""
-    target = generations.target(system)
+    target = generations.record(system).target
     if target is None:
         return "", []
     position, reason = json.loads(system.text(paths.POSITION) or "null") or (Position.UNKNOWN, "")

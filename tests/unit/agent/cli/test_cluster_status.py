@@ -10,6 +10,7 @@ import pytest
 from nodebake.agent.cli import cluster_status
 from nodebake.agent.status import deleted_objects
 from nodebake.agent.update.command import machine_list
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.types import Json
 from tests.support.generations import target_after
 
@@ -73,7 +74,9 @@ def test_health_is_shown_without_an_api_server(cluster: Mock, capsys: pytest.Cap
 def test_a_healthy_machine_that_is_not_at_the_target_is_named(
     cluster: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], position: str, exit_code: int
 ) -> None:
-    monkeypatch.setattr("nodebake.agent.host.generations.target", lambda system: target_after("2"))
+    monkeypatch.setattr(
+        "nodebake.agent.host.generations.record", lambda system: ClusterRecord(target=target_after("2"))
+    )
     cluster.positions["worker-9"] = (position, "the reason")
     assert cluster_status.show(as_json=False) == exit_code
     output = capsys.readouterr().out

@@ -16,6 +16,7 @@ from nodebake.agent.install.artifact import Artifact
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.record import ClusterRecord
 from tests.support.follower import VERSIONS
 from tests.support.generations import ADOPTION, FIRST, FORK, NEWEST, REKEYED
 from tests.support.machine import Machine
@@ -42,8 +43,8 @@ def test_a_machine_only_moves_forward_even_after_a_rollback(machine: Machine, he
 
 def test_a_machine_with_a_fork_is_repaired_once_it_has_met_the_cluster(machine: Machine) -> None:
     assert machine.install(artifact(machine, FORK)) == 0
-    assert generations.of_cluster(machine.system) is None
-    generations.remember_cluster(machine.system, NEWEST)
+    assert generations.record(machine.system).newest is None
+    generations.remember(machine.system, ClusterRecord(NEWEST))
     assert machine.install(artifact(machine, REKEYED)) == 0
     assert cli.main(["install", "--reason=rollback"]) == ExitCode.NO_MEDIA
     assert machine.install(artifact(machine, FORK)) == ExitCode.REFUSED_GENERATION
@@ -65,13 +66,13 @@ def test_apply_shows_an_adoption_and_asks_for_the_id(
         )
 
     assert machine.install(artifact(machine, NEWEST)) == 0
-    generations.remember_cluster(machine.system, NEWEST)
+    generations.remember(machine.system, ClusterRecord(NEWEST))
     monkeypatch.setattr(apply, "_change", lambda *_: machine.install(artifact(machine, ADOPTION)))
     monkeypatch.setattr(apply, "subprocess", Mock(run=run))
     monkeypatch.setattr(apply, "Path", machine.path)
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     apply.apply([tmp_path], dry_run=False)
     assert "may undo its changes\nreplaced credentials: admin.conf" in capsys.readouterr().out
-    cluster = generations.of_cluster(machine.system)
+    cluster = generations.record(machine.system).newest
     assert cluster and cluster.generation == generations.running(machine.system) == expected.generation
     assert not machine.path(paths.TYPED_ID).exists()

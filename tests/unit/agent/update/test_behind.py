@@ -11,17 +11,17 @@ import pytest
 
 from nodebake.agent.content.client import Client, ContentError
 from nodebake.agent.content.index import FINISHED, OFFERED, STARTED
-from nodebake.agent.etcd.finished import Finished
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.identity import Machine
 from nodebake.agent.host.system import System
-from nodebake.agent.install import cluster_head
-from nodebake.agent.update.machine import behind, catch_up, early_keys, offers, target_record
+from nodebake.agent.install import cluster_record
+from nodebake.agent.update.machine import behind, early_keys, offers
 from nodebake.agent.update.machine.behind import Installed, reason
 from nodebake.agent.update.machine.catch_up import CatchUp, is_suitable
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.rotation import ENCRYPTION, Keys, RotationStep
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
@@ -102,9 +102,10 @@ def test_a_new_control_plane_serves_only_with_keys_that_its_peers_accept(
     write_atomic(system.path(paths.API_SERVERS), "control-2 192.0.2.2\n")
     if is_new:
         write_atomic(system.path(paths.NEW_MACHINE), "")
-    monkeypatch.setattr(cluster_head, "ask_etcd", lambda system: (None, Finished(Generation(0), Keys(["first"]), {})))
-    monkeypatch.setattr(cluster_head, "synchronize", Mock(return_value=None))
-    monkeypatch.setattr(target_record, "synchronize", Mock(return_value=ClusterTarget.first(Build(Generation(0)))))
+    record = ClusterRecord(
+        None, ClusterTarget.first(Build(Generation(0))), Finished(Generation(0), Keys(["first"]), {})
+    )
+    monkeypatch.setattr(cluster_record, "synchronize", Mock(return_value=record))
     monkeypatch.setattr("ssl.create_default_context", Mock())
     monkeypatch.setattr("socket.create_connection", MagicMock(side_effect=None if peer_serves else OSError))
     monkeypatch.setattr(Client, "call", Mock(side_effect=[peer_round] * 2))
@@ -146,11 +147,10 @@ def problem_of(worker: Worker, patch: pytest.MonkeyPatch, finished: UpdateRound)
     worker.write(paths.NODE_JSON, json.dumps({"node": "control-1", "role": "control-plane", "arch": "amd64"}))
     worker.write(paths.KEY_STATE, json.dumps(KEYS._asdict()))
     target = ClusterTarget.first(Build(finished.generation, kubernetes=finished.versions["kubernetes"]))
-    patch.setattr(cluster_head, "ask_etcd", lambda _: (None, Finished(finished.generation, KEYS, finished.versions)))
-    patch.setattr(cluster_head, "synchronize", Mock(return_value=Head(finished.lineage)))
-    patch.setattr(target_record, "synchronize", Mock(return_value=target))
+    record = ClusterRecord(Head(finished.lineage), target, Finished(finished.generation, KEYS, finished.versions))
+    patch.setattr(cluster_record, "synchronize", Mock(return_value=record))
     patch.setattr(offers, "find", Mock(return_value=[offers.Offer(FINISHED, finished, Mock())]))
-    for name in ("run", "maintain_record"):
+    for name in ("run", "record_installation"):
         patch.setattr(f"nodebake.agent.update.machine.catch_up.{name}", Mock())
     catch_up = CatchUp(worker.system, Machine(node="control-1", role="control-plane"), Mock())
     catch_up.reconcile()
@@ -200,24 +200,3 @@ def test_a_new_machine_does_not_serve_a_withdrawn_minor_version(
     update = ClusterTarget.first(before).moved_to(Build(CLUSTER.generation, kubernetes="v1.37.1"), 1000)
     problem = behind.too_far_ahead(worker.system, update.moved_to(before, 2000), CLUSTER)
     assert (problem == "") == may_serve
-
-
-@pytest.mark.parametrize(
-    ("restored", "stored", "is_raised"), [(1, MANIFEST, True), (7, MANIFEST, False), (1, LATER, False)]
-)
-def test_a_restore_in_the_next_round_does_not_lose_the_finished_round(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restored: int, stored: UpdateRound, is_raised: bool
-) -> None:
-    system = System(tmp_path)
-    write_atomic(system.path(paths.FINISHED_GENERATION), Head(MANIFEST.lineage).to_json())
-    write_atomic(system.path(paths.GENERATION), Head(LATER.lineage).to_json())
-    write_atomic(system.path(paths.KEY_STATE), json.dumps(KEYS._replace(step=RotationStep.RETIRE)._asdict()))
-    write_atomic(system.path(paths.VERSIONS), json.dumps(VERSIONS))
-    write_atomic(system.path(paths.INSTALLED), "files")
-    entries = json.dumps({FINISHED: [0, "digest", {}]}).encode()
-    monkeypatch.setattr(catch_up, "local_client", lambda _: Mock(send=Mock(return_value=entries)))
-    monkeypatch.setattr(catch_up, "verify_manifest", lambda *_: stored)
-    monkeypatch.setattr(catch_up, "_control_planes", lambda _: [])
-    monkeypatch.setattr(catch_up, "finished", records := Mock())
-    catch_up.maintain_record(system, Mock(), Finished(Generation(restored), Keys(), {}))
-    assert [call.args[1] for call in records.record.call_args_list] == ([CLUSTER] if is_raised else [])

@@ -13,7 +13,7 @@ import pytest
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host import generations
 from nodebake.agent.host.identity import Machine
-from nodebake.agent.install import entry, generation_store, kept_downloads
+from nodebake.agent.install import cluster_record, entry, generation_store, kept_downloads
 from nodebake.agent.install.artifact import Reason
 from nodebake.agent.update import progress
 from nodebake.agent.update.machine import activation
@@ -25,6 +25,7 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
@@ -256,8 +257,8 @@ def test_downloads_are_kept_only_until_their_activation(worker: Worker) -> None:
 def test_a_control_plane_follows_only_a_target_from_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     system = Worker(tmp_path).system
     follower = Follower(system, Machine(node="worker-1", role="control-plane"), Mock())
-    monkeypatch.setattr("nodebake.agent.install.cluster_head.ask_etcd", Mock(return_value=(Mock(), None)))
-    monkeypatch.setattr("nodebake.agent.etcd.finished.read_target", Mock(return_value=(UPDATE, "1", "")))
+    answer = cluster_record.Answer(Mock(), ClusterRecord(generations.highest(system), UPDATE), "1", "")
+    monkeypatch.setattr(cluster_record, "ask_etcd", Mock(return_value=answer))
     with pytest.raises(ContentError, match="etcd confirms"):
         follower.act(ROLLBACK, MANIFEST, [])
-    assert generations.target(system) == UPDATE
+    assert generations.record(system).target == UPDATE

@@ -43,7 +43,7 @@ def state(name: str, credentials: Credentials) -> MemberState:
         objection=_objection(name, machines),
         ending=data.ending(),
         lineage=_lineage(generations.highest(System())),
-        cluster_lineage=_lineage(generations.of_cluster(System())),
+        cluster_lineage=_lineage(generations.record(System()).newest),
     )
     # Without a leader, etcd lets requests wait until their timeout.
     if is_running and "\netcd_server_has_leader 0" not in metrics():

@@ -72,7 +72,7 @@ def resume(system: System, *, force: bool, yes: bool = False) -> None:
             )
 
     def change(rollout: Rollout) -> Rollout:
-        target = latest([generations.target(system), rollout.target])
+        target = latest([generations.record(system).target, rollout.target])
         if rollout.provisional_generation and target and target.is_restored:  # it would wait for its objects for ever
             raise UpdateError(
                 f"cannot resume the {rollout.title}: etcd was recovered after its plan was confirmed",

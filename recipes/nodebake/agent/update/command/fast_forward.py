@@ -9,12 +9,12 @@ from nodebake.protocol import descent, facts
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import Facts
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.target import ClusterTarget
 
-from ...etcd import finished
 from ...host import generations
 from ...host.system import System
-from ...install import cluster_head
+from ...install import cluster_record
 from ..bundle import Bundle
 from .plan import after_rollback
 
@@ -54,15 +54,14 @@ class FastForward:
 
     def commit(self, typed_id: str) -> None:
         """Make the bundle's generation the cluster's. The cluster may have changed while the operator read the plan."""
-        member, _ = cluster_head.ask_etcd(self._system)
         on_disks = _find(self._system)
-        while True:
-            recorded, revision = finished.read_head(member)
-            cluster = descent.combine([recorded, on_disks])
+
+        def advance(record: ClusterRecord) -> ClusterRecord:
+            cluster = descent.combine([record.newest, on_disks])
             self._check(cluster, typed_id)
-            if finished.swap_head(member, cluster.merge(self._offered) if cluster else self._offered, revision):
-                break
-        cluster_head.synchronize(self._system, member)
+            return replace(record, newest=descent.combine([cluster, self._offered]))
+
+        cluster_record.synchronize(self._system, change=advance)
 
     def _check(self, cluster: Head | None, typed_id: str) -> None:
         if error := self._refusal(self._offered, cluster, typed_id):
@@ -70,6 +69,5 @@ class FastForward:
 
 
 def _find(system: System) -> Head | None:
-    """Like cluster_head.find(), but etcd has to answer."""
-    member, _ = cluster_head.ask_etcd(system)
-    return descent.combine([cluster_head.synchronize(system, member), cluster_head.find(system)])
+    """Like cluster_record.find_newest(), but etcd has to answer."""
+    return descent.combine([cluster_record.synchronize(system).newest, cluster_record.find_newest(system)])

@@ -24,14 +24,14 @@ from ...etcd.client import EtcdError
 from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.system import System
-from ...install import cluster_head
+from ...install import cluster_record
 from ...kube import api_servers
 from ...kube.client import ApiError
 from .. import progress
 from ..bundle import open_bundle
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
-from ..machine import catch_up, target_record
+from ..machine import catch_up
 from . import control, image_plan, machine_list, node_files, plan, preflight, removal_plan, stored_bundles, way_back
 from .fast_forward import FastForward
 from .offer import check_may_replace, offered, remaining_rounds, require_offer, wait_until_prepared
@@ -154,11 +154,12 @@ def reapply(system: System, content: Client, options: Options) -> bool:
 
 def unconfirmed_build(system: System) -> Build | None:
     """Return the generation that all control planes have from ISOs or `nodebake apply`, unless a plan has named it."""
-    catch_up.maintain_record(system, *cluster_head.ask_etcd(system))  # the installation may have ended just now
-    member, installed = cluster_head.ask_etcd(system)
+    # The installation may have ended just now.
+    record = catch_up.record_installation(system, cluster_record.synchronize(system))
+    installed = record.finished
     if installed is None or installed.generation != generations.running(system):  # the record never goes back
         return None
-    if installed.generation.number <= target_record.synchronize(system, member).confirmed.number:
+    if record.target and installed.generation.number <= record.target.confirmed.number:
         return None
     return Build(installed.generation, kubernetes=installed.versions["kubernetes"])
 
@@ -189,8 +190,10 @@ def reboot(system: System, content: Client, options: Options) -> bool:
 
 
 def _current_target(system: System, config_map: RolloutConfigMap) -> ClusterTarget:
-    member, _ = cluster_head.ask_etcd(system)
-    return target_record.synchronize(system, member, config_map.confirmed.target if config_map.confirmed else None)
+    target = cluster_record.synchronize(system, config_map.confirmed.target if config_map.confirmed else None).target
+    if target is None:
+        raise UpdateError("cannot read the target: this machine is not a control plane", "Use a control plane")
+    return target
 
 
 def _has_peers(system: System, options: Options) -> bool:
@@ -299,7 +302,7 @@ def _propose(
 
         started = control.modify(config_map, begin)  # this write moves the target
         with suppress(EtcdError):  # for control planes without an API server. The others repeat this write
-            target_record.synchronize(system, cluster_head.ask_etcd(system)[0], started.target)
+            cluster_record.synchronize(system, started.target)
         return started
 
 

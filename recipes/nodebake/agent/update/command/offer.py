@@ -52,7 +52,7 @@ def _key_progress(system: System, previous: Rollout | None) -> tuple[int, int]:
     if previous is not None and previous.keys_begun:
         return max(installed.number, previous.keys_begun), previous.keys_finished
     finished = installed.number if installed.step == RotationStep.RETIRE else 0
-    target = generations.target(system)
+    target = generations.record(system).target
     return max(installed.number, target.keys_begun if target else 0), finished
 
 

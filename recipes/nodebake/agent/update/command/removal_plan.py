@@ -19,7 +19,7 @@ from ...controller.inventory import read_artifact
 from ...etcd.member import removal
 from ...host.log import printable
 from ...host.system import System
-from ...install import cluster_head
+from ...install import cluster_record
 from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
@@ -166,7 +166,7 @@ def create(
     with masters.connect(system) as api:
         plan = RemovalPlan(api)
         if staying is not None:
-            plan.add_members(removal.members(cluster_head.ask_etcd(system)[0]), staying)
+            plan.add_members(removal.members(cluster_record.ask_etcd(system).member), staying)
         if target.is_rollback and not target.keeps_objects:
             checkpoint = Checkpoint(api, target.build)
             if earlier := node_files.objects(files) if files else node_files.saved_objects(checkpoint):

@@ -17,7 +17,7 @@ from ...controller.inventory_configmap import InventoryRecord
 from ...etcd.member import removal
 from ...host.log import abbreviate, printable
 from ...host.system import System
-from ...install import cluster_head
+from ...install import cluster_record
 from ...kube import masters
 from ...kube.client import Api
 from ..machine import catch_up
@@ -119,7 +119,7 @@ def finish_keys(system: System, rollout: Rollout, manifest: UpdateRound) -> Iter
 
 def _has_finished(system: System, manifest: UpdateRound) -> bool:
     """Return whether a withdrawn round had finished. New machines need its entry, which a restored site has lost."""
-    _, finished = cluster_head.ask_etcd(system)
+    finished = cluster_record.ask_etcd(system).record.finished
     return finished is not None and finished.generation == manifest.generation
 
 
@@ -162,6 +162,6 @@ def _retire_members(system: System, api: Api, rollout: Rollout, manifest: Update
     announced = {name: "" for name in rollout.consent if name.startswith(consent.MEMBER)}
     allowed = stored_consent.allowed(api, announced)
     addresses = [name.removeprefix(consent.MEMBER) for name in allowed]
-    etcd, _ = cluster_head.ask_etcd(system)
+    etcd = cluster_record.ask_etcd(system).member
     removal.retire(etcd, manifest.generation.number, addresses, removal.staying(manifest))
     return {name: removals.NOT_ALLOWED for name in announced if name not in allowed}

@@ -17,7 +17,6 @@ from dataclasses import replace
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState, WaitingFor, poll_interval
-from nodebake.protocol.target import latest
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound, parse
 
@@ -27,7 +26,6 @@ from ...host.crypto import verify_manifest
 from ...host.log import printable
 from ...host.system import System
 from ...kube import events
-from ..machine import target_record
 from . import commit, drain, key_rotation, scheduler, transitions
 from .lease import TAKEOVER_S, Lease, LeaseLost
 from .readiness import WorkloadCheck
@@ -117,11 +115,11 @@ class Coordinator:
         rollout = self._config_map.read()
         if rollout:
             self._note(rollout)
-        if (confirmed := self._config_map.confirmed) and (target := target_record.of_rollout(confirmed)):
+        if (confirmed := self._config_map.confirmed) and (target := confirmed.current_target):
             with suppress(OSError):  # a full disk must not stop the rollout
-                generations.remember_target(self._system, latest([generations.target(self._system), target]) or target)
+                generations.remember_target(self._system, target)
         if time.monotonic() - self._changed_at > _SHOW_RESULT_S:
-            standing = transitions.for_late_machines(rollout, generations.target(self._system))
+            standing = transitions.for_late_machines(rollout, generations.record(self._system).target)
             if standing and standing.manifest in self._content.stored_blobs():
                 self._config_map.write(replace(standing, leader=self._name))
                 return 0

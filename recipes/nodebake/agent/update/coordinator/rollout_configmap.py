@@ -138,4 +138,4 @@ def _lost_rollout(system: System) -> Rollout | None:
     if received is None or not (received.is_active or received.state == RolloutState.PAUSED):
         return None
     # The copy has come from a content service, which must not be able to set the target.
-    return replace(received, sequence=-1, target=received.target and generations.target(system))
+    return replace(received, sequence=-1, target=received.target and generations.record(system).target)

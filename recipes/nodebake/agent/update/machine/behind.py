@@ -20,16 +20,16 @@ from nodebake.protocol.daemons import CONTENT_PORT
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
 
 from ...etcd import client as etcd
-from ...etcd.finished import Finished
 from ...host import files, generations, identity
 from ...host.system import System
-from ...install import cluster_head
+from ...install import cluster_record
 from ...kube.backoff import Backoff, RetryLoop
-from . import early_keys, target_record
+from . import early_keys
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +68,15 @@ def reason(local: Installed, cluster: Finished | None) -> str:
     if local.highest.generation.number < cluster.generation.number:
         return f"this control plane has {local.highest.generation}, but the cluster has finished {cluster.generation}"
     return ""
+
+
+def obstacle(system: System, local: Installed, record: ClusterRecord) -> str:
+    """Return why a control plane must not serve although it may not be behind, with the remedy, or ""."""
+    return (
+        refusal(system, record.newest)
+        or (too_far_ahead(system, record.target, record.finished) if record.target else "")
+        or early_keys.problem(system, local.keys, record.finished)
+    )
 
 
 def refusal(system: System, cluster: Head | None) -> str:
@@ -123,10 +132,8 @@ def wait_until_current() -> None:
     retries = RetryLoop("start the API server", maximum=_MAX_RETRY_S)
     while installed(system) == local:
         try:
-            member, cluster = cluster_head.ask_etcd(system)
-            problem = refusal(system, cluster_head.synchronize(system, member)) or reason(local, cluster)
-            problem = problem or early_keys.problem(system, local.keys, cluster)
-            problem = problem or too_far_ahead(system, target_record.synchronize(system, member), cluster)
+            record = cluster_record.synchronize(system)
+            problem = obstacle(system, local, record) or reason(local, record.finished)
         except (etcd.EtcdError, OSError) as error:
             time.sleep(retries.failed(error))
             continue
@@ -149,7 +156,7 @@ def _wait_until_accepted(system: System) -> None:
     last_problem = ""
     while system.exists(paths.NEW_MACHINE):
         with ThreadPoolExecutor(1) as pool:  # each of the two questions waits for control planes that are off
-            head = pool.submit(cluster_head.find, system)
+            head = pool.submit(cluster_record.find_newest, system)
             available = offers.find(system, machine)
         if refused := refusal(system, head.result()):
             problem = refused

@@ -13,23 +13,20 @@ from contextlib import suppress
 from nodebake.protocol import paths, rotation, versions
 from nodebake.protocol.descent import Head, Relation, relation
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.generation import Generation
+from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import ContentError, client_context, local_client
-from ...content.index import FINISHED, STARTED, parse_entries
+from ...content.index import FINISHED, STARTED
 from ...etcd import client as etcd
-from ...etcd import finished
-from ...etcd.finished import Finished
 from ...host import files, generations
-from ...host.crypto import verify_manifest
 from ...host.identity import Machine, identity
 from ...host.system import System, run
-from ...install import accounts, cluster_head, generation_store, removed_logins, rollback, version_check
+from ...install import accounts, cluster_record, generation_store, removed_logins, rollback, version_check
 from ...install.artifact import Reason
 from ...install.entry import activate
 from ...kube import api_servers
-from . import activation, behind, early_keys, new_machine, offers, prepare, target_record
+from . import activation, behind, new_machine, offers, prepare
 from .new_machine import Installation
 from .offers import Offer
 
@@ -52,50 +49,42 @@ def record_finished(system: System, manifest_digest: str, manifest: UpdateRound)
     content = local_client(60)
     blobs = sorted(manifest.digests & content.stored_blobs())
     content.call("PUT", f"/entries/{FINISHED}", [manifest_digest, *blobs])
-    member, _ = cluster_head.ask_etcd(system)
-    finished.record(member, Finished(manifest.generation, manifest.keys, manifest.versions))
+    finished = ClusterRecord(finished=Finished(manifest.generation, manifest.keys, manifest.versions))
+    cluster_record.synchronize(system, change=lambda record: record.merge(finished))
 
 
-def maintain_record(system: System, member: etcd.Etcd, cluster: Finished | None) -> None:
-    """Raise the record in etcd if no rollout will: after an installation by hand, and after a restore of etcd."""
+def record_installation(system: System, record: ClusterRecord) -> ClusterRecord:
+    """Add this control plane's generation to the record if no rollout has installed it. Return the new record.
+
+    Once the generation is finished, keep its facts for the next plan.
+
+    Args:
+        record: The result of cluster_record.synchronize().
+
+    Raises:
+        EtcdError: etcd has no majority, or is full.
+        OSError: The machine's disk fails.
+    """
     head = generations.of_node_files(system)
     digest = generation_store.installed_digest(system)
     if head is None or not digest:
-        return
+        return record
     running = head.generation
-    is_rolled_back = bool(rollback.credentials_digest(system))
-    keys = rotation.read(system.path(paths.KEY_STATE))
-    local = Finished(running, keys, versions.installed(system.path(paths.VERSIONS)))
-    marker = generations.last_finished(system)
-    was_finished = marker is not None and marker.generation == running
-    if cluster is not None and cluster.generation.number >= running.number:
+    if record.finished and record.finished.generation.number >= running.number:
+        marker = generations.last_finished(system)
+        was_finished = marker is not None and marker.generation == running
         if was_finished and generation_store.has_activated_prepared(system):
             generation_store.discard_prepared(system)  # no rollout deletes the keys that _install() staged
-        if cluster.generation == running and not was_finished:
+        if record.finished.generation == running and not was_finished:
             files.write_atomic(system.path(paths.FINISHED_GENERATION), head.to_json())
-    elif was_finished:
-        finished.record(member, local)
-    elif marker and cluster and (lost := _lost_record(system, marker.generation, cluster)):
-        finished.record(member, lost)
-    elif not is_rolled_back and digest != activation.load(system).target_node_files_digest:
-        finished.record_installation(
-            member, identity(system).node, local, [server.name for server in _control_planes(system)]
-        )
-
-
-def _lost_record(system: System, marker: Generation, cluster: Finished) -> Finished | None:
-    """Return the finished round that a restore has taken from etcd while this machine was in the next round.
-
-    Without that record, a control plane from an old ISO would not catch up, and no bundle has the rounds that it lacks.
-    """
-    if marker.number <= cluster.generation.number:
-        return None
-    content = local_client(60)
-    entry = parse_entries(content.send("GET", "/entries")).get(FINISHED)
-    if entry is None:
-        return None
-    manifest = verify_manifest(system, content.send("GET", f"/blobs/{entry.top}"))
-    return Finished(marker, manifest.keys, manifest.versions) if manifest.generation == marker else None
+        return record
+    if rollback.credentials_digest(system) or digest == activation.load(system).target_node_files_digest:
+        return record
+    keys = rotation.read(system.path(paths.KEY_STATE))
+    local = Finished(running, keys, versions.installed(system.path(paths.VERSIONS)))
+    name = identity(system).node
+    names = [server.name for server in api_servers.listed(system.path(paths.API_SERVERS).read_text())]
+    return cluster_record.synchronize(system, change=lambda current: current.with_installation(name, local, names))
 
 
 def is_suitable(
@@ -128,7 +117,7 @@ def check_etcd_machine(system: System) -> float:
     A member with a fork keeps running, because the cluster may need its vote.
     """
     with suppress(etcd.EtcdError):  # nodebake-heal.service reports a missing majority
-        refusal = behind.refusal(system, cluster_head.synchronize(system, etcd.Etcd(etcd.CLIENT)))
+        refusal = behind.refusal(system, cluster_record.synchronize(system).newest)
         if refusal or not system.exists(paths.NEW_MACHINE):  # CatchUp reports for a new machine
             behind.report(system, refusal)
     return _INTERVAL_S
@@ -199,24 +188,21 @@ class CatchUp:
 
     def _check_control_plane(self, local: behind.Installed) -> None:
         try:
-            member, cluster = cluster_head.ask_etcd(self._system)
-            head = cluster_head.synchronize(self._system, member)
-            target = target_record.synchronize(self._system, member)
+            record = cluster_record.synchronize(self._system)
         except etcd.EtcdError as error:
             self._continue_without_etcd(local, error)
             return
-        refusal = behind.refusal(self._system, head) or behind.too_far_ahead(self._system, target, cluster)
-        if refusal := refusal or early_keys.problem(self._system, local.keys, cluster):
+        if obstacle := behind.obstacle(self._system, local, record):
             self._stop_serving()
-            self._report(refusal)
+            self._report(obstacle)
             return
-        if reason := behind.reason(local, cluster):
+        if reason := behind.reason(local, record.finished):
             self._stop_serving()
-            self._catch_up(local, cluster, head, reason)
+            self._catch_up(local, record.finished, record.newest, reason)
             return
         self._report("")
         new_machine.finish(self._system)
-        maintain_record(self._system, member, cluster)
+        record_installation(self._system, record)
 
     def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
         """Ask the other control planes during an installation: etcd may refuse the certificates of an old ISO."""
@@ -285,7 +271,3 @@ class CatchUp:
     def _report(self, problem: str) -> None:
         behind.report(self._system, problem)
         self.problem = problem
-
-
-def _control_planes(system: System) -> Sequence[api_servers.ApiServer]:
-    return api_servers.listed(system.path(paths.API_SERVERS).read_text())

@@ -7,10 +7,10 @@ import socket
 
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
+from nodebake.protocol.record import Finished
 from nodebake.protocol.rotation import Keys
 
 from ...content.client import Client, ContentError, client_context
-from ...etcd.finished import Finished
 from ...host import identity
 from ...host.system import System
 

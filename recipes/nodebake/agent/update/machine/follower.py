@@ -15,6 +15,7 @@ from typing import NamedTuple
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, RolloutState, poll_interval
 from nodebake.protocol.rotation import Keys
@@ -28,12 +29,12 @@ from ...host.crypto import verify_manifest
 from ...host.files import write_atomic
 from ...host.log import printable
 from ...host.system import System
-from ...install import accounts, cluster_head, generation_store, kept_downloads, removed_logins
+from ...install import accounts, cluster_record, generation_store, kept_downloads, removed_logins
 from ...kube import api_servers
 from ...status import health, send_diagnosis
 from ...status.monitor import HealthMonitor
 from .. import progress
-from . import activation, assessment, convergence, local_state, prepare, target_record
+from . import activation, assessment, convergence, local_state, prepare
 from .catch_up import CatchUp
 from .convergence import Bundles, LocalState, Step
 from .download_meter import DownloadMeter
@@ -181,12 +182,12 @@ class Follower:
 
     def _target_of(self, rollout: Rollout) -> ClusterTarget | None:
         """Return the rollout's target, unless this machine knows a later plan. Store the target if it is confirmed."""
-        target = target_record.of_rollout(rollout)
+        target = rollout.current_target
         if target is None or rollout.state == RolloutState.OFFERED:
             return target
         if self._machine.role == "control-plane":
             self._require_in_etcd(target)
-        stored = generations.target(self._system) or target
+        stored = generations.record(self._system).target or target
         is_alike = (stored.confirmed.number, stored.is_rollback) == (target.confirmed.number, target.is_rollback)
         self._remember(target)
         if is_alike and stored.sequence >= target.sequence:
@@ -196,17 +197,17 @@ class Follower:
 
     def _require_in_etcd(self, target: ClusterTarget) -> None:
         """Raise ContentError until etcd confirms a target, so that no content service can move a control plane."""
-        recorded = generations.target(self._system)
-        if not target_record.confirms(recorded, target):
+        recorded = generations.record(self._system).target
+        if not target.is_confirmed_by(recorded):
             with suppress(EtcdError, OSError):  # this works even if the control plane's API server is down
-                recorded = target_record.synchronize(self._system, cluster_head.ask_etcd(self._system)[0])
-        if not target_record.confirms(recorded, target):
+                recorded = cluster_record.synchronize(self._system).target
+        if not target.is_confirmed_by(recorded):
             raise ContentError("waiting until etcd confirms the target of the rollout")
 
     def _remember(self, target: ClusterTarget | None) -> None:
         if target and self._machine.role != "control-plane":  # a control plane's copy comes only from etcd
             with suppress(OSError):  # a machine with a full disk must still report that
-                generations.remember_target(self._system, latest([generations.target(self._system), target]) or target)
+                generations.remember_target(self._system, target)
 
     def _converge(
         self, rollout: Rollout, target: ClusterTarget, bundles: Bundles, control_planes: Sequence[Client]
@@ -249,7 +250,7 @@ class Follower:
         return MachineReport(phase=Phase.ACTIVATING)
 
     def _remove_logins(self, answer: _Answer) -> None:
-        target = generations.target(self._system)
+        target = generations.record(self._system).target
         if target and answer.generation < target.confirmed.number:  # the answer would lack the update's new logins
             return
         inputs = answer.generation, generation_store.installed_digest(self._system), self._system.read(paths.ACCOUNTS)
@@ -263,7 +264,7 @@ class Follower:
 
     def _compare(self, control_planes: Sequence[Client]) -> None:
         """Find the machine's position for `nodebake status`, whatever the rollout does."""
-        target = generations.target(self._system)
+        target = generations.record(self._system).target
         digest = generation_store.installed_digest(self._system)
         inputs = target, digest, self._report.phase, time.monotonic() // _COMPARE_S
         if target is None or inputs == self._compared:
@@ -361,9 +362,7 @@ class Follower:
 def _remember_followed(system: System, local: LocalState, manifest: UpdateRound) -> None:
     if local.role not in _WITHOUT_ETCD or local.credentials != manifest.machines[local.name].node_files:
         return
-    stored = generations.of_cluster(system)
-    head = Head(manifest.lineage)
-    generations.remember_cluster(system, head.merge(stored) if stored else head)
+    generations.remember(system, ClusterRecord(Head(manifest.lineage)))
 
 
 def _log_report(rollout: Rollout, report: MachineReport) -> None:

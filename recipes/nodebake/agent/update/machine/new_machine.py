@@ -22,7 +22,7 @@ from ...content.index import FINISHED
 from ...host import files, generations, slots
 from ...host.identity import Machine
 from ...host.system import System
-from ...install import cluster_head, generation_store, rollback
+from ...install import cluster_record, generation_store, rollback
 from . import activation, convergence, local_state, os_trial, prepare
 from .convergence import Bundles, LocalState, Step
 from .offers import Offer
@@ -53,7 +53,7 @@ def choose(system: System, machine: Machine, offers: Sequence[Offer]) -> Install
     if not finished or highest is None:
         return None
     offer = max(finished, key=lambda offer: offer.manifest.generation.number)
-    head = combine([cluster_head.find(system), Head(offer.manifest.lineage)])
+    head = combine([cluster_record.find_newest(system), Head(offer.manifest.lineage)])
     is_one_line = head is not None and head.includes(highest.lineage) and head.includes(offer.manifest.lineage)
     if not is_one_line or highest.generation.number > offer.manifest.generation.number:
         return None
@@ -62,7 +62,8 @@ def choose(system: System, machine: Machine, offers: Sequence[Offer]) -> Install
 
 def plan(system: System, machine: Machine, offer: Offer, offers: Sequence[Offer]) -> Installation | None:
     """Return what the machine lacks of one offer. If a rollback has withdrawn it, another offer has the software."""
-    recorded = generations.target(system) if machine.role == "control-plane" else None  # from etcd, unlike an offer's
+    # A control plane's target comes from etcd, unlike an offer's.
+    recorded = generations.record(system).target if machine.role == "control-plane" else None
     target = convergence.without_a_turn(recorded or latest(other.target for other in offers), offer.manifest)
     software = next((other for other in (offer, *offers) if other.manifest.generation == target.build.generation), None)
     local = replace(local_state.read(system, machine), highest_generation=0, held_under=None)

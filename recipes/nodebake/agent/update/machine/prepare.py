@@ -27,7 +27,7 @@ from ...host.system import System
 from ...install import (
     blobs,
     changes,
-    cluster_head,
+    cluster_record,
     disks,
     entry,
     generation_store,
@@ -251,7 +251,7 @@ def check_descent(system: System, manifest: UpdateRound) -> None:
     """
     offered = Head(manifest.lineage)
     highest = generations.highest(system)
-    cluster = cluster_head.find(system) or highest
+    cluster = cluster_record.find_newest(system) or highest
     error = (
         descent.replay_refusal(offered, highest)
         or descent.replay_refusal(offered, generations.last_followed(system))

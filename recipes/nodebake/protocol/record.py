@@ -1,0 +1,103 @@
+"""The record that says which generations the cluster has. No I/O.
+
+etcd has the record, and each machine has a copy of the parts that concern it. Copies are joined only by merge(), which
+never lowers a part. So a control plane's disk repairs an etcd that was restored from an old backup.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from .descent import Head, Relation, combine, relation
+from .generation import Generation
+from .rotation import Keys, RotationStep
+from .target import ClusterTarget, latest
+from .versions import Versions
+
+
+class Finished(NamedTuple):
+    """A desired state that all control planes of the cluster have had.
+
+    Attributes:
+        generation: The generation of the state.
+        keys: The state of the shared keys.
+        versions: Name of a component or of a fixed setting -> value.
+    """
+
+    generation: Generation
+    keys: Keys
+    versions: Versions
+
+
+@dataclass(frozen=True)
+class ClusterRecord:
+    """The cluster's generations. A part is None in a new cluster, and in a copy that lacks the part.
+
+    Attributes:
+        newest: Decides about ancestry, revocations and members. See descent.py.
+        target: Decides about software, settings, objects and Helm releases. See target.py.
+        finished: A control plane that is behind this state must not serve. A rollback does not lower the state.
+        installed_by_hand: Name of a control plane -> the unfinished generation from its ISO or from `nodebake apply`.
+    """
+
+    newest: Head | None = None
+    target: ClusterTarget | None = None
+    finished: Finished | None = None
+    installed_by_hand: Mapping[str, Generation] = field(default_factory=dict)
+
+    def merge(self, other: ClusterRecord) -> ClusterRecord:
+        """Return the later of each part. The order matters only if the copies contradict each other: this copy wins."""
+        is_fork = self.newest and other.newest and relation(other.newest.lineage, self.newest.lineage) == Relation.FORK
+        # What a fork has finished would put every control plane of this line out of service.
+        states = filter(None, (self.finished, None if is_fork else other.finished))
+        finished = max(states, key=lambda state: state.generation.number, default=None)
+        unfinished = {
+            name: generation
+            for name, generation in {**other.installed_by_hand, **self.installed_by_hand}.items()
+            if finished is None or generation.number > finished.generation.number
+        }
+        newest = combine([self.newest, other.newest])
+        return ClusterRecord(newest, latest([self.target, other.target]), finished, unfinished)
+
+    def with_installation(self, name: str, installed: Finished, control_planes: Iterable[str]) -> ClusterRecord:
+        """Add what a control plane has got without a rollout. The state is finished once all control planes have it.
+
+        Args:
+            name: Name of the control plane.
+            installed: The state from its ISO, or from `nodebake apply`.
+            control_planes: Names of all control planes in that state.
+        """
+        by_hand = {**self.installed_by_hand, name: installed.generation}
+        is_everywhere = all(by_hand.get(other) == installed.generation for other in control_planes)
+        addition = ClusterRecord(finished=installed if is_everywhere else None)
+        return replace(self, installed_by_hand=by_hand).merge(addition)
+
+    def to_json(self) -> str:
+        """Serialize the record."""
+        newest = self.newest.document() if self.newest else None
+        target = asdict(self.target) if self.target else None
+        return json.dumps(vars(self) | {"newest": newest, "target": target}, sort_keys=True)
+
+    @classmethod
+    @lru_cache(maxsize=4)  # several loops read the same record, which has the facts of up to 5,000 machines
+    def parse(cls, text: str | bytes | None) -> ClusterRecord:
+        """Parse the result of to_json(), without unknown fields. A missing or damaged record is empty."""
+        try:
+            fields = json.loads(text or "")
+            return cls(
+                Head.from_document(fields["newest"]) if fields["newest"] else None,
+                ClusterTarget.parse(fields["target"]),
+                _finished(fields["finished"]) if fields["finished"] else None,
+                {name: Generation(*values) for name, values in fields["installed_by_hand"].items()},
+            )
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            return cls()
+
+
+def _finished(values: Any) -> Finished:
+    generation, (rotations, kinds, step, *_), versions, *_ = values
+    return Finished(Generation(*generation), Keys(rotations, kinds, RotationStep(step)), versions)
