@@ -44,7 +44,7 @@ from nodebake.protocol.rollout import (
     poll_interval,
 )
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
@@ -215,7 +215,7 @@ def _upload_manifest(stand: plane.Stand) -> str:
     for node in stand.cluster.nodes:
         digest = hashlib.sha256(node.name.encode()).hexdigest()
         address = str(node.address)
-        machines[node.name] = Target(node.role, node.arch, address, digest, 9999, 99999, 0, 9999)
+        machines[node.name] = MachineEntry(node.role, node.arch, address, digest, 9999, 99999, 0, 9999)
     manifest = UpdateRound(Lineage(Generation(1)), payload.versions(stand.cluster), Keys(), machines)
     signed = store.sign_manifest(stand.secrets, manifest.as_manifest())
     digest = hashlib.sha256(signed).hexdigest()

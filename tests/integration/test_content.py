@@ -160,7 +160,7 @@ def test_of_its_own_blobs_a_control_plane_publishes_only_intact_parts_for_all_po
     for part in (layer, image, unlisted, common):
         write_atomic(planes[0].path(f"{paths.BLOBS}/{part.digest}"), part.name)
     payloads = {"control-plane-amd64": Payload([layer, image, common], ""), "worker-amd64": Payload([common], "")}
-    machines = {"worker-1": update_round.Target("worker")}
+    machines = {"worker-1": update_round.MachineEntry("worker")}
     update = update_round.UpdateRound(Lineage(Generation(7)), {}, Keys(), machines, payloads, served=["worker-amd64"])
     manifest = update.as_manifest().encode()
     digest = hashlib.sha256(manifest).hexdigest()

@@ -30,7 +30,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube import client_certificates
 from nodebake.agent.kube.client import APPLY, MERGE, Api, ApiError
 from nodebake.agent.status import node_condition
-from nodebake.agent.status.network.probes import ProbeTarget, find_targets
+from nodebake.agent.status.network.probes import Peer, find_peers
 from nodebake.agent.status.network.topology import Topology
 from nodebake.builder.render import overlays
 from nodebake.protocol.types import Json
@@ -361,9 +361,9 @@ def test_a_node_may_look_up_which_machines_to_probe(stand: Stand, system: System
     endpoint_slice = {"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints}
     stand.admin.call("POST", "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices", endpoint_slice)
     control_plane = Topology(stand.machine.node.name, "control-plane", None, [], [], [], None)
-    dns = ProbeTarget("a-dns", address, pod)
-    assert find_targets(system, control_plane) == [dns, ProbeTarget("a-plain", address)]
-    assert find_targets(system, replace(control_plane, role="worker")) == [dns]
+    dns = Peer("a-dns", address, pod)
+    assert find_peers(system, control_plane) == [dns, Peer("a-plain", address)]
+    assert find_peers(system, replace(control_plane, role="worker")) == [dns]
 
 
 def test_warnings_are_a_condition_of_the_node(stand: Stand, system: System) -> None:

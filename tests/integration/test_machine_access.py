@@ -25,7 +25,7 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.payload import Payload
 from nodebake.protocol.rotation import CA, SERVICE_ACCOUNT, Keys
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 from tests.support import samples
 from tests.support.content import client, machine_certificate, machine_client, serving
 from tests.support.layout import Layout, on_loopback
@@ -54,7 +54,7 @@ def install(plane: Layout, number: int, *denied: str) -> None:
 
 def offer(plane: Layout, number: int, *denied: str) -> str:
     """Store a bundle with the private image, and return the digest of its manifest."""
-    machines = {node.name: Target(node.role) for node in plane.cluster.nodes if node.name not in denied}
+    machines = {node.name: MachineEntry(node.role) for node in plane.cluster.nodes if node.name not in denied}
     update = UpdateRound(Lineage(Generation(number)), {}, Keys(), machines, {"worker-amd64": Payload([PART], "")})
     manifest = update.as_manifest().encode()
     digest = Blob.of("manifest", manifest).part.digest

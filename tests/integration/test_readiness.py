@@ -156,7 +156,7 @@ def site(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
             step.return_value = iter(())
         package = "nodebake.agent.update.coordinator"
         monkeypatch.setattr(f"{package}.main.commit", commit)
-        monkeypatch.setattr(f"{package}.main.verify_manifest", Mock(return_value=Mock(machines={}, keys=Keys())))
+        monkeypatch.setattr(f"{package}.main.verify_manifest", Mock(return_value=Mock(roles={}, keys=Keys())))
         monkeypatch.setattr(f"{package}.rollout_configmap.Api", Mock(return_value=stand.control_plane))
         monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(stand.control_plane))
         options = ("--secure-port=0", "--leader-elect=false", CONTROLLERS)

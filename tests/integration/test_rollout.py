@@ -124,11 +124,9 @@ class Cluster:
 def cluster(stand: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     identity = Identity(stand.authority, tmp_path / "update.pem", "nodebake:update")
     api = Api(stand.server, stand.authority.certificate, identity)
-    machines = dict.fromkeys(WORKERS, Mock(role="worker"))
+    roles = dict.fromkeys(WORKERS, "worker")
     monkeypatch.setattr("nodebake.agent.update.coordinator.rollout_configmap.Api", Mock(return_value=api))
-    monkeypatch.setattr(
-        "nodebake.agent.update.coordinator.main.verify_manifest", Mock(return_value=Mock(machines=machines))
-    )
+    monkeypatch.setattr("nodebake.agent.update.coordinator.main.verify_manifest", Mock(return_value=Mock(roles=roles)))
     for name in WORKERS:
         stand.admin.call("POST", NODES, {"metadata": {"name": name}})
     with closing(api):

@@ -16,9 +16,9 @@ from nodebake.protocol import paths
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 
-WORKER = Target("worker")
+WORKER = MachineEntry("worker")
 MACHINES = {"control-1": WORKER._replace(role="control-plane"), "worker-1": WORKER}
 MANIFEST = UpdateRound(Lineage(Generation(7)), {}, Keys(), MACHINES)
 STARTED = Rollout(

@@ -18,10 +18,10 @@ from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 
 VERSIONS = {"kubernetes": "v1.37.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
-TARGET = Target("worker", "amd64", "10.0.0.2", "new-files")
+TARGET = MachineEntry("worker", "amd64", "10.0.0.2", "new-files")
 MANIFEST = UpdateRound(Lineage(Generation(7)), VERSIONS, Keys(), {"worker-1": TARGET})
 UPDATE = ClusterTarget.first(Build(Generation(6))).moved_to(Build(Generation(7, "new"), "digest"), 1000)
 WAITING = Rollout("digest", 7, started=1000.0, batch_percent=10, timeout=60, state=RolloutState.UPDATING, target=UPDATE)

@@ -214,9 +214,7 @@ def _local_problems(system: System) -> tuple[list[str], list[str]]:
 def _probe(system: System, targets: list[tuple[str, str, str]]) -> list[str]:
     network = topology.read(system)
     assert network
-    return probes.check(
-        network, [probes.ProbeTarget(name, *map(IPv4Address, addresses)) for name, *addresses in targets]
-    )
+    return probes.check(network, [probes.Peer(name, *map(IPv4Address, addresses)) for name, *addresses in targets])
 
 
 def _serve() -> None:

@@ -154,10 +154,10 @@ def _check_name(name: str) -> None:
 
 
 def _check_path(member: tarfile.TarInfo) -> None:
-    """Raise InvalidArchive for a member that could be written outside the target directory, and for special files."""
+    """Raise InvalidArchive for a member that could be written outside the destination, and for special files."""
     paths = [PurePosixPath(member.name)]
     if member.issym() or member.islnk():
-        paths.append(_link_target(member))
+        paths.append(_link_destination(member))
     elif not (member.isfile() or member.isdir()):
         raise InvalidArchive(f"{member.name} is neither a file nor a directory")
     for path in paths:
@@ -165,7 +165,7 @@ def _check_path(member: tarfile.TarInfo) -> None:
             raise InvalidArchive(f"the path or link {member.name} points outside the archive")
 
 
-def _link_target(member: tarfile.TarInfo) -> PurePosixPath:
+def _link_destination(member: tarfile.TarInfo) -> PurePosixPath:
     return PurePosixPath(member.name).parent / member.linkname if member.issym() else PurePosixPath(member.linkname)
 
 
@@ -198,7 +198,7 @@ class _Contents:
             if member.isfile():
                 self._add(name, member, cast(IO[bytes], tar.extractfile(member)))
             elif not member.isdir():  # `docker save` writes a layer only once, and links to it
-                self._links[name] = posixpath.normpath(_link_target(member))
+                self._links[name] = posixpath.normpath(_link_destination(member))
         while tar.fileobj.read(1 << 20):  # gzip and zstd have their checksums at the end
             pass
 
@@ -242,12 +242,12 @@ class _Contents:
         return name in self._files or name in self._links
 
     def _file(self, name: str) -> _File:
-        target = posixpath.normpath(name)
+        destination = posixpath.normpath(name)
         for _ in range(_MAX_DEPTH):
-            target = self._links.get(target, target)
-        if target not in self._files:
+            destination = self._links.get(destination, destination)
+        if destination not in self._files:
             raise InvalidArchive(f"{name} is missing")
-        file = self._files[target]
+        file = self._files[destination]
         if name.startswith("blobs/") and name != _blob_path(f"sha256:{file.digest}"):
             raise InvalidArchive(f"the content of {name} does not match its digest")
         return file

@@ -145,7 +145,7 @@ class Content(NamedTuple):
     """The state of one file.
 
     Attributes:
-        text: The content, the target of a link, or the digest of a program.
+        text: The content, the destination of a link, or the digest of a program.
         attributes: Type, mode and owner, in any fixed form.
     """
 

@@ -19,7 +19,7 @@ from .payload import NODE_FILES, Payload
 from .rotation import Keys, RotationStep
 
 
-class Target(NamedTuple):
+class MachineEntry(NamedTuple):
     """One machine in a round. Digests are SHA-256 in hex, and sizes are bytes.
 
     Attributes:
@@ -48,7 +48,7 @@ class Target(NamedTuple):
         return f"{self.role}-{self.arch}"
 
 
-class OsTarget(NamedTuple):
+class SlotImage(NamedTuple):
     """The operating system that the machines of one architecture must run, unless they have their own Linux.
 
     Attributes:
@@ -60,10 +60,10 @@ class OsTarget(NamedTuple):
     parts: Sequence[Part]
 
 
-class SlotTarget(NamedTuple):
+class SlotContent(NamedTuple):
     """The contents of the slot that one machine must run."""
 
-    image: OsTarget
+    image: SlotImage
     kernel_args: str
 
     @property
@@ -86,7 +86,7 @@ class UpdateRound:
         versions: Name of a component or of a fixed setting -> value. See versions.py.
         keys: State of the shared keys in the node files.
         machines: By name.
-        payloads: By Target.payload.
+        payloads: By MachineEntry.payload.
         operating_systems: By architecture. Empty if the cluster has no image.
         included: The parts that the bundle carries. The cluster has the other ones already.
         earlier_rounds: Digests of the included manifests of earlier rounds. Only the last round has them.
@@ -98,9 +98,9 @@ class UpdateRound:
     lineage: Lineage
     versions: Mapping[str, str]
     keys: Keys
-    machines: Mapping[str, Target]
+    machines: Mapping[str, MachineEntry]
     payloads: Mapping[str, Payload] = field(default_factory=dict)
-    operating_systems: Mapping[str, OsTarget] = field(default_factory=dict)
+    operating_systems: Mapping[str, SlotImage] = field(default_factory=dict)
     included: Sequence[Part] = ()
     earlier_rounds: Sequence[str] = ()
     base: int = 0
@@ -116,13 +116,15 @@ class UpdateRound:
             lineage=Lineage.parse(fields["lineage"]),
             versions=fields["versions"],
             keys=Keys(rotations, kinds, RotationStep(step)),
-            machines={name: Target(*values[: len(Target._fields)]) for name, values in fields["machines"].items()},
+            machines={
+                name: MachineEntry(*values[: len(MachineEntry._fields)]) for name, values in fields["machines"].items()
+            },
             payloads={
                 name: Payload(tuple(starmap(Part, parts)), entry)
                 for name, (parts, entry, *_) in fields["payloads"].items()
             },
             operating_systems={
-                arch: OsTarget(version, tuple(starmap(Part, parts)))
+                arch: SlotImage(version, tuple(starmap(Part, parts)))
                 for arch, (version, parts, *_) in fields["operating_systems"].items()
             },
             included=verified.parts,
@@ -140,9 +142,14 @@ class UpdateRound:
 
     def manifest_of(self, name: str) -> Manifest:
         """Return the manifest of a machine, as its node tarball has it."""
-        target = self.machines[name]
-        node_files = Part(NODE_FILES, target.node_files, target.packed)
-        return self.payloads[target.payload].manifest(self.cluster, node_files, target.unpacked)
+        machine = self.machines[name]
+        node_files = Part(NODE_FILES, machine.node_files, machine.packed)
+        return self.payloads[machine.payload].manifest(self.cluster, node_files, machine.unpacked)
+
+    @property
+    def roles(self) -> dict[str, str]:
+        """Name of a machine -> its role."""
+        return {name: machine.role for name, machine in self.machines.items()}
 
     @property
     def node_files(self) -> Part:
@@ -169,11 +176,11 @@ class UpdateRound:
             " On the build host, build a full bundle: doit update include=all"
         )
 
-    def new_os(self, name: str, running_version: str) -> SlotTarget | None:
+    def new_os(self, name: str, running_version: str) -> SlotContent | None:
         """Return the operating system that a machine lacks, if any. A machine with its own Linux has the version ""."""
         image = self.operating_systems.get(self.machines[name].arch)
-        target = SlotTarget(image, self.machines[name].kernel_args) if image else None
-        return target if target and running_version not in ("", target.version) else None
+        content = SlotContent(image, self.machines[name].kernel_args) if image else None
+        return content if content and running_version not in ("", content.version) else None
 
 
 def title(generation: int) -> str:

@@ -242,7 +242,7 @@ def _record_installation(cluster: Cluster, machine: Machine) -> None:
     if etcd.finished.number >= running.number:
         if etcd.finished is running and disk.finished is not running:
             machine.disk = replace(disk, finished=running)
-    elif disk.software is running and running.digest != disk.last.target_node_files_digest:
+    elif disk.software is running and running.digest != disk.last.new_node_files_digest:
         names = [plane.name for plane in cluster.planes]
         etcd.store(etcd.generations.with_installation(machine.name, running.as_finished, names), [running])
 
@@ -263,7 +263,7 @@ def _install(cluster: Cluster, machine: Machine, offer: Edition) -> None:
     invariants.check_catch_up(cluster, machine, step)
     if step.new_os:
         last = Activation(
-            target_generation=step.software.number,
+            new_generation=step.software.number,
             previous_os_version=machine.disk.os,
             way_back_os_version=machine.disk.os,
         )

@@ -13,7 +13,7 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.record import Finished
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 from nodebake.protocol.target import Build
-from nodebake.protocol.update_round import OsTarget, Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, SlotImage, UpdateRound
 
 WITHOUT_ETCD = ("worker", "load-balancer")
 _VERSIONS = {"kubernetes": "v1.36.1", "etcd": "v3.6.5", "runc": "v1.5.1"}
@@ -91,8 +91,8 @@ class Media:
     """
 
     def __init__(self, chance: random.Random, roles: Mapping[str, str]) -> None:
-        machines = {name: Target(role, node_files="1") for name, role in roles.items()}
-        systems = {"": OsTarget("os-1", ())}
+        machines = {name: MachineEntry(role, node_files="1") for name, role in roles.items()}
+        systems = {"": SlotImage("os-1", ())}
         manifest = UpdateRound(Lineage(Generation(1, "id-1")), _VERSIONS, Keys(), machines, operating_systems=systems)
         self.builds = [Edition(manifest, "founders", settings=1, revocations=0)]
         self.editions = {"1": self.builds[0]}
@@ -130,7 +130,7 @@ class Media:
                 versions={**old.versions, **_NEW_VERSIONS.get(change, {})},
                 keys=keys,
                 machines=machines,
-                operating_systems={"": OsTarget(f"os-{first}" if change == "os" else parent.os, ())},
+                operating_systems={"": SlotImage(f"os-{first}" if change == "os" else parent.os, ())},
             )
             settings = first if has_settings else parent.settings
             edition = Edition(manifest, change, settings, parent.revocations + (change == "accounts"))

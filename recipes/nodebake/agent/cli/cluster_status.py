@@ -92,7 +92,7 @@ def read_rows() -> list[MachineRow]:
     content = local_content_service(_TIMEOUT_S)
     problems = content.call("GET", "/health")
     positions = content.call("GET", "/positions")
-    roles = {name: target.role for name, target in machine_list.read(System()).machines.items()}
+    roles = machine_list.read(System()).roles
     nodes = _read_nodes()
     rows = [_row(name, roles.get(name), problems.get(name), nodes) for name in {*roles, *(nodes or ())}]
     for index, row in enumerate(rows):

@@ -400,7 +400,7 @@ def _add_daemon_programs(commands: _Commands) -> None:
 def _add_helper_programs(commands: _Commands) -> None:
     audit = commands.add_program("keep-audit", "helpers.copy_audit_log:main", "copy the API server's audit log")
     audit.add_argument("source", type=Path, help="the API server's audit log")
-    audit.add_argument("target", type=Path, help="the copy")
+    audit.add_argument("destination", type=Path, help="the copy")
     audit.add_argument("size", nargs="?", type=_positive, default=100 << 20, help="size of each copied file in bytes")
 
     logs = commands.add_program("send-logs", "helpers.send_logs:main", "send logs to the collector")

@@ -40,11 +40,11 @@ def retire(*, ignore_etcd: bool) -> None:
 def _plan(system: System, name: str, *, ignore_etcd: bool) -> disks.DiskErasure | folders.FolderErasure:
     if not ignore_etcd and (system.exists(paths.ETCD_ROSTER) or system.exists(paths.ETCD_MEMBER_DATA)):
         _check_etcd(name)
-    target = backup_target.mount_point(system)
+    mount_point = backup_target.mount_point(system)
     # A container sees the kernel arguments and the disks of its host.
     if slots.running(system) and run(["systemd-detect-virt", "--container"]).text.strip() == "none":
-        return disks.plan(system, target)
-    return folders.plan(system, target)
+        return disks.plan(system, mount_point)
+    return folders.plan(system, mount_point)
 
 
 def _check_etcd(name: str) -> None:

@@ -95,7 +95,7 @@ def _read(store: Store, digest: str) -> StoredBundle:
     return StoredBundle(
         digest=digest,
         number=manifest.generation.number,
-        roles={name: target.role for name, target in manifest.machines.items()},
+        roles=manifest.roles,
         parts=frozenset({digest, *manifest.digests}),
         shared_parts=frozenset(part.digest for parts in groups for part in parts),
     )

@@ -70,8 +70,8 @@ class NewWorkers:
         self._authenticate(request)
         digest = bundles_for_catch_up(self._store.entries).get(FINISHED)
         manifest = update_round.parse(b"".join(self._store.read(digest))) if digest else None
-        if manifest and (target := manifest.machines.get(name)) and target.role == "worker":
-            node_files = read_node_files(self._store, manifest, target, self._workers_key)
+        if manifest and (machine := manifest.machines.get(name)) and machine.role == "worker":
+            node_files = read_node_files(self._store, manifest, machine, self._workers_key)
             if request.peer.user == f"system:node:{name}" or _has_token(node_files, _bearer_token(request)):
                 if "bundle" in request.query:
                     node_files = requested_node_files(self._store, request, name, self._workers_key, [PREVIOUS])

@@ -20,7 +20,7 @@ from nodebake.protocol import update_round
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from nodebake.protocol.target import Position
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 
 from ..host import generations
 from ..host.crypto import decrypt
@@ -53,13 +53,13 @@ def _slowdown(report: MachineReport) -> int:
     return 2 if report.phase == Phase.DONE else 1
 
 
-def read_node_files(store: Store, manifest: UpdateRound, target: Target, workers_key: Path) -> bytes:
+def read_node_files(store: Store, manifest: UpdateRound, machine: MachineEntry, workers_key: Path) -> bytes:
     """Return a machine's node files. A worker has no key, so its files are decrypted here."""
     with store.path(manifest.node_files.digest).open("rb") as file:
-        file.seek(target.offset)
-        node_files = file.read(target.size)
+        file.seek(machine.offset)
+        node_files = file.read(machine.size)
     try:
-        return decrypt(node_files, workers_key) if target.role == "worker" else node_files
+        return decrypt(node_files, workers_key) if machine.role == "worker" else node_files
     except UpdateError as error:
         raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
 
@@ -139,7 +139,7 @@ class Relay:
         else:
             log.debug("received the rollout of a new update bundle, with the manifest %s", rollout.manifest)
             parsed = update_round.parse(b"".join(self._store.read(rollout.manifest)))
-            workers = (name for name, target in parsed.machines.items() if target.role == "worker")
+            workers = (name for name, machine in parsed.machines.items() if machine.role == "worker")
             new_workers = frozenset(name for name in workers if f"system:node:{name}" not in self._nodes)
             self._current = _CurrentUpdate(rollout, parsed, new_workers)
             # New workers do not restart this service.
@@ -160,16 +160,16 @@ class Relay:
                 "Try again in a few seconds",
             )
         reports = {}
-        for name, target in current.manifest.machines.items():
-            reports[name] = vars(self._effective_report(name, target, current))
+        for name, machine in current.manifest.machines.items():
+            reports[name] = vars(self._effective_report(name, machine, current))
         request.answer_json(reports)
 
-    def _effective_report(self, name: str, target: Target, current: _CurrentUpdate) -> MachineReport:
+    def _effective_report(self, name: str, machine: MachineEntry, current: _CurrentUpdate) -> MachineReport:
         """Return the last report of a machine, or a substitute if that report is old, missing or of another attempt."""
         rollout = current.rollout
         received, report = self._reports.get(name, (self._first_received, MachineReport()))
-        interval = self._poll_interval(target)
-        if target.role == "worker":
+        interval = self._poll_interval(machine)
+        if machine.role == "worker":
             interval = poll_interval(self._machine_count * _slowdown(report))
         overdue_s = time.monotonic() - received - _MISSED_REPORTS * interval - _GRACE_S
         # A machine that has not learned of the rollout yet still polls as rarely as a worker.
@@ -190,12 +190,12 @@ class Relay:
             position, reason = fields["position"]
             self._positions[name] = Position(position), printable(reason, MAX_PROBLEM_LENGTH)
         rollout = None
-        target = self._authenticate(request, name)
-        if self._current and target:
+        machine = self._authenticate(request, name)
+        if self._current and machine:
             self._reports[name] = time.monotonic(), report
             if time.monotonic() - self._last_received < _FRESH_S:
                 rollout = self._current.rollout.for_machine(name).document()
-        answer: dict[str, object] = {"interval": self._next_poll(name, target, report), "rollout": rollout}
+        answer: dict[str, object] = {"interval": self._next_poll(name, machine, report), "rollout": rollout}
         if is_authentic:
             answer |= _records(int(time.monotonic()))
         if is_authentic and (run_id := self._diagnoses.take_request(name)):
@@ -212,8 +212,8 @@ class Relay:
         request.answer_blob(self._store, self._current.rollout.manifest)
 
     def _get_files(self, request: Request, name: str) -> None:
-        target = self._authenticate(request, name)
-        if self._current is None or target is None:
+        machine = self._authenticate(request, name)
+        if self._current is None or machine is None:
             raise RequestError(
                 HTTPStatus.FORBIDDEN,
                 f"cannot send the certificates and settings (node files) of {name}:"
@@ -222,16 +222,16 @@ class Relay:
         if "bundle" in request.query:
             node_files = requested_node_files(self._store, request, name, self._workers_key, BUNDLES)
         else:
-            node_files = read_node_files(self._store, self._current.manifest, target, self._workers_key)
+            node_files = read_node_files(self._store, self._current.manifest, machine, self._workers_key)
         request.answer(HTTPStatus.OK, node_files)
 
-    def _next_poll(self, name: str, target: Target | None, report: MachineReport) -> float:
+    def _next_poll(self, name: str, machine: MachineEntry | None, report: MachineReport) -> float:
         """Return the seconds until a machine's next report. The machines that a rollout waits for report sooner."""
-        longest = self._poll_interval(target)
-        if self._current is None or target is None or not self._current.rollout.is_active:
+        longest = self._poll_interval(machine)
+        if self._current is None or machine is None or not self._current.rollout.is_active:
             return longest
         rollout = self._current.rollout
-        if target.role != "worker":
+        if machine.role != "worker":
             return _BATCH_POLL_S if name in rollout.assignments else _ACTIVE_POLL_S
         # A machine reports the end of its activation at once, so it need not poll more often until then.
         if report.phase not in (Phase.ACTIVATING, Phase.DONE) and name in rollout.assignments:
@@ -240,16 +240,16 @@ class Relay:
             return min(longest, poll_interval(len(rollout.assignments) + len(rollout.upcoming), at_least=_BATCH_POLL_S))
         return poll_interval(self._machine_count * _slowdown(report), at_least=_ACTIVE_POLL_S)
 
-    def _poll_interval(self, target: Target | None) -> float:
+    def _poll_interval(self, machine: MachineEntry | None) -> float:
         """Return the time between two reports while no rollout is active, in seconds.
 
         Safety checks need recent reports of all machines but workers."""
-        return self._worker_interval if target is None or target.role == "worker" else poll_interval(0)
+        return self._worker_interval if machine is None or machine.role == "worker" else poll_interval(0)
 
-    def _authenticate(self, request: Request, name: str) -> Target | None:
+    def _authenticate(self, request: Request, name: str) -> MachineEntry | None:
         """Return a machine's part of the update, if the request proves that it comes from this machine."""
-        target = self._current.manifest.machines.get(name) if self._current else None
-        if target is None:
+        machine = self._current.manifest.machines.get(name) if self._current else None
+        if machine is None:
             return None
-        user = f"system:node:{name}" if target.role == "worker" else f"server:{name}"
-        return target if request.peer.user == user else None
+        user = f"system:node:{name}" if machine.role == "worker" else f"server:{name}"
+        return machine if request.peer.user == user else None

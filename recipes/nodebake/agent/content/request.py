@@ -101,11 +101,11 @@ class Request:
         self._http = http
         self._confirm_peer = confirm_peer
         self._has_read_body = False
-        target = urlsplit(http.uri.decode("latin-1"))
+        uri = urlsplit(http.uri.decode("latin-1"))
         self.peer = confirm_peer()
         self.method: str = http.method.decode("latin-1")
-        self.path: str = target.path
-        self.query: dict[str, str] = dict(parse_qsl(target.query))
+        self.path: str = uri.path
+        self.query: dict[str, str] = dict(parse_qsl(uri.query))
         self.body = self._read_body()
 
     def header(self, name: str) -> str:

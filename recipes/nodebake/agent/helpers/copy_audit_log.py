@@ -134,9 +134,9 @@ def follow(path: Path, idle: Callable[[], None]) -> Iterator[bytes]:
                 replaced = not path.exists() or path.stat().st_ino != inode
 
 
-def main(source: Path, target: Path, size: int) -> None:
-    """Copy the audit log `source` to `target`, whose files have at most `size` bytes each."""
-    copy = AuditLogCopy(target, size)
+def main(source: Path, destination: Path, size: int) -> None:
+    """Copy the audit log `source` to `destination`, whose files have at most `size` bytes each."""
+    copy = AuditLogCopy(destination, size)
     last_copied = copy.last_timestamp  # before this program restarted
 
     def idle() -> None:

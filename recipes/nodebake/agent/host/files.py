@@ -38,66 +38,66 @@ def sync(system: System) -> None:
     subprocess.run(["sync", "--file-system", *file_systems.values()], check=False)
 
 
-def write_atomic(target: Path, content: str | bytes, *, mode: int | None = None) -> None:
+def write_atomic(destination: Path, content: str | bytes, *, mode: int | None = None) -> None:
     """Replace a file, so that readers and a power failure leave either the old or the new content.
 
     Args:
-        target: The file. Its folder is created if necessary.
+        destination: The file. Its folder is created if necessary.
         content: The new content. Text is encoded as UTF-8.
         mode: Permissions of the new file, which apply before any content is written. Default: set by the umask.
     """
-    target.parent.mkdir(parents=True, exist_ok=True)
-    partial = temporary(target)
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    partial = temporary(destination)
     partial.unlink(missing_ok=True)  # a leftover would keep its own permissions
     descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666 if mode is None else mode)
     with os.fdopen(descriptor, "wb") as file:
         if mode is not None:
             os.fchmod(descriptor, mode)  # the umask may have removed permissions
         file.write(content.encode() if isinstance(content, str) else content)
-    rename_durably(partial, target)
+    rename_durably(partial, destination)
 
 
-def rename_durably(source: Path, target: Path) -> None:
-    """Replace the target by a complete file on the same file system, and wait until the change is on the disk."""
+def rename_durably(source: Path, destination: Path) -> None:
+    """Replace the destination by a complete file on the same file system, and wait until the change is on the disk."""
     fsync(source)
-    source.replace(target)
-    fsync(target.parent)
+    source.replace(destination)
+    fsync(destination.parent)
 
 
-def temporary(target: Path) -> Path:
-    """Return where a file is written before it replaces the target."""
-    return target.with_name(f".{target.name}.new")
+def temporary(destination: Path) -> Path:
+    """Return where a file is written before it replaces the destination."""
+    return destination.with_name(f".{destination.name}.new")
 
 
-def is_same(source: Path, target: Path) -> bool:
+def is_same(source: Path, destination: Path) -> bool:
     """Return whether two files have the same type, owner, mode and content."""
     try:
         wanted = source.lstat()
-        present = target.lstat()
+        present = destination.lstat()
     except OSError:
         return False
     if stat.S_IFMT(wanted.st_mode) != stat.S_IFMT(present.st_mode) or wanted.st_uid != present.st_uid:
         return False
     if source.is_symlink():
-        return source.readlink() == target.readlink()
+        return source.readlink() == destination.readlink()
     is_alike = (wanted.st_mode, wanted.st_gid, wanted.st_size) == (present.st_mode, present.st_gid, present.st_size)
-    return is_alike and source.read_bytes() == target.read_bytes()
+    return is_alike and source.read_bytes() == destination.read_bytes()
 
 
-def copy(source: Path, target: Path) -> None:
+def copy(source: Path, destination: Path) -> None:
     """Copy a file or link with its owner and mode. Create its folder if necessary."""
-    target.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    target.unlink(missing_ok=True)
+    destination.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    destination.unlink(missing_ok=True)
     status = source.lstat()
     if source.is_symlink():
-        target.symlink_to(source.readlink())
+        destination.symlink_to(source.readlink())
     else:
-        target.touch(0o600, exist_ok=False)
-        target.write_bytes(source.read_bytes())
+        destination.touch(0o600, exist_ok=False)
+        destination.write_bytes(source.read_bytes())
     if os.geteuid() == 0:
-        os.chown(target, status.st_uid, status.st_gid, follow_symlinks=False)
+        os.chown(destination, status.st_uid, status.st_gid, follow_symlinks=False)
     if not source.is_symlink():
-        target.chmod(stat.S_IMODE(status.st_mode))
+        destination.chmod(stat.S_IMODE(status.st_mode))
 
 
 def remove(path: Path) -> None:
@@ -107,18 +107,18 @@ def remove(path: Path) -> None:
             name.unlink()
 
 
-def set_link(link: Path, target: str) -> None:
+def set_link(link: Path, destination: str) -> None:
     """Create or replace a symbolic link atomically."""
-    if not links_to(link, target):
+    if not links_to(link, destination):
         link.parent.mkdir(parents=True, exist_ok=True)
         temporary(link).unlink(missing_ok=True)
-        temporary(link).symlink_to(target)
+        temporary(link).symlink_to(destination)
         temporary(link).replace(link)
 
 
-def links_to(link: Path, target: str) -> bool:
-    """Return whether a path is a symbolic link with exactly this target."""
-    return link.is_symlink() and str(link.readlink()) == target
+def links_to(link: Path, destination: str) -> bool:
+    """Return whether a path is a symbolic link with exactly this destination."""
+    return link.is_symlink() and str(link.readlink()) == destination
 
 
 def fsync(path: Path) -> None:

@@ -141,9 +141,9 @@ def update_loaders(system: System) -> bool:
     sources.sort(key=lambda path: (path.name.startswith("BOOT"), path))
     with mounted(system) as esps:
         contents = {esp / path.relative_to(template): path.read_bytes() for esp in esps for path in sources}
-        for target, content in contents.items():
-            _check_loader(system, target, content)
-        replaced = [_replace_if_different(target, content) for target, content in contents.items()]
+        for destination, content in contents.items():
+            _check_loader(system, destination, content)
+        replaced = [_replace_if_different(destination, content) for destination, content in contents.items()]
     return any(replaced)
 
 
@@ -231,29 +231,31 @@ def _digest_on_disk(path: Path) -> str:
         return ""
 
 
-def _check_loader(system: System, target: Path, content: bytes) -> None:
-    if target.suffix.lower() != ".efi" or _digest_on_disk(target) == hashlib.sha256(content).hexdigest():
+def _check_loader(system: System, destination: Path, content: bytes) -> None:
+    if destination.suffix.lower() != ".efi" or _digest_on_disk(destination) == hashlib.sha256(content).hexdigest():
         return
-    installed = target.read_bytes() if target.exists() else b""
-    if reason := secure_boot.refusal(system, content, is_shim=target.name.startswith("BOOT"), installed=installed):
-        raise UpdateError(f"the old shim and GRUB stay, because Secure Boot may refuse the new {target.name}: {reason}")
+    installed = destination.read_bytes() if destination.exists() else b""
+    if reason := secure_boot.refusal(system, content, is_shim=destination.name.startswith("BOOT"), installed=installed):
+        raise UpdateError(
+            f"the old shim and GRUB stay, because Secure Boot may refuse the new {destination.name}: {reason}"
+        )
 
 
-def _replace_if_different(target: Path, content: bytes) -> bool:
+def _replace_if_different(destination: Path, content: bytes) -> bool:
     digest = hashlib.sha256(content).hexdigest()
-    if _digest_on_disk(target) == digest:
+    if _digest_on_disk(destination) == digest:
         return False
-    log.info("replacing %s on the EFI system partition", target.name)
-    target.parent.mkdir(parents=True, exist_ok=True)
-    new_file = files.temporary(target)
+    log.info("replacing %s on the EFI system partition", destination.name)
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    new_file = files.temporary(destination)
     new_file.write_bytes(content)
     files.fsync(new_file)
     if _digest_on_disk(new_file) != digest:
-        raise UpdateError(f"cannot replace {target.name}: the disk returns different data than was written")
+        raise UpdateError(f"cannot replace {destination.name}: the disk returns different data than was written")
     with ExitStack() as stack:
-        if target.exists():  # an open file keeps its clusters, to which the folder on the disk still points
-            stack.enter_context(target.open("rb"))
-        new_file.replace(target)
-        files.fsync(target)
-        files.fsync(target.parent)
+        if destination.exists():  # an open file keeps its clusters, to which the folder on the disk still points
+            stack.enter_context(destination.open("rb"))
+        new_file.replace(destination)
+        files.fsync(destination)
+        files.fsync(destination.parent)
     return True

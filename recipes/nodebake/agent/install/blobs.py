@@ -56,21 +56,21 @@ def check_space(system: System, parts: Sequence[Part], store: str = paths.BLOBS)
 @contextmanager
 def adding(system: System, part: Part, store: str = paths.BLOBS) -> Iterator[Path]:
     """Yield the file into which the caller writes a verified part. Then replace a damaged or in-memory copy."""
-    target = path(system, part, store)
-    target.parent.mkdir(mode=0o750, exist_ok=True)
-    partial = target.with_suffix(".part")
+    destination = path(system, part, store)
+    destination.parent.mkdir(mode=0o750, exist_ok=True)
+    partial = destination.with_suffix(".part")
     yield partial
     partial.chmod(0o644)
     files.fsync(partial)
     is_layer = part.name.startswith(LAYERS)
-    if is_layer and target.exists():
+    if is_layer and destination.exists():
         log.info("the copy of %s on this machine is damaged, and will be replaced", part.name)
         files.write_atomic(system.path(paths.RESTART_MARKER), "")  # any service may run from the damaged layer
-    has_other_copy = target.exists() or path(system, part, paths.MEMORY_BLOBS).exists()
+    has_other_copy = destination.exists() or path(system, part, paths.MEMORY_BLOBS).exists()
     remounted = [part] if is_layer and has_other_copy and layers.is_mounted(system, part) else []
     if remounted:
         layers.detach(system.path(mount_point(part)))
-    partial.replace(target)
+    partial.replace(destination)
     layers.mount(system, remounted, store)
 
 

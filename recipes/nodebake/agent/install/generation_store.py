@@ -1,7 +1,7 @@
 """The generation directories of a machine. Each activation creates one, paths.GENERATIONS/NUMBER:
 
     manifest, files/    the artifact
-    tree/               links into the mounted layers: the target of paths.CURRENT_PAYLOAD
+    tree/               links into the mounted layers: the destination of paths.CURRENT_PAYLOAD
     reason, media       what first boot needs to continue after an interruption
     previous            link to the last healthy generation with other software or settings, for a rollback
     accepted            after a rollback or revert, link to the newest generation: its objects need their images
@@ -61,7 +61,7 @@ def newest(system: System) -> Artifact | None:
 
 
 def previous(generation: Artifact | None) -> Artifact | None:
-    """Return the target of a rollback from a generation."""
+    """Return the destination of a rollback from a generation."""
     return generation and linked(generation.system, f"{location(generation)}/previous")
 
 
@@ -87,7 +87,7 @@ def is_current(system: System, artifact: Artifact) -> bool:
         return False
     sources = files_below(artifact.node_files.root)
     has_files = all(files.is_same(source, generation.node_files.path(path)) for path, source in sources.items())
-    return has_files and all(files.links_to(link, target) for link, target in _tree(generation).items())
+    return has_files and all(files.links_to(link, destination) for link, destination in _tree(generation).items())
 
 
 def commit(system: System, artifact: Artifact, reason: Reason, *, may_return: bool) -> Artifact:
@@ -115,9 +115,9 @@ def commit(system: System, artifact: Artifact, reason: Reason, *, may_return: bo
     if artifact.media and not reason.goes_back:
         (generation.folder / "media").write_text(str(artifact.media))
     links = {generation.folder / name: location(relative) for name, relative in relatives.items() if relative}
-    for link, target in (links | _tree(generation)).items():
+    for link, destination in (links | _tree(generation)).items():
         link.parent.mkdir(parents=True, exist_ok=True)
-        link.symlink_to(target)
+        link.symlink_to(destination)
     files.sync(system)
     set_link(paths.PENDING_ARTIFACT, generation)
     return generation
@@ -190,7 +190,7 @@ def discard_prepared(system: System) -> None:
 
 
 def hold(system: System) -> None:
-    """Keep the healthy generation with its credentials, as the target of Reason.REVERT, or raise InstallError."""
+    """Keep the healthy generation with its credentials, as the destination of Reason.REVERT, or raise InstallError."""
     healthy = linked(system, paths.HEALTHY_ARTIFACT)
     if healthy is None or not system.exists(paths.INSTALLED):
         problem = "cannot keep this machine's state: it is not fully installed"
@@ -284,7 +284,7 @@ def _folders(system: System) -> set[Path]:
 
 def _tree(generation: Artifact) -> dict[Path, str]:
     links = layers.links(generation.system, [mount_point(layer) for layer in generation.payload.layers])
-    return {generation.folder / TREE / name: target for name, target in links.items()}
+    return {generation.folder / TREE / name: destination for name, destination in links.items()}
 
 
 def _remove(folder: Path) -> None:

@@ -57,14 +57,14 @@ def detach(folder: Path) -> None:
 
 
 def links(system: System, folders: Sequence[str], prefix: str = "") -> dict[str, str]:
-    """Return relative path -> target, for the fewest links that show the files of all these mounted folders."""
-    targets = defaultdict(list)
+    """Return relative path -> destination, for the fewest links that show the files of all these mounted folders."""
+    destinations = defaultdict(list)
     for folder in folders:
         for entry in system.path(folder).iterdir():
-            targets[prefix + entry.name].append(f"{folder}/{entry.name}")
-    targets.pop("files", None)  # these are copied
+            destinations[prefix + entry.name].append(f"{folder}/{entry.name}")
+    destinations.pop("files", None)  # these are copied
     merged: dict[str, str] = {}
-    for name, candidates in targets.items():
+    for name, candidates in destinations.items():
         if len(candidates) > 1 and system.path(candidates[-1]).is_dir():
             merged |= links(system, candidates, f"{name}/")
         else:

@@ -87,11 +87,11 @@ def update_trusted_cas(system: System) -> None:
         )
 
 
-def _copy_atomically(source: Path, target: Path) -> None:
-    files.copy(source, files.temporary(target))
+def _copy_atomically(source: Path, destination: Path) -> None:
+    files.copy(source, files.temporary(destination))
     if not source.is_symlink():
-        files.fsync(files.temporary(target))
-    files.temporary(target).replace(target)
+        files.fsync(files.temporary(destination))
+    files.temporary(destination).replace(destination)
 
 
 def _sysctl_names(system: System) -> set[str]:

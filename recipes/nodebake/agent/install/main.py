@@ -362,9 +362,9 @@ def _reporting_errors(result: Path | None) -> Iterator[None]:
 def _as_install_error(error: InstallError | OSError) -> InstallError:
     if isinstance(error, InstallError):
         return error
-    target = error.filename or "to this machine's disk"  # a full disk is reported without a file name
+    destination = error.filename or "to this machine's disk"  # a full disk is reported without a file name
     return InstallError(
         ExitCode.DISK_ERROR,
-        f"cannot write {target}: {error.strerror}",
+        f"cannot write {destination}: {error.strerror}",
         "check on this machine that the disk is neither full nor failing: df -h; dmesg | tail",
     )

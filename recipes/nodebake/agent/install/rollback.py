@@ -25,7 +25,7 @@ def installed_version(system: System) -> str:
 
 
 def can_return(old: Artifact, new: Artifact) -> bool:
-    """Return whether a generation can be the target of a rollback. It cannot after a mere renewal or repair."""
+    """Return whether a generation can be the destination of a rollback. It cannot after a mere renewal or repair."""
     listed = _listed_settings(old)
     is_complete = paths.NODE_JSON in listed and all(os.path.lexists(old.node_files.path(path)) for path in listed)
     has_changed = installed_version(old.node_files) != installed_version(new.node_files)

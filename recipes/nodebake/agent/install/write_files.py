@@ -40,8 +40,8 @@ def check_disk_space(system: System, artifact: Artifact) -> None:
     needed_bytes: Counter[int] = Counter()  # by device
     folders: dict[int, Path] = {}  # one folder on each device
     for path, source in artifact.files().items():
-        for target in (system.path(path), system.path(f"{paths.GENERATIONS}/new")):
-            folder = next(parent for parent in target.parents if parent.is_dir())
+        for destination in (system.path(path), system.path(f"{paths.GENERATIONS}/new")):
+            folder = next(parent for parent in destination.parents if parent.is_dir())
             device = folder.stat().st_dev
             folders.setdefault(device, folder)
             needed_bytes[device] += source.lstat().st_size + _OVERHEAD_BYTES
@@ -91,16 +91,16 @@ def write_all(system: System, artifact: Artifact, stop_units: Callable[[list[str
 
 
 def _write_temporary_copies(system: System, sources: dict[str, Path], obsolete: list[str]) -> list[str]:
-    """Copy each changed file next to its target. Return the targets in the order in which to replace them."""
+    """Copy each changed file next to its destination. Return the destinations in the order in which to replace them."""
     ordered = sorted(sources, key=lambda path: (sources[path].is_symlink(), path))  # links last: they enable units
     changed = [path for path in ordered if not files.is_same(sources[path], system.path(path))]
     for path in ordered:
         files.temporary(system.path(path)).unlink(missing_ok=True)  # of an interrupted run
     for path in changed:
-        target = system.path(path)
-        if target.is_dir() and not target.is_symlink():
-            _remove_obsolete_folder(system, target, obsolete)
-        files.copy(sources[path], files.temporary(target))
+        destination = system.path(path)
+        if destination.is_dir() and not destination.is_symlink():
+            _remove_obsolete_folder(system, destination, obsolete)
+        files.copy(sources[path], files.temporary(destination))
     return changed
 
 

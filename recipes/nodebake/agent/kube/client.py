@@ -121,7 +121,7 @@ class Connection(http.client.HTTPConnection):
     def exchange(
         self,
         method: str,
-        target: str,
+        uri: str,
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
         *,
@@ -131,7 +131,7 @@ class Connection(http.client.HTTPConnection):
 
         Args:
             method: HTTP method.
-            target: Path and query.
+            uri: Path and query.
             data: Body of the request.
             headers: Headers of the request.
             limit: Bytes after which the response's body is cut off, or None.
@@ -140,16 +140,16 @@ class Connection(http.client.HTTPConnection):
             OSError: The server does not answer.
         """
         try:
-            self.request(method, target, data, headers or {})
+            self.request(method, uri, data, headers or {})
             response = self.getresponse()
             body = response.read(limit)
         except (http.client.HTTPException, OSError) as error:
-            log.debug("%s %s:%s%s failed: %r", method, self.host, self.port, target, error)
+            log.debug("%s %s:%s%s failed: %r", method, self.host, self.port, uri, error)
             self.close()
             if isinstance(error, http.client.HTTPException):
                 raise _incomplete_response(error) from error
             raise
-        log.debug("%s %s:%s%s returned HTTP %d", method, self.host, self.port, target, response.status)
+        log.debug("%s %s:%s%s returned HTTP %d", method, self.host, self.port, uri, response.status)
         return Response(response.status, body, response.headers.get("Date", ""))
 
 
@@ -213,9 +213,9 @@ class Api:
             kind: Media type of the body.
             accept: Media type of the response.
         """
-        target = f"{path}?{urlencode(query)}" if query else path
+        uri = f"{path}?{urlencode(query)}" if query else path
         data = None if body is None else api_json.encode(body)
-        return json.loads(self._request(method, target, data, {"Accept": accept, "Content-Type": kind}))
+        return json.loads(self._request(method, uri, data, {"Accept": accept, "Content-Type": kind}))
 
     def items(self, path: str, *, accept: str = "application/json", **query: str) -> Iterator[Json]:
         """Yield the objects of a list, which is read in pages."""
@@ -264,20 +264,20 @@ class Api:
             self._connection.close()
             self._connection = None
 
-    def _request(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> bytes:
+    def _request(self, method: str, uri: str, data: bytes | None, headers: dict[str, str]) -> bytes:
         """Return the body of a successful response. Retry once for a stale connection, and once for a certificate."""
         self._load_certificate()
         is_reused = self._connection is not None and self._connection.sock is not None
         try:
-            response = self._exchange(method, target, data, headers)
+            response = self._exchange(method, uri, data, headers)
         except OSError as error:
             if not is_reused or isinstance(error, TimeoutError):
                 raise
-            response = self._exchange(method, target, data, headers)  # the API server had closed an idle connection
+            response = self._exchange(method, uri, data, headers)  # the API server had closed an idle connection
         if response.status == HTTPStatus.UNAUTHORIZED:  # the certificate may have expired
             self._identity.mark_rejected(self._certificate_version)
             self._load_certificate()
-            response = self._exchange(method, target, data, headers)
+            response = self._exchange(method, uri, data, headers)
         return response.checked()
 
     def _load_certificate(self) -> None:
@@ -294,11 +294,11 @@ class Api:
             self._context = context
             self._certificate_version = version
 
-    def _exchange(self, method: str, target: str, data: bytes | None, headers: dict[str, str]) -> Response:
+    def _exchange(self, method: str, uri: str, data: bytes | None, headers: dict[str, str]) -> Response:
         before_request.get()()
         if self._connection is None:
             self._connection = Connection(self._server, self._context, self._timeout)
-        return self._connection.exchange(method, target, data, headers, limit=None)  # lists grow with the cluster
+        return self._connection.exchange(method, uri, data, headers, limit=None)  # lists grow with the cluster
 
 
 def get_object(api: Api, path: str, accept: str = "application/json") -> Json:

@@ -77,12 +77,12 @@ def plan(system: System, backup_target: str | None) -> FolderErasure:
     disks = [disk.mount_point for disk in data_disks.listed(system)]
     candidates = [system.path(name).resolve() for name in (*_volumes(system), *disks, *_DATA, *state, *_SECRETS)]
     mounts = _mounts()
-    target = system.path(backup_target).resolve() if backup_target and system.exists(backup_target) else None
+    backup_folder = system.path(backup_target).resolve() if backup_target and system.exists(backup_target) else None
     folders = []
     lines = ["Erasure method: files only. Forensic tools may recover keys and data from the disks."]
     for folder in filter(Path.is_dir, dict.fromkeys(candidates)):
         filesystem = next(mounts[path] for path in (folder, *folder.parents) if path in mounts)
-        if target and folder.is_relative_to(target):
+        if backup_folder and folder.is_relative_to(backup_folder):
             lines.append(f"  NOT erased: {folder}, which is on the backup target")
         elif filesystem in _LOCAL_TYPES:
             folders.append(folder)
@@ -91,7 +91,7 @@ def plan(system: System, backup_target: str | None) -> FolderErasure:
             lines.append(f"  NOT erased: {folder}, which is on {filesystem}")
     lines += [f"  NOT erased: the unmounted disk for {name}" for name in disks if not system.path(name).is_mount()]
     lines.append("  NOT erased: mounts below these directories, and Linux with its settings, accounts and journal")
-    return FolderErasure(folders, target, lines)
+    return FolderErasure(folders, backup_folder, lines)
 
 
 def _volumes(system: System) -> list[str]:

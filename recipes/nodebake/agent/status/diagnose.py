@@ -198,13 +198,13 @@ class Diagnosis:
 
 
 def write(
-    system: System, target: Path | None, add_cluster: Callable[[DiagnosticArchive], None] | None = None
+    system: System, destination: Path | None, add_cluster: Callable[[DiagnosticArchive], None] | None = None
 ) -> Diagnosis:
     """Write the archive, with mode 0600.
 
     Args:
         system: The machine.
-        target: Path of the archive. None for a new file in root's home directory or in the current directory.
+        destination: Path of the archive. None for a new file in root's home directory or in the current directory.
         add_cluster: Adds the contents for the whole cluster, which replace those for this machine.
 
     Raises:
@@ -213,8 +213,8 @@ def write(
     machine = identity(system)
     subject = machine.cluster if add_cluster else machine.node
     name = f"nodebake-{subject or 'unknown'}-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
-    target = target or _default_folder() / f"{name}.tar.gz"
-    temporary = target.with_name(f".{target.name}.{os.getpid()}")
+    destination = destination or _default_folder() / f"{name}.tar.gz"
+    temporary = destination.with_name(f".{destination.name}.{os.getpid()}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file, tarfile.open(fileobj=file, mode="w:gz", compresslevel=6) as tar:
@@ -224,11 +224,11 @@ def write(
             else:
                 _add_all(system, archive)
             _add_about(system, archive)
-        temporary.replace(target)
+        temporary.replace(destination)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
-    return Diagnosis(target, archive.missing)
+    return Diagnosis(destination, archive.missing)
 
 
 def _default_folder() -> Path:

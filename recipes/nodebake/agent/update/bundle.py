@@ -58,8 +58,8 @@ class Bundle:
 
 def decrypt_node_files(system: System, encrypted: bytes, manifest: UpdateRound, node: str) -> bytes:
     """Return this machine's files in the part manifest.node_files, as tar.gz. Raise UpdateError for a wrong key."""
-    target = manifest.machines[node]
-    return decrypt(encrypted[target.offset : target.offset + target.size], system.path(paths.UPDATE_KEY))
+    entry = manifest.machines[node]
+    return decrypt(encrypted[entry.offset : entry.offset + entry.size], system.path(paths.UPDATE_KEY))
 
 
 def unpack_node_files(own_files: bytes) -> dict[str, bytes]:

@@ -22,7 +22,7 @@ from nodebake.builder.util.atomic import atomic_write
 from nodebake.protocol import os_image
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.manifest import Part
-from nodebake.protocol.update_round import OsTarget, Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, SlotImage, UpdateRound
 
 ARCHIVE = "update.tar"  # the only file in the ISO
 _LABEL = "nodebake-update"
@@ -40,14 +40,14 @@ class Update:
         self._lineage = lineage
         self._base = base
         self._files = io.BytesIO()
-        self._machines: dict[str, Target] = {}
+        self._machines: dict[str, MachineEntry] = {}
         self._payloads: dict[str, payload.BuiltPayload] = {}
 
     def add(self, node: Node, files: Packed, built: payload.BuiltPayload) -> None:
         """Add a machine, with its node files encrypted."""
         key = self._secrets.update_keys[update_owner(node)]
         encrypted = pyrage.encrypt(files.data, [pyrage.x25519.Identity.from_str(key.decode().strip()).to_public()])
-        target = Target(
+        entry = MachineEntry(
             role=node.role,
             arch=node.arch,
             address=str(node.address),
@@ -58,8 +58,8 @@ class Update:
             size=self._files.write(encrypted),
             kernel_args=node.kernel_args,
         )
-        self._machines[node.name] = target
-        self._payloads[target.payload] = built
+        self._machines[node.name] = entry
+        self._payloads[entry.payload] = built
 
     def write(self, target: Path, *, omitted: Collection[str] = (), earlier: Sequence[Update] = ()) -> None:
         """Write the archive. It contains no readable secret.
@@ -92,7 +92,7 @@ class Update:
             machines=self._machines,
             payloads={name: built.payload for name, built in self._payloads.items()},
             operating_systems={
-                arch: OsTarget(system.version, [blob.part for blob in self._os_blobs(arch)])
+                arch: SlotImage(system.version, [blob.part for blob in self._os_blobs(arch)])
                 for arch, system in self._systems.items()
             },
             included=[blob.part for blob in included],

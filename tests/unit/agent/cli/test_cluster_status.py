@@ -29,8 +29,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
     nodes = {"control-1": node("Ready"), "worker-9": node("Ready", cordoned=True), "worker-10": node("Ready")}
     cluster = Mock(problems=dict.fromkeys(ROLES, ""), positions=dict.fromkeys(ROLES, ("at target", "")), nodes=nodes)
     content = Mock(call=lambda method, path: {"/health": cluster.problems, "/positions": cluster.positions}[path])
-    machines = {name: Mock(role=role) for name, role in ROLES.items()}
-    monkeypatch.setattr(machine_list, "read", lambda _: Mock(machines=machines))
+    monkeypatch.setattr(machine_list, "read", lambda _: Mock(roles=ROLES))
     monkeypatch.setattr(cluster_status, "local_content_service", lambda _: content)
     monkeypatch.setattr(cluster_status, "_read_nodes", lambda: cluster.nodes)
     monkeypatch.setattr(deleted_objects, "warnings", lambda system: [])

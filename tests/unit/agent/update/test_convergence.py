@@ -11,7 +11,7 @@ from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import Bundles, LocalState, Software, Verdict, decide, without_a_turn
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.target import Position
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 from tests.support.follower import MANIFEST, VERSIONS
 from tests.support.generations import build, target_after
 
@@ -21,7 +21,7 @@ def software(number: int) -> Software:
 
 
 def bundle(number: int) -> UpdateRound:
-    machines = {"machine": Target("control-plane", node_files=str(number))}
+    machines = {"machine": MachineEntry("control-plane", node_files=str(number))}
     return replace(MANIFEST, lineage=Lineage(build(number).generation), machines=machines)
 
 
@@ -104,7 +104,7 @@ def test_a_minor_version_that_has_stored_data_is_not_rolled_back(
 
 
 def test_a_machine_whose_first_slot_is_overwritten_stays_ahead() -> None:
-    last = Activation(target_generation=3, previous_os_version="second", way_back_os_version="first")
+    last = Activation(new_generation=3, previous_os_version="second", way_back_os_version="first")
     local = machine(3, kept=[software(1)], last=last, os_version="third")
     assert decide(local, target_after("2? 3? 1"), Bundles(bundle(3)))[:2] == (Verdict.RUN, Position.AHEAD)
 

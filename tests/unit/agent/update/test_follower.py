@@ -44,7 +44,7 @@ def test_a_prepared_machine_waits_for_its_assignment(worker: Worker, rollout: Ro
 def test_an_assigned_machine_is_updated_and_can_be_rolled_back(worker: Worker, release: str) -> None:
     worker.new_release = release
     assert worker.act(ASSIGNED).phase == Phase.ACTIVATING
-    assert activation.load(worker.system).target_node_files_digest == "new-files"
+    assert activation.load(worker.system).new_node_files_digest == "new-files"
     activation.carry_out(worker.system)
     assert worker.act(ASSIGNED).phase == Phase.DONE
     assert worker.act(ROLLBACK).phase == Phase.ACTIVATING

@@ -27,12 +27,12 @@ from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
-from nodebake.protocol.update_round import OsTarget, SlotTarget, UpdateRound
+from nodebake.protocol.update_round import SlotContent, SlotImage, UpdateRound
 from tests.support.follower import ASSIGNED, MANIFEST, ROLLBACK, TARGET, WAITING, Worker
 
 DIGESTS = {name: hashlib.sha256(f"new {name}".encode()).hexdigest() for name in os_image.SLOT_FILES}
 PARTS = [Part(f"os-amd64/{name}", digest, 1) for name, digest in DIGESTS.items()]
-WITH_OS = replace(MANIFEST, operating_systems={"amd64": OsTarget("new", PARTS)})
+WITH_OS = replace(MANIFEST, operating_systems={"amd64": SlotImage("new", PARTS)})
 ONLY_OS = replace(WITH_OS, machines={"worker-1": TARGET._replace(node_files="old-files")})
 REBOOT = replace(ASSIGNED, is_reboot=True, sequence=5)
 SHIM = "EFI/BOOT/BOOTX64.EFI"
@@ -80,7 +80,7 @@ class Server:
             write(os_trial.download_path(self.system, digest), f"new {name}")
         for slot in "ab":
             (self.esp / "os" / slot / os_image.ARGUMENTS).write_bytes(os_image.arguments_file(""))
-        os_trial.collect_local_files(self.system, SlotTarget(OsTarget("other", ()), ""))
+        os_trial.collect_local_files(self.system, SlotContent(SlotImage("other", ()), ""))
         write(self.esp / SHIM, "old")
         write(self.esp / os_image.ENVIRONMENT, "good=a\n")
         self.boot()
@@ -214,7 +214,7 @@ def with_arguments(server: Server) -> tuple[UpdateRound, list[Part]]:
     """Prepare an update that keeps the image, and return it with the parts that need a download."""
     parts = [Part(f"os-amd64/{name}", hashlib.sha256(f"old {name}".encode()).hexdigest(), 1) for name in DIGESTS]
     machines = {"worker-1": TARGET._replace(kernel_args="iommu=pt nosmt")}
-    manifest = replace(MANIFEST, machines=machines, operating_systems={"amd64": OsTarget("old", parts)})
+    manifest = replace(MANIFEST, machines=machines, operating_systems={"amd64": SlotImage("old", parts)})
     target = manifest.new_os("worker-1", "old")
     assert target
     return manifest, os_trial.collect_local_files(server.system, target)
@@ -241,7 +241,7 @@ def test_kernel_arguments_that_hang_end_in_the_old_slot(server: Server) -> None:
 
 def test_huge_pages_that_exceed_the_memory_are_refused_in_the_preparation(server: Server) -> None:
     def fetch(kernel_args: str) -> None:
-        prepare.fetch_os(server.system, WITH_OS, SlotTarget(OsTarget("new", ()), kernel_args), [])
+        prepare.fetch_os(server.system, WITH_OS, SlotContent(SlotImage("new", ()), kernel_args), [])
 
     write(server.system.path(paths.NODE_JSON), '{"role": "worker"}')
     fetch("hugepages=574")
@@ -437,7 +437,7 @@ def test_a_new_machine_can_return_to_the_system_of_its_iso(server: Server, monke
     installed = os_trial.running_version(server.system)
     begin_to_catch_up(server, monkeypatch)
     last = activation.load(server.system)
-    assert (last.way_back_os_version, last.target_generation) == (installed, WITH_OS.generation.number)
+    assert (last.way_back_os_version, last.new_generation) == (installed, WITH_OS.generation.number)
     assert not last.is_running
 
 

@@ -31,7 +31,7 @@ from nodebake.protocol.facts import REQUESTED, Facts, Topic
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
-from nodebake.protocol.update_round import Target
+from nodebake.protocol.update_round import MachineEntry
 from tests.support.coordinator import MACHINES, MANIFEST, STARTED, Cluster, overwrite, reconcile
 from tests.support.follower import VERSIONS
 from tests.support.generations import FIRST, NEWEST, REKEYED, child, target_after
@@ -287,7 +287,7 @@ def test_looser_settings_need_more_than_yes(site: Site, monkeypatch: pytest.Monk
 def add_dead_control_plane(site: Site, count: int, report: MachineReport) -> None:
     """Give the cluster `count` control planes with this report, except that control-2 is offline."""
     names = [f"control-{number + 1}" for number in range(count)]
-    site.manifest = replace(site.manifest, machines=MACHINES | dict.fromkeys(names, Target("control-plane")))
+    site.manifest = replace(site.manifest, machines=MACHINES | dict.fromkeys(names, MachineEntry("control-plane")))
     site.cluster.reports |= dict.fromkeys(names, report) | {"control-2": OFFLINE}
 
 

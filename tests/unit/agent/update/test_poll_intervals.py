@@ -14,11 +14,11 @@ from nodebake.agent.content import relay
 from nodebake.agent.content.node_users import NodeUsers
 from nodebake.protocol import update_round
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
-from nodebake.protocol.update_round import Target
+from nodebake.protocol.update_round import MachineEntry
 from tests.support.machine_reports import report_body
 
 NAMES = [f"w{number}" for number in range(5000)]
-WORKER = Target("worker")
+WORKER = MachineEntry("worker")
 BATCH = dict.fromkeys(NAMES[:500], Assignment.DRAIN)
 ROLLOUT = Rollout("digest", 7, 1.0, 10, 600, state=RolloutState.UPDATING, assignments=BATCH, upcoming=NAMES[500:1000])
 

@@ -64,7 +64,7 @@ def test_yes_does_not_give_up_the_last_good_generation(
 def test_a_second_new_system_overwrites_that_of_a_held_way_back(is_stable: bool, is_overwritten: bool) -> None:
     target = ClusterTarget(build(2), build(2), build(1), is_finished=True).moved_to(build(3), 0, is_stable=is_stable)
     software = Software("files", 2, {})
-    last = Activation(target_generation=2, way_back_os_version="os-1")
+    last = Activation(new_generation=2, way_back_os_version="os-1")
     local = LocalState("worker-1", "worker", software, "files", last, os_version="os-2")
     step = Step(software, "files", "os-3", new_os=Mock())
     assert assessment.overwrites_way_back(target, step, local) == is_overwritten

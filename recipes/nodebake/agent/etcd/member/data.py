@@ -161,10 +161,10 @@ def _move_away(*, is_copy: bool) -> None:
         shutil.rmtree(FOLDER, ignore_errors=True)
         return
     suffix = "copy" if is_copy else secrets.token_hex(4)
-    target = _ROOT / f"before-{read_record().origin.cluster}-{suffix}"
-    shutil.rmtree(target, ignore_errors=True)
-    FOLDER.rename(target)
-    log.warning("moved the earlier data of this machine's etcd member to %s. Delete it when etcd works", target)
+    destination = _ROOT / f"before-{read_record().origin.cluster}-{suffix}"
+    shutil.rmtree(destination, ignore_errors=True)
+    FOLDER.rename(destination)
+    log.warning("moved the earlier data of this machine's etcd member to %s. Delete it when etcd works", destination)
 
 
 def set_aside_folders() -> list[Path]:

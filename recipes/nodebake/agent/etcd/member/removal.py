@@ -22,7 +22,7 @@ def members(etcd: Etcd) -> dict[str, str]:
 
 def staying(manifest: UpdateRound) -> set[str]:
     """Return the IP addresses of an update's machines that may be members."""
-    return {target.address for target in manifest.machines.values() if target.role in ("etcd", "control-plane")}
+    return {machine.address for machine in manifest.machines.values() if machine.role in ("etcd", "control-plane")}
 
 
 def retire(etcd: Etcd, generation: int, confirmed: Collection[str], wanted: Collection[str]) -> None:

@@ -43,7 +43,7 @@ def warnings(system: System) -> list[str]:
     network = topology.read(system)
     if network is None or os.geteuid() != 0:
         return []
-    lines = probes.check(network, probes.find_targets(system, network))
+    lines = probes.check(network, probes.find_peers(system, network))
     if network.pods:
         lines += settings.warnings(system)
     return lines

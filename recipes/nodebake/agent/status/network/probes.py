@@ -51,7 +51,7 @@ _ECHO_REQUEST = 8
 _ECHO_REPLY = 0
 
 
-class ProbeTarget(NamedTuple):
+class Peer(NamedTuple):
     """Another machine.
 
     Attributes:
@@ -71,28 +71,28 @@ class _Fault(Enum):
     LARGE_PACKETS = auto()
 
 
-def find_targets(system: System, topology: Topology) -> list[ProbeTarget]:
+def find_peers(system: System, topology: Topology) -> list[Peer]:
     """Return some machines with DNS pods. On a control plane, add some other machines. Return none without an API."""
-    targets = {}
+    peers = {}
     try:
         with connect_as_node(system) as connection:
             if topology.role == "control-plane":
                 for node in _get(connection, f"{NODES}?limit={_MAX_KUBELETS}")["items"]:
-                    targets[node["metadata"]["name"]] = _target(node)
+                    peers[node["metadata"]["name"]] = _peer(node)
             for name, pod in list(_dns_pods(connection, topology.node).items())[:_MAX_DNS_PODS]:
-                targets[name] = _target(_get(connection, f"{NODES}/{name}"), pod)
+                peers[name] = _peer(_get(connection, f"{NODES}/{name}"), pod)
     except (OSError, ApiError, ValueError, LookupError, TypeError) as error:
         log.debug("cannot read from the API server which machines to probe: %r", error)
-    return [target for target in targets.values() if target and target.node != topology.node]
+    return [peer for peer in peers.values() if peer and peer.node != topology.node]
 
 
-def check(topology: Topology, targets: Sequence[ProbeTarget]) -> list[str]:
-    """Probe all targets at the same time. Return one line for each kind of fault."""
+def check(topology: Topology, peers: Sequence[Peer]) -> list[str]:
+    """Probe all peers at the same time. Return one line for each kind of fault."""
     with ThreadPoolExecutor(_MAX_KUBELETS + _MAX_DNS_PODS) as pool:
-        results = list(pool.map(lambda target: _probe(topology, target), targets))
+        results = list(pool.map(lambda peer: _probe(topology, peer), peers))
     lines = []
     for fault in _Fault:
-        nodes = [target.node for target, faults in zip(targets, results, strict=True) if fault in faults]
+        nodes = [peer.node for peer, faults in zip(peers, results, strict=True) if fault in faults]
         if nodes:
             lines.append(_explain(topology, fault, ", ".join(nodes)))
     return lines
@@ -114,15 +114,15 @@ def check_ports(servers: Mapping[ports.Port, Sequence[IPv4Address]]) -> list[str
     return lines
 
 
-def _get(connection: Connection, target: str) -> Json:
-    return dict(json.loads(connection.exchange("GET", target, limit=None).checked()))
+def _get(connection: Connection, uri: str) -> Json:
+    return dict(json.loads(connection.exchange("GET", uri, limit=None).checked()))
 
 
-def _target(node: Json, dns_pod: IPv4Address | None = None) -> ProbeTarget | None:
+def _peer(node: Json, dns_pod: IPv4Address | None = None) -> Peer | None:
     addresses = [item["address"] for item in node["status"].get("addresses", ()) if item["type"] == "InternalIP"]
     if not addresses or not is_ready(node):
         return None
-    return ProbeTarget(node["metadata"]["name"], IPv4Address(addresses[0]), dns_pod)
+    return Peer(node["metadata"]["name"], IPv4Address(addresses[0]), dns_pod)
 
 
 def _dns_pods(connection: Connection, own_node: str) -> dict[str, IPv4Address]:
@@ -136,19 +136,19 @@ def _dns_pods(connection: Connection, own_node: str) -> dict[str, IPv4Address]:
     return pods
 
 
-def _probe(topology: Topology, target: ProbeTarget) -> list[_Fault]:
+def _probe(topology: Topology, peer: Peer) -> list[_Fault]:
     """Return what does not work on the way to a machine. Return nothing if the machine seems to be switched off."""
     faults = []
-    if not _answers_tcp(target.address, KUBELET_PORT):
-        if not _answers_ping(target.address):
+    if not _answers_tcp(peer.address, KUBELET_PORT):
+        if not _answers_ping(peer.address):
             return []
         if topology.role == "control-plane":  # a firewall may close the port for all other machines
             faults.append(_Fault.KUBELET)
-    if target.dns_pod is None:
+    if peer.dns_pod is None:
         return faults
-    if not _answers_tcp(target.dns_pod, _DNS_PORT):
+    if not _answers_tcp(peer.dns_pod, _DNS_PORT):
         faults.append(_Fault.POD)
-    elif _answers_ping(target.dns_pod) and not _answers_ping(target.dns_pod, is_large=True):
+    elif _answers_ping(peer.dns_pod) and not _answers_ping(peer.dns_pod, is_large=True):
         faults.append(_Fault.LARGE_PACKETS)
     return faults
 

@@ -12,7 +12,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.update_round import Target, UpdateRound
+from nodebake.protocol.update_round import MachineEntry, UpdateRound
 
 from ...controller import inventory
 from ...host.system import System
@@ -27,12 +27,12 @@ def read(system: System) -> UpdateRound:
     try:
         listed = inventory.parse(system.path(paths.INVENTORY).read_bytes())
         servers = json.loads(system.path(paths.CONTENT_USERS).read_bytes())["servers"]
-        machines = {name: Target(role) for name, role in servers.items()}
+        machines = {name: MachineEntry(role) for name, role in servers.items()}
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise UpdateError(
             f"cannot list the cluster's machines: {paths.INVENTORY} or {paths.CONTENT_USERS} is missing or damaged",
             "Run this command on another control plane",
         ) from error
     workers = [name for name, kubelet in listed.kubelets.items() if kubelet.role == "worker" and not kubelet.denied]
-    machines |= dict.fromkeys(workers, Target("worker"))
+    machines |= dict.fromkeys(workers, MachineEntry("worker"))
     return UpdateRound(Lineage(Generation(listed.generation)), {}, Keys(), machines)

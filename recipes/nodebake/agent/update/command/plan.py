@@ -87,7 +87,7 @@ def describe_reboot(
     manifest: UpdateRound, reports: Mapping[str, MachineReport], batch_percent: int, warnings: Sequence[str]
 ) -> list[str]:
     """Return the lines of the plan of `nodebake reboot`. The arguments are like those of describe()."""
-    roles = {name: target.role for name, target in manifest.machines.items()}
+    roles = manifest.roles
     ready = [name for name, report in reports.items() if report.phase == Phase.READY]
     workers = [name for name in ready if roles[name] == "worker"]
     groups = {
@@ -124,7 +124,7 @@ def _machine_groups(manifest: UpdateRound, reports: Mapping[str, MachineReport],
     def in_phase(*phases: Phase) -> list[str]:
         return [name for name, report in reports.items() if report.phase in phases]
 
-    roles = {name: target.role for name, target in manifest.machines.items()}
+    roles = manifest.roles
     changing = in_phase(Phase.READY, Phase.EMULATING, Phase.STALE)
     restarting = [name for name in changing if not reports[name].restarts_nothing]
     workers = [name for name in restarting if roles[name] == "worker"]

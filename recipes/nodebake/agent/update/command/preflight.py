@@ -45,7 +45,7 @@ def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_ke
     warnings = _check_nodes(api, manifest, has_new_keys=has_new_keys)
     if removed := removed_apis(api.text("/metrics"), new_version):
         warnings.append(f"clients have used APIs that Kubernetes {new_version} no longer serves: {abbreviate(removed)}")
-    has_other_nodes = sum(target.role in ("control-plane", "worker") for target in manifest.machines.values()) > 1
+    has_other_nodes = sum(role in ("control-plane", "worker") for role in manifest.roles.values()) > 1
     if has_other_nodes and versions.needs_drain("worker", installed, manifest.versions):
         warnings += _drain_warnings(api)
     expiring = [entry for entry in certificates.check_all(system, datetime.now(UTC)) if entry.warning]
@@ -110,7 +110,7 @@ def outage_warnings(
     api: Api, manifest: UpdateRound, reports: Mapping[str, MachineReport], own_name: str
 ) -> Iterator[str]:
     """Yield what the operator has to know about restarts. `own_name` is the machine that runs the command."""
-    roles = {name: target.role for name, target in manifest.machines.items()}
+    roles = manifest.roles
     rebooting = [name for name, report in reports.items() if report.needs_reboot]
     if any(is_drained(reports[name], roles) for name in rebooting):
         yield from _drain_warnings(api)

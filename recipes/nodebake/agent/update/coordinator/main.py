@@ -234,7 +234,7 @@ class Coordinator:
             blob = self._content.send("GET", f"/blobs/{rollout.manifest}")
             manifest = verify_manifest(self._system, blob) if rollout.has_bundle else parse(blob)
             self._manifest = rollout.manifest, manifest
-            self._roles = {name: target.role for name, target in manifest.machines.items()}
+            self._roles = manifest.roles
         reports = fetch_reports(self._content, rollout)
         if reports.keys() != self._roles.keys():
             raise AgentError("the content service has just received another update")

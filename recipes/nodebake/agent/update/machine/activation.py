@@ -97,7 +97,7 @@ _PHASE_DESCRIPTIONS: Mapping[ActivationPhase, str] = {
 class Activation:
     """The last activation on this machine. It is stored on the disk.
 
-    The fields `target_*` and `previous_*` describe the last update or rollback. Later actions keep them.
+    The fields `new_*` and `previous_*` describe the last update or rollback. Later actions keep them.
 
     Attributes:
         action: The change that the activation makes.
@@ -114,9 +114,9 @@ class Activation:
         has_requested_reboot: Whether this activation has asked systemd to restart the machine.
         has_new_loaders: Whether this activation has replaced a boot loader.
         rebooted_for: Rollout.started of the last Action.REBOOT.
-        target_generation: Number of the newest confirmed generation.
-        target_node_files_digest: Digest of the update's node files.
-        target_versions: The update's versions.
+        new_generation: Number of the newest confirmed generation.
+        new_node_files_digest: Digest of the update's node files.
+        new_versions: The update's versions.
         previous_versions: The versions before the update.
         previous_os_version: The operating system that ran when the other slot was last written, or "".
         way_back_os_version: The operating system under the previous target, to which a rollback returns, or "".
@@ -139,9 +139,9 @@ class Activation:
     has_requested_reboot: bool = False
     has_new_loaders: bool = False
     rebooted_for: float = 0
-    target_generation: int = 0
-    target_node_files_digest: str = ""
-    target_versions: versions.Versions = field(default_factory=dict)
+    new_generation: int = 0
+    new_node_files_digest: str = ""
+    new_versions: versions.Versions = field(default_factory=dict)
     previous_versions: versions.Versions = field(default_factory=dict)
     previous_os_version: str = ""
     way_back_os_version: str = ""
@@ -195,7 +195,7 @@ def begin(system: System, activation: Activation) -> None:
 def record_new_slot(system: System, generation: int) -> None:
     """Record that a new machine leaves its slot for a generation's system, so that a rollback can return."""
     version = os_trial.running_version(system)
-    last = replace(load(system), target_generation=generation, previous_os_version=version, way_back_os_version=version)
+    last = replace(load(system), new_generation=generation, previous_os_version=version, way_back_os_version=version)
     files.write_atomic(system.path(paths.ACTIVATION_STATE), json.dumps(asdict(last)))
 
 
@@ -306,9 +306,9 @@ def _apply(system: System, activation: Activation) -> None:
     slots.extend_trial(system)
     if activation.action == Action.UPDATE:
         previous_version = activation.previous_versions["kubernetes"]
-        target_version = activation.target_versions["kubernetes"]
-        if versions.distance(previous_version, target_version) and identity.identity(system).role == "control-plane":
-            _set_emulated_version(system, versions.version_to_emulate(previous_version, target_version))
+        new_version = activation.new_versions["kubernetes"]
+        if versions.distance(previous_version, new_version) and identity.identity(system).role == "control-plane":
+            _set_emulated_version(system, versions.version_to_emulate(previous_version, new_version))
         entry.activate(system, Reason.UPDATE, "Installing", seconds=activation.timeout)
     elif activation.action == Action.FINALIZE:
         _set_emulated_version(system, "")
@@ -317,9 +317,9 @@ def _apply(system: System, activation: Activation) -> None:
         renewal.renew(system, activation.timeout)
     else:
         # After a power failure, first boot may have completed the rollback.
-        if installed_digest(system) != activation.target_node_files_digest:
+        if installed_digest(system) != activation.new_node_files_digest:
             entry.activate(system, Reason.ROLLBACK, "Rolling back", seconds=activation.timeout)
-        if version_check.emulated_version(system) == versions.minor(activation.target_versions["kubernetes"]):
+        if version_check.emulated_version(system) == versions.minor(activation.new_versions["kubernetes"]):
             _set_emulated_version(system, "")
 
 
@@ -390,7 +390,7 @@ def _may_have_upgraded_etcd(system: System, activation: Activation) -> bool:
     if installed_digest(system) == activation.initial_node_files_digest and not system.exists(paths.PENDING_ARTIFACT):
         return False  # the installation has not begun
     old = activation.previous_versions["etcd"]
-    new = activation.target_versions["etcd"]
+    new = activation.new_versions["etcd"]
     # After a failed trial the machine has just started, and etcd needs time to answer.
     deadline = time.monotonic() + (activation.timeout if activation.os_version else 0)
     while version_check.may_have_upgraded_etcd(system, old, new):

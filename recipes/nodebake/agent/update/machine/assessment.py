@@ -120,9 +120,9 @@ def plan_step(
         previous_os_version=local.os_version if step.new_os else last.previous_os_version,
         way_back_os_version=_way_back_os(target, local),
         previous_versions=local.software.components,
-        target_generation=target.confirmed.number,
-        target_node_files_digest=step.software.digest,
-        target_versions=step.software.components,
+        new_generation=target.confirmed.number,
+        new_node_files_digest=step.software.digest,
+        new_versions=step.software.components,
     )
 
 
@@ -132,7 +132,7 @@ def overwrites_way_back(target: ClusterTarget, step: Step, local: LocalState) ->
 
 
 def _way_back_os(target: ClusterTarget, local: LocalState) -> str:
-    has_left_way_back = target.way_back is not None and local.last.target_generation > target.way_back.number
+    has_left_way_back = target.way_back is not None and local.last.new_generation > target.way_back.number
     return (local.last.way_back_os_version if has_left_way_back else "") or local.os_version
 
 

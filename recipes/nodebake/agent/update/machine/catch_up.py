@@ -78,7 +78,7 @@ def record_installation(system: System, record: ClusterRecord) -> ClusterRecord:
         if record.finished.generation == running and not was_finished:
             files.write_atomic(system.path(paths.FINISHED_GENERATION), head.to_json())
         return record
-    if rollback.credentials_digest(system) or digest == activation.load(system).target_node_files_digest:
+    if rollback.credentials_digest(system) or digest == activation.load(system).new_node_files_digest:
         return record
     keys = rotation.read(system.path(paths.KEY_STATE))
     local = Finished(running, keys, versions.installed(system.path(paths.VERSIONS)))

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from nodebake.protocol import paths, versions
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.target import REAPPLY, Build, ClusterTarget, Position
-from nodebake.protocol.update_round import SlotTarget, UpdateRound
+from nodebake.protocol.update_round import SlotContent, UpdateRound
 
 from .activation import Activation
 
@@ -95,7 +95,7 @@ class Step(NamedTuple):
     software: Software
     credentials: str
     os_version: str = ""
-    new_os: SlotTarget | None = None
+    new_os: SlotContent | None = None
     goes_back: bool = False
     is_optional: bool = False
 
@@ -170,7 +170,7 @@ def _compare_software(local: LocalState, target: ClusterTarget, bundles: Bundles
         if local.role in ("worker", "load-balancer"):  # no bundle says whether later generations have changed them
             return Decision(Verdict.RUN, Position.UNKNOWN)
         step = None
-    has_later_os = step is not None and not step.changes_files(local) and local.last.target_generation > number
+    has_later_os = step is not None and not step.changes_files(local) and local.last.new_generation > number
     is_ahead = target.is_rollback and (local.software.number > number or has_later_os)
     position = Position.AHEAD if is_ahead else Position.BEHIND
     if step is None and is_ahead and target.build.bundle:  # no ISO of that generation exists for the machine
@@ -211,7 +211,7 @@ def _from_disk(local: LocalState, target: ClusterTarget) -> Step | None:
     if software is None:
         return None
     last = local.last
-    os_version = last.way_back_os_version if local.os_version and last.target_generation > number else ""
+    os_version = last.way_back_os_version if local.os_version and last.new_generation > number else ""
     if os_version in ("", local.os_version):
         return Step(software, local.credentials)
     return Step(software, local.credentials, os_version) if os_version == last.previous_os_version else None

@@ -88,19 +88,19 @@ def update_os(system: System, installation: Installation, control_planes: Sequen
     """Restart into a trial of the step's operating system, if it has one. Each version gets one trial."""
     _keep_os(system)
     current = slots.running(system)
-    target = installation.step.new_os
+    new_os = installation.step.new_os
     manifest = installation.bundles.software
-    if current is None or target is None or manifest is None:
+    if current is None or new_os is None or manifest is None:
         return
-    if system.text(paths.NEW_MACHINE) == target.version and not system.exists(paths.REBOOT_PENDING):
-        reason = os_trial.explain_fallback(system, current, target.files)
-        raise UpdateError(f"cannot start the operating system {target.version}: {reason}")
-    prepare.fetch_os(system, manifest, target, control_planes)
+    if system.text(paths.NEW_MACHINE) == new_os.version and not system.exists(paths.REBOOT_PENDING):
+        reason = os_trial.explain_fallback(system, current, new_os.files)
+        raise UpdateError(f"cannot start the operating system {new_os.version}: {reason}")
+    prepare.fetch_os(system, manifest, new_os, control_planes)
     activation.record_new_slot(system, manifest.generation.number)
-    os_trial.request(system, current, target.files, _TRIAL_S)
+    os_trial.request(system, current, new_os.files, _TRIAL_S)
     prepare.discard(system)
     system.path(paths.REBOOT_PENDING).touch()
-    files.write_atomic(system.path(paths.NEW_MACHINE), target.version)
+    files.write_atomic(system.path(paths.NEW_MACHINE), new_os.version)
     os_trial.restart(system)
 
 
@@ -118,13 +118,13 @@ def finish(system: System) -> None:
 def _can_change_os(system: System, name: str, offer: Offer) -> bool:
     """Return whether the machine is new, and can get the offer's operating system."""
     current = slots.running(system)
-    target = offer.manifest.new_os(name, os_trial.running_version(system))
-    if current is None or target is None or not system.exists(paths.NEW_MACHINE):
+    new_os = offer.manifest.new_os(name, os_trial.running_version(system))
+    if current is None or new_os is None or not system.exists(paths.NEW_MACHINE):
         return False
     # No bundle carries the image from which the cluster was installed. This machine's image may be the newer one.
-    parts = () if current.version == target.image.version else target.image.parts
+    parts = () if current.version == new_os.image.version else new_os.image.parts
     if any(prepare.lacks(offer.source, part) for part in parts):
-        log.warning("keeping the ISO's operating system: the cluster has no copy of %s", target.image.version)
+        log.warning("keeping the ISO's operating system: the cluster has no copy of %s", new_os.image.version)
         return False
     return True
 

@@ -90,9 +90,9 @@ def node_files(system: System, machine: Machine, offer: Offer) -> bytes:
     if machine.role == "worker":
         query = f"?bundle={offer.digest}" if offer.entry == PREVIOUS else ""
         return offer.source.send("GET", f"/update/finished/{machine.node}{query}")
-    target = offer.manifest.machines[machine.node]
+    entry = offer.manifest.machines[machine.node]
     encrypted = _download(offer.manifest.node_files.digest, control_planes(system, machine))
-    return decrypt(encrypted[target.offset : target.offset + target.size], system.path(paths.UPDATE_KEY))
+    return decrypt(encrypted[entry.offset : entry.offset + entry.size], system.path(paths.UPDATE_KEY))
 
 
 def _ask(system: System, source: Client, path: str) -> list[Offer] | _Failure:

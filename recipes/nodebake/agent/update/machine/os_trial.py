@@ -18,7 +18,7 @@ from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.installer_settings import needed_memory_mib
 from nodebake.protocol.manifest import Part
-from nodebake.protocol.update_round import SlotTarget
+from nodebake.protocol.update_round import SlotContent
 
 from ...host import files, identity, mirror, slots
 from ...host.slots import RunningOs
@@ -41,35 +41,35 @@ def download_path(system: System, digest: str) -> Path:
     return system.path(f"{paths.UPDATE_FOLDER}/{digest}.os")
 
 
-def collect_local_files(system: System, target: SlotTarget) -> list[Part]:
+def collect_local_files(system: System, new_os: SlotContent) -> list[Part]:
     """Put the files that need no download at their download_path(), and return the other parts.
 
     If only the kernel arguments change, the bundle has no image, and the running slot is the source.
     A slot that the machine's memory cannot start is refused.
     """
-    _check_memory(system, target)
-    digests = target.files
+    _check_memory(system, new_os)
+    digests = new_os.files
     arguments = download_path(system, digests.pop(os_image.ARGUMENTS))
-    files.write_atomic(arguments, os_image.arguments_file(target.kernel_args))
+    files.write_atomic(arguments, os_image.arguments_file(new_os.kernel_args))
     current = slots.running(system)
-    if not current or current.version != target.image.version or slots.damaged_files(system, current.slot, digests):
-        return list(target.image.parts)
-    files.check_space_for_update(system, paths.UPDATE_FOLDER, sum(part.size for part in target.image.parts))
+    if not current or current.version != new_os.image.version or slots.damaged_files(system, current.slot, digests):
+        return list(new_os.image.parts)
+    files.check_space_for_update(system, paths.UPDATE_FOLDER, sum(part.size for part in new_os.image.parts))
     with slots.mounted(system) as esps:
         for name, digest in digests.items():
             files.fsync(shutil.copyfile(esps[0] / "os" / current.slot / name, download_path(system, digest)))
     return []
 
 
-def _check_memory(system: System, target: SlotTarget) -> None:
+def _check_memory(system: System, new_os: SlotContent) -> None:
     current = slots.running(system)
-    if current is None or current.kernel_args == target.kernel_args:
+    if current is None or current.kernel_args == new_os.kernel_args:
         return
     total_mib = preflight.memory_mib(system)
-    usable_mib = kernel_memory.usable_mib(target.kernel_args, total_mib)
+    usable_mib = kernel_memory.usable_mib(new_os.kernel_args, total_mib)
     if usable_mib >= kernel_memory.usable_mib(current.kernel_args, total_mib) > 0:
         return  # the machine already runs with as little memory
-    image_mib = sum(part.size for part in target.image.parts if part.name.endswith(os_image.IMAGE)) >> 20
+    image_mib = sum(part.size for part in new_os.image.parts if part.name.endswith(os_image.IMAGE)) >> 20
     needed_mib = needed_memory_mib(identity.identity(system).role) + image_mib
     if usable_mib < needed_mib:
         raise UpdateError(

@@ -18,7 +18,7 @@ from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import mount_point
 from nodebake.protocol.restarts import Impact
-from nodebake.protocol.update_round import SlotTarget, UpdateRound
+from nodebake.protocol.update_round import SlotContent, UpdateRound
 
 from ...content.client import Client, ContentError, NotFoundError
 from ...host import files, generations, identity, images, systemd
@@ -134,7 +134,7 @@ def prepare(
     return impact
 
 
-def _keep_downloads(system: System, parts: Sequence[Part], new_os: SlotTarget | None) -> None:
+def _keep_downloads(system: System, parts: Sequence[Part], new_os: SlotContent | None) -> None:
     """Record an update's downloads before they begin, and make room by deleting those of any other update."""
     digests = {part.digest for part in parts}
     if new_os:
@@ -146,9 +146,9 @@ def _keep_downloads(system: System, parts: Sequence[Part], new_os: SlotTarget | 
         generation_store.collect_unless_busy(system)
 
 
-def fetch_os(system: System, manifest: UpdateRound, target: SlotTarget, control_planes: Sequence[Client]) -> None:
+def fetch_os(system: System, manifest: UpdateRound, new_os: SlotContent, control_planes: Sequence[Client]) -> None:
     """Put the files of a slot where os_trial.request() expects them. Raise like prepare()."""
-    if missing := os_trial.collect_local_files(system, target):
+    if missing := os_trial.collect_local_files(system, new_os):
         with _downloading(system, manifest, missing, control_planes, paths.UPDATE_FOLDER) as servers:
             for part in missing:
                 blobs.fetch_to(os_trial.download_path(system, part.digest), part, servers)
