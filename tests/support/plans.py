@@ -19,6 +19,7 @@ from nodebake.agent.update.command import main as command
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import paths, update_round
 from nodebake.protocol.descent import Head
+from nodebake.protocol.facts import Facts
 from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import ClusterTarget
@@ -39,6 +40,7 @@ class Site:
         backups: Replaces the module backups.py.
         save_build: Replaces node_files.save().
         readiness: Replaces the module readiness.py.
+        facts: Generation number -> the facts in its node files.
     """
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
@@ -49,6 +51,7 @@ class Site:
         self.backups = Mock()
         self.save_build = Mock()
         self.readiness = Mock(unstable=Mock(return_value=[]))
+        self.facts: dict[int, Facts] = {}
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}
@@ -81,7 +84,7 @@ class Site:
         encoded = manifest.as_manifest().encode()
         digest = hashlib.sha256(encoded).hexdigest()
         bundle = Mock(manifest=manifest, signed_manifest=encoded, digest=digest, rounds=lambda: {digest: manifest})
-        bundle.node_files.return_value = {paths.FACTS: b"{}"}
+        bundle.node_files.return_value = self._files(manifest.generation.number)
         self._patch.setattr("nodebake.agent.update.bundle.Bundle", Mock(return_value=bundle))
         assert command.start(self.cluster.system, Path("/dev/null"), self.cluster.content, replace(OPTIONS, **options))
 
@@ -99,6 +102,9 @@ class Site:
             assert self.cluster.rollout.state == RolloutState.FINISHED, self.cluster.rollout.message
             assert self.target.is_finished
 
+    def _files(self, generation: int) -> dict[str, bytes]:
+        return {paths.FACTS: json.dumps(self.facts.get(generation, {})).encode()}
+
     def _replace_services(self) -> None:
         replacements = {
             "etcd.client.Etcd": Mock(return_value=Mock(call=self._call_etcd)),
@@ -108,7 +114,7 @@ class Site:
             "update.command.main.backups": self.backups,
             "update.command.main.readiness": self.readiness,
             "update.command.way_back.readiness": self.readiness,
-            "update.command.node_files.find": Mock(return_value={paths.FACTS: b"{}"}),
+            "update.command.node_files.find": lambda system, content, build: self._files(build.number),
             "update.command.node_files.save": self.save_build,
             "update.command.removal_plan.has_checkpoint": Mock(return_value=True),
             "update.command.preflight.check_cluster": lambda *_, **__: [],

@@ -13,6 +13,7 @@ from nodebake.agent.update.machine import assessment
 from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import LocalState, Software, Step
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.facts import Topic
 from nodebake.protocol.rollout import MachineReport, Phase
 from nodebake.protocol.target import ClusterTarget
 from tests.support.coordinator import Cluster
@@ -27,6 +28,19 @@ def site(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Site:
     site.finish(REKEYED)
     site.readiness.unstable.return_value = ["Deployment.apps shop/web (pod web-1: CrashLoopBackOff)"]
     return site
+
+
+def use_etcd(site: Site, *versions: str) -> None:
+    site.facts = {number: {Topic.PROGRAMS: {"etcd": version}} for number, version in enumerate(versions, start=1)}
+
+
+@pytest.mark.parametrize(("version", "number"), [("v3.6.2", 1), ("v3.7.0", 2)])
+def test_the_way_back_is_not_held_before_a_minor_upgrade_of_etcd(
+    site: Site, version: str, number: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    use_etcd(site, "v3.6.1", version, version)
+    site.update(NEWEST)
+    assert f"a rollback would return to generation {number}\n" in capsys.readouterr().out
 
 
 def test_a_crashing_generation_is_not_the_way_back(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
@@ -44,12 +58,14 @@ def test_the_operator_accepts_a_workload_by_its_name(site: Site, name: str, numb
     assert site.target.way_back and site.target.way_back.number == number
 
 
-@pytest.mark.parametrize("cause", ["minor upgrade", "overwrites the slot"])
+@pytest.mark.parametrize("cause", ["upgrade of Kubernetes", "upgrade of etcd", "overwrites the slot"])
 def test_yes_does_not_give_up_the_last_good_generation(
     site: Site, cause: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    if cause == "minor upgrade":
+    if cause == "upgrade of Kubernetes":
         site.manifest = replace(site.manifest, versions={**site.manifest.versions, "kubernetes": "v1.99.0"})
+    elif cause == "upgrade of etcd":
+        use_etcd(site, "v3.6.1", "v3.6.1", "v3.7.0")
     else:
         site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
     monkeypatch.setattr("sys.stdin", io.StringIO("y\nproceed\n"))

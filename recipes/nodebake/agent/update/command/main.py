@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import descent, paths
@@ -97,7 +98,8 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
                 "Run this command on a control plane that stays in the cluster. With kubectl, add: --node NAME",
             )
         build = Build(manifest.generation, bundle.digest, manifest.versions["kubernetes"])
-        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads)
+        facts_of = partial(node_files.facts, system, content)
+        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads, facts_of)
         if target.is_rollback:
             # At a restored site, the withdrawn bundle is only in the entry that distribute() would overwrite.
             stored_bundles.keep(content, current, has_peers=_has_peers(system, options))
@@ -106,7 +108,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
         else:
             rounds = remaining_rounds(system, bundle.rounds(), config_map.confirmed)
             files = bundle.node_files(next(iter(rounds.values())), node)
-            rolled_back_to = node_files.facts(system, content, current.build) if current.is_rollback else None
+            rolled_back_to = facts_of(current.build) if current.is_rollback else None
             changes = fast_forward.plan(files, rolled_back_to)
             if current.is_rollback and rolled_back_to is None:
                 changes.insert(0, f"compared with the withdrawn generation {current.confirmed.number}:")
@@ -141,10 +143,10 @@ def reapply(system: System, content: Client, options: Options) -> bool:
     with control.connect(system) as config_map:
         current = _current_target(system, config_map)
         build = unconfirmed_build(system) or current.build
-        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads)
+        facts_of = partial(node_files.facts, system, content)
+        target, instabilities = way_back.propose(system, current, build, options.accepted_workloads, facts_of)
         proposal = _from_store(system, config_map, content, target, options)
-        running, wanted = (node_files.facts(system, content, build) for build in (current.build, target.build))
-        changes = plan.describe_since(current.build, running, wanted)
+        changes = plan.describe_since(current.build, facts_of(current.build), facts_of(target.build))
         proposal = replace(
             proposal, changes=[*proposal.changes, *changes], warnings=[*proposal.warnings, *instabilities]
         )
@@ -269,7 +271,7 @@ def _propose(
         warnings = [*proposal.warnings, *preflight.outage_warnings(config_map.api, rounds[0], reports, offer.leader)]
         print(*proposal.changes, *plan.describe(system, rounds, reports, offer, warnings), *objects.lines, sep="\n")
         images = image_plan.create(system, reports[offer.leader].phase, config_map.confirmed)
-        obstacle = way_back.obstacle(target, reports)
+        obstacle = way_back.obstacle(target, proposal.objects, reports, partial(node_files.facts, system, content))
         for line in (*images.lines, *way_back.describe(target, obstacle)):
             print(line)
         if options.dry_run:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
-from nodebake.protocol import versions
+from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.facts import Facts, Topic
 from nodebake.protocol.rollout import MachineReport
 from nodebake.protocol.target import Build, ClusterTarget
 
@@ -16,10 +18,11 @@ from ..coordinator import readiness
 from . import control
 
 _PROCEED = "proceed"
+FactsOf = Callable[[Build], Facts | None]  # like node_files.facts()
 
 
 def propose(
-    system: System, current: ClusterTarget, build: Build, accepted: Collection[str]
+    system: System, current: ClusterTarget, build: Build, accepted: Collection[str], facts_of: FactsOf
 ) -> tuple[ClusterTarget, list[str]]:
     """Return the target for a build, and the lines that say why its way back is not the current target.
 
@@ -32,7 +35,7 @@ def propose(
     if held == advanced:
         return advanced, []
     unstable = [line for line in readiness.unstable(system, current) if line.split()[1] not in accepted]
-    if not unstable:
+    if not unstable or (held.way_back and _has_other_etcd(facts_of(held.way_back), facts_of(current.build))):
         return advanced, []
     return held, [
         f"generation {current.build.number} is not the way back, because these workloads are not stable:"
@@ -40,12 +43,16 @@ def propose(
     ]
 
 
-def obstacle(target: ClusterTarget, reports: Mapping[str, MachineReport]) -> str:
-    """Return why a plan ends its own way back, or ""."""
+def obstacle(
+    target: ClusterTarget, files: Mapping[str, bytes] | None, reports: Mapping[str, MachineReport], facts_of: FactsOf
+) -> str:
+    """Return why a plan ends its own way back, or "". `files` are the target's node files, if they are known."""
     if target.way_back is None or target.is_rollback:
         return ""
     if versions.minor(target.way_back.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
         return "a minor upgrade of Kubernetes cannot be rolled back once it has finished"
+    if files and _has_other_etcd(facts_of(target.way_back), json.loads(files[paths.FACTS])):
+        return "a minor upgrade of etcd cannot be rolled back once a member runs the new version"
     if names := [name for name, report in reports.items() if report.overwrites_way_back]:
         return f"the update overwrites the slot with that generation's operating system on {abbreviate(names)}"
     return ""
@@ -75,3 +82,9 @@ def confirm_loss(current: ClusterTarget, target: ClusterTarget) -> bool:
             f"Roll back first, or run the command again, and type {_PROCEED}. --yes is not enough",
         )
     return True
+
+
+def _has_other_etcd(old: Facts | None, new: Facts | None) -> bool:
+    """Return whether two builds are known to have different minor versions of etcd."""
+    programs = [facts.get(Topic.PROGRAMS, {}) for facts in (old, new) if facts]
+    return len({versions.minor(listed["etcd"]) for listed in programs if "etcd" in listed}) > 1
