@@ -29,12 +29,14 @@ from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update.command import node_files, removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import removals, transitions
+from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import CONFIG_MAP
+from nodebake.protocol.rotation import CA, Keys
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 from tests.support import chart_installer as charts
@@ -333,6 +335,39 @@ def test_a_repeated_rollback_repairs_nodebakes_own_objects(site: Site, tmp_path:
     removal_plan.save_repairs(System(), target.build, plan.repairs)
     site.roll_back()
     assert site.get(dns) and "edited" not in str(site.get(f"{CONFIG_MAPS}/coredns"))
+
+
+def test_an_add_on_that_only_the_target_has_follows_a_key_rotation(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    stand = site.stand
+    config_map = "/api/v1/namespaces/nodebake-metrics/configmaps/kubelet-ca"
+    api_service = "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io"
+    monkeypatch.setattr("tests.support.plane.IMAGES", any_images())
+
+    def build(*authorities: str, metrics: bool) -> Path:
+        bundle = b"".join(stand.secrets.trusted[name] for name in authorities)
+        trusted = {**stand.secrets.trusted, "kubelet-serving": bundle, "front-proxy": bundle}
+        secrets = replace(stand.secrets, trusted=trusted, keys=Keys(["first"], [CA]))
+        return stand.artifact(next(charts.GENERATIONS), replace(stand.cluster, metrics=metrics), secrets)
+
+    def pod_template(*authorities: str) -> Json:
+        with charts.controller(stand, site.folder):
+            stand.applied(charts.build_of(site.folder).number)
+        bundle = b"".join(stand.secrets.trusted[name] for name in authorities)
+        assert site.get(config_map)["data"]["ca.crt"].encode() == bundle
+        assert base64.b64decode(site.get(api_service)["spec"]["caBundle"]) == bundle
+        workload = site.get("/apis/apps/v1/namespaces/nodebake-metrics/deployments/metrics-server")
+        return dict(workload["spec"]["template"])
+
+    site.ship(build("etcd", metrics=True))
+    checkpoint = Checkpoint(stand.admin, site.target.build)
+    checkpoint.save_object("ConfigMap nodebake-metrics/kubelet-ca", site.get(config_map))  # as before its removal
+    site.ship(build("front-proxy", "etcd", metrics=False), fails_with="loaded generation")
+    with_both = pod_template("front-proxy", "etcd")
+    assert "changed back: ConfigMap nodebake-metrics/kubelet-ca" in site.roll_back()
+    assert pod_template("front-proxy", "etcd") == with_both
+    site.folder = build("front-proxy", metrics=False)  # the last round of the rotation
+    assert pod_template("front-proxy") != with_both, "the pods read the CA only when they start"
+    stand.remove(api_service)
 
 
 def test_an_immutable_field_is_recreated_or_refused_before_anything_changes(site: Site) -> None:

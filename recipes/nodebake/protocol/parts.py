@@ -20,6 +20,10 @@ LISTINGS = (paths.SETTINGS, paths.NODE_SETTINGS, paths.MACHINE_SETTINGS)
 PART_LABEL = "nodebake.local/part"
 IDENTITY = {PART_LABEL: "identity"}  # follows the newest generation without a plan
 ACCESS = {PART_LABEL: "access"}  # the newest generation may restrict it, but only the target widens it
+AUTHORITY_LABEL = "nodebake.local/authority"  # names the CA in an add-on's ConfigMap (ca.crt) or APIService (caBundle)
+KUBELET_CA = {**IDENTITY, AUTHORITY_LABEL: "kubelet-serving"}
+FRONT_PROXY_CA = {**IDENTITY, AUTHORITY_LABEL: "front-proxy"}
+READER_LABEL = "nodebake.local/read-by"  # names the Deployment whose pods read that ConfigMap only when they start
 # In the form of a placement policy, these texts stand for two lists in CEL expressions.
 TAINTED_NODES = "@TAINTED_NODES@"
 TAINT_KEYS = "@TAINT_KEYS@"

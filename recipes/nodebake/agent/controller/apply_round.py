@@ -11,7 +11,7 @@ from nodebake.protocol.types import Json
 
 from ..kube.backoff import KeyedBackoff
 from ..kube.client import Api, is_unavailable
-from . import credential_objects, inventory_configmap
+from . import authorities, credential_objects, inventory_configmap
 from .checkpoint import Checkpoint
 from .deployment import Plan
 from .inventory import DesiredState
@@ -97,6 +97,8 @@ class ApplyRound:
                 recorded.apply(name)
         elif not is_recorded(self._local, name) or ADDON_LABEL in client.find(item).get("labels", {}):
             client.apply_once(item, self._local.revision(name))  # only a plan installs an add-on
+        if name == authorities.PUBLISHED and self._is_newest and self._local.authorities:
+            authorities.update(client.api, self._local.authorities)
 
     def _with_results(self, record: InventoryRecord, refused: Mapping[str, str]) -> InventoryRecord:
         """Return the next record. An object that another control plane has applied meanwhile is not refused."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -29,16 +28,6 @@ def of(desired: DesiredState) -> dict[str, Json]:
 def maintained(local: DesiredState) -> dict[str, Json]:
     """Return the objects that the control plane with the newest artifact applies without a plan. None goes back."""
     return of(local) | local.marked(parts.ACCESS)
-
-
-def renewed(wanted: DesiredState, local: DesiredState) -> dict[str, Json]:
-    """Return the objects of a build with the CAs of this machine's artifact."""
-    objects = dict(wanted.objects)
-    for name, old in wanted.authorities.items():
-        if (new := local.authorities[name]) != old:
-            for title in wanted.own_titles:
-                objects[title] = json.loads(json.dumps(objects[title]).replace(json.dumps(old), json.dumps(new)))
-    return objects
 
 
 def with_stricter_approval(newest: Inventory, target: Inventory) -> Inventory:

@@ -105,7 +105,7 @@ class DesiredState:
         tokens: Token ID -> Secret.
         digests: Title -> keyed digest of the content, for the operator's objects.
         sequence: ClusterTarget.sequence of the plan that applies the objects.
-        authorities: Name -> a text with which Nodebake's own objects quote a CA.
+        authorities: Name of a CA -> its trusted certificates, PEM. Empty until the first key rotation.
         forms: Title -> placement policy with blanks.
     """
 

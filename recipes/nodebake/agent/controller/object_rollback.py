@@ -172,8 +172,8 @@ def run(
     while record := inventory_configmap.get(api):
         if record.deployed and record.sequence > plan.target.sequence:
             return
-        # Nodebake's identity objects may depend on the deployed inventory, so they are applied again.
-        applied = record.applied and record.has_deployed(plan.target)
+        # Nodebake's identity objects may depend on the deployed inventory, and a restored object may have an old CA.
+        applied = record.applied and record.has_deployed(plan.target) and not restored
         remaining = {name: reason for name, reason in record.refused.items() if name in waiting} | refused
         result = replace(record, deployed=base.inventory, sequence=plan.target.sequence)
         if inventory_configmap.put(api, replace(result, applied=applied, refused=remaining)):

@@ -323,6 +323,7 @@ def _control_plane(
     cluster_objects = [*objects.kubelet_serving_ca(kubelet_ca), *registry, *addons.objects(inputs, others), *others]
     crds = charts.crds(packages.values(), cluster_objects)
     cluster_objects += crds
+    authorities = {name: secrets.trusted[name].decode() for name in ("kubelet-serving", "front-proxy")}
     documents = {
         "00-rights.yaml": compact_json.json_list(
             objects.rbac_objects(cluster, map(secrets.admin_user, cluster.admins))
@@ -333,7 +334,7 @@ def _control_plane(
             digests=operator_objects.digests(
                 [*operator_objects.load(cluster.extra_objects), *crds], secrets.serial_seed
             ),
-            authorities=objects.authority_texts({"kubelet": kubelet_ca, "front proxy": inputs.front_proxy_ca}),
+            authorities=authorities if secrets.keys.rotations else {},
             forms=admission.placement_forms(cluster.kubernetes),
         ),
     }

@@ -10,7 +10,7 @@ from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.util.compact_json import Object
 from nodebake.protocol.daemons import METRICS_PORT
-from nodebake.protocol.parts import IDENTITY
+from nodebake.protocol.parts import KUBELET_CA
 
 
 def objects(cluster: Cluster, authority: bytes, others: Sequence[Object]) -> list[Object]:
@@ -27,7 +27,7 @@ def objects(cluster: Cluster, authority: bytes, others: Sequence[Object]) -> lis
     data = {f"role-{role}.json": _targets(cluster.with_role(role)) for role in get_args(Role)}
     data["etcd-members.json"] = _targets(cluster.etcd_members)
     data["ca.crt"] = authority.decode()
-    labels = {ADDON_LABEL: "monitoring.namespace", **IDENTITY}
+    labels = {ADDON_LABEL: "monitoring.namespace", **KUBELET_CA}
     config_map = resource("v1", "ConfigMap", "nodebake-metrics", namespace=namespace, labels=labels, data=data)
     if any((item["kind"], item["metadata"]["name"]) == ("Namespace", namespace) for item in others):
         return [config_map]

@@ -23,7 +23,7 @@ from nodebake.builder.util.quoting import word
 from nodebake.protocol import rollout
 from nodebake.protocol.administrators import ADMIN_BINDING
 from nodebake.protocol.daemons import CONTENT_PORT, REGISTRY_SERVICE
-from nodebake.protocol.parts import ACCESS, IDENTITY
+from nodebake.protocol.parts import ACCESS, FRONT_PROXY_CA, IDENTITY
 
 
 def rbac_objects(cluster: Cluster, admins: Iterable[str]) -> list[Object]:
@@ -83,19 +83,6 @@ def kubelet_serving_ca(certificate: bytes) -> list[Object]:
     ]
 
 
-def authority_texts(authorities: Mapping[str, bytes]) -> dict[str, str]:
-    """Return name -> text for each form in which an object may quote one of these CAs (name -> PEM).
-
-    When the objects of an earlier generation return, the controller exchanges that generation's texts for the newest.
-    """
-    texts = {}
-    for name, certificate in authorities.items():
-        texts[name] = certificate.decode()
-        texts[f"{name} base64"] = base64.b64encode(certificate).decode()
-        texts[f"{name} sha256"] = hashlib.sha256(certificate).hexdigest()
-    return texts
-
-
 def public_registry(cluster: Cluster, certificate: bytes) -> list[Object]:
     """Return the objects with which pods reach the public entries of `images`. `certificate` is the CA in PEM."""
     if not cluster.public_images:
@@ -108,7 +95,7 @@ def public_registry(cluster: Cluster, certificate: bytes) -> list[Object]:
     owner = {"kubernetes.io/service-name": REGISTRY_SERVICE, "endpointslice.kubernetes.io/managed-by": "nodebake"}
     endpoints = [{"addresses": [str(node.address)]} for node in cluster.control_planes if not node.denied]
     return [
-        named("v1", "ConfigMap", labels=labels | IDENTITY, data={"ca.crt": certificate.decode()}),
+        named("v1", "ConfigMap", labels=labels | FRONT_PROXY_CA, data={"ca.crt": certificate.decode()}),
         named("v1", "Service", spec={"ports": ports, **affinity}),
         named(
             "discovery.k8s.io/v1",

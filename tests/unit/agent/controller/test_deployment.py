@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import credential_objects, deployment, inventory
+from nodebake.agent.controller import deployment, inventory
 from nodebake.agent.controller.apply_round import ApplyRound
 from nodebake.agent.controller.inventory import DesiredState, Inventory
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
@@ -17,9 +17,9 @@ from nodebake.agent.kube.backoff import KeyedBackoff
 from nodebake.agent.update.command import object_changes
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
-from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.model.resources import resource
-from nodebake.builder.render import objects
+from nodebake.builder.model.resources import ADDON_LABEL, resource
+from nodebake.builder.render import monitoring, objects
+from nodebake.protocol import parts
 from nodebake.protocol.consent import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import Rollout, RolloutState
@@ -92,13 +92,15 @@ def test_a_rollback_repairs_only_a_missing_definition(monkeypatch: pytest.Monkey
     assert bool(object_changes.repairs(Mock(), old, old, ())) != exists
 
 
-def test_an_add_on_returns_with_the_current_authorities() -> None:
-    def build(listed: Inventory, cluster: Cluster, kubelet_ca: bytes, proxy_ca: bytes) -> DesiredState:
-        items = [*objects.kubelet_serving_ca(kubelet_ca), *objects.public_registry(cluster, proxy_ca)]
-        items += addons.objects(addons.Inputs(cluster, any_images(), {}, kubelet_ca, proxy_ca), [])
-        return replace(state(listed, *items), authorities=objects.authority_texts({"a": kubelet_ca, "b": proxy_ca}))
+def test_only_the_identity_quotes_an_authority() -> None:
+    def build(certificate: bytes) -> DesiredState:
+        cluster = samples.ha(metrics=True, public_images=("shop:1",), monitoring_namespace="monitoring")
+        items = [*objects.public_registry(cluster, certificate), *monitoring.objects(cluster, certificate, [])]
+        items += addons.objects(addons.Inputs(cluster, any_images(), {}, certificate, certificate), [])
+        return state(NEW, *items)
 
-    cluster = samples.ha(metrics=True, public_images=("shop:1",))
-    wanted = build(OLD, cluster, b"old kubelet\n", b"old proxy\n")
-    renewed = credential_objects.renewed(wanted, build(NEW, samples.ha(), b"kubelet\n", b"proxy\n"))
-    assert renewed == build(OLD, cluster, b"kubelet\n", b"proxy\n").objects != wanted.objects
+    old = build(b"old\n")
+    changed = [item for name, item in build(b"new\n").objects.items() if item != old.objects[name]]
+    assert len(changed) == 4
+    for item in changed:
+        assert {parts.PART_LABEL, parts.AUTHORITY_LABEL, ADDON_LABEL} <= item["metadata"]["labels"].keys()

@@ -73,7 +73,6 @@ def save(system: System, content: Client, build: Build) -> None:
                 record = {
                     "facts": json.loads(files[paths.FACTS]),
                     "objects": {name: desired.objects[name] for name in desired.own_titles},
-                    "authorities": desired.authorities,
                 }
                 checkpoint.save(Kind.BUILD, "", record)
     except (AgentError, OSError) as error:
@@ -86,4 +85,4 @@ def saved_objects(checkpoint: Checkpoint) -> inventory.DesiredState | None:
     base = checkpoint.base()
     if not (saved and base):
         return None
-    return inventory.DesiredState(base.inventory, saved["objects"], {}, {}, authorities=saved["authorities"])
+    return inventory.DesiredState(base.inventory, saved["objects"], {}, {})

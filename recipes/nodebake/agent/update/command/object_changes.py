@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from http import HTTPStatus
 
+from nodebake.protocol import parts
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
@@ -51,23 +51,23 @@ def describe(api: Api, desired: DesiredState, target: ClusterTarget) -> Iterator
 def repairs(api: Api, desired: DesiredState, local: DesiredState, saved: Collection[str]) -> dict[str, Json]:
     """Return title -> object for those of Nodebake's own objects that a rollback takes from the target's files.
 
-    These objects quote a CA that was replaced since, or they are missing or edited and have no undo record.
+    These objects are missing or edited, and have no undo record.
 
     Args:
         local: The objects of this machine's artifact.
         saved: The titles of the undo records.
     """
     client = ServerSideApply(api)
-    renewed = replace(desired, objects=credential_objects.renewed(desired, local))
-    identity = credential_objects.maintained(local)
+    maintained = credential_objects.maintained(local)
+    identity = desired.marked(parts.IDENTITY)
     objects = {}
-    for name in set(desired.own_titles) - identity.keys():
-        item = renewed.objects[name]
-        revision = renewed.revision(name)
+    for name in set(desired.own_titles) - maintained.keys():
+        item = desired.objects[name]
+        revision = desired.revision(name)
         with suppress(AgentError, TimeoutError):  # a repair must not stop a rollback
             if client.title(item) in saved:
-                is_needed = item != desired.objects[name]
-            elif keeps_newer_form(name):
+                continue
+            if keeps_newer_form(name) or name in identity:
                 is_needed = not client.find(item)
             else:
                 is_needed = not is_intact(get_object(api, client.path(item)), item, revision)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import base64
-import hashlib
 from math import ceil
 
 from nodebake.builder.addons import parts
 from nodebake.builder.addons.parts import READ, Inputs
 from nodebake.builder.model.resources import RBAC, grant, resource, rule
 from nodebake.builder.util.compact_json import Object
-from nodebake.protocol.parts import IDENTITY
+from nodebake.protocol.parts import FRONT_PROXY_CA, KUBELET_CA, READER_LABEL
 
 NAME = "metrics-server"
 HOME = "nodebake-metrics"
@@ -51,10 +50,12 @@ def objects(inputs: Inputs) -> list[Object]:
         *parts.account(NAME, HOME, rules),
         *grant(NAME, subject, [client_cas], "kube-system"),
         resource(f"{RBAC}/v1", "ClusterRole", "nodebake:view-metrics", labels=viewers, rules=metrics),
-        resource("v1", "ConfigMap", "kubelet-ca", namespace=HOME, labels=IDENTITY, data=kubelet_ca),
+        resource(
+            "v1", "ConfigMap", "kubelet-ca", namespace=HOME, labels=KUBELET_CA | {READER_LABEL: NAME}, data=kubelet_ca
+        ),
         *_deployment(inputs),
         resource("v1", "Service", NAME, namespace=HOME, spec=service),
-        resource("apiregistration.k8s.io/v1", "APIService", f"{_VERSION}.{_GROUP}", labels=IDENTITY, spec=api),
+        resource("apiregistration.k8s.io/v1", "APIService", f"{_VERSION}.{_GROUP}", labels=FRONT_PROXY_CA, spec=api),
     ]
 
 
@@ -76,8 +77,6 @@ def _deployment(inputs: Inputs) -> list[Object]:
             "--kubelet-preferred-address-types=InternalIP",
             f"--metric-resolution={15 if cluster.scale <= 1000 else 60}s",
         ],
-        # The program reads the CA once. This variable replaces its pods when the CA changes.
-        env=[{"name": "KUBELET_CA_SHA256", "value": hashlib.sha256(inputs.kubelet_ca).hexdigest()}],
         resources={"requests": {"cpu": f"{cpu}m", "memory": f"{memory}Mi"}},
         volumeMounts=[{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in ("pki", "kubelet-ca")],
     )
