@@ -14,6 +14,7 @@ from http import HTTPStatus
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.facts import Facts, is_revoked
 from nodebake.protocol.types import Json
+from nodebake.protocol.workloads import is_offline
 
 from ..kube.client import MERGE, Api, get_object, try_call
 from ..kube.resources import NODES
@@ -77,8 +78,7 @@ def _delete_node(api: Api, name: str) -> None:
     node = get_object(api, path)
     if not node:
         return
-    conditions = {condition["type"]: condition["status"] for condition in node["status"].get("conditions", ())}
-    if conditions.get("Ready") != "Unknown":
+    if not is_offline(node):
         raise AgentError(
             f"cannot admit {name}: its kubelet is still reporting to the cluster",
             "Check the name. If you are replacing this machine, power it off, and try again after a minute",

@@ -15,6 +15,7 @@ from urllib.parse import quote
 from nodebake.protocol.consent import LOSS
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
+from nodebake.protocol.workloads import condition
 
 from ..kube.client import APPLY, MERGE, METADATA, METADATA_LIST, Api, ApiError, get_object
 from . import definition_losses
@@ -84,15 +85,10 @@ def wait_until_established(api: Api, names: Iterable[str]) -> None:
     """Wait until the API server serves these definitions, except those that an administrator has deleted."""
     deadline = time.monotonic() + _ESTABLISHED_S
     for name in names:
-        while (live := get_object(api, _path(name))) and not _is_established(live):
+        while (live := get_object(api, _path(name))) and not condition(live, "Established"):
             if time.monotonic() > deadline:
                 raise AgentError(f"the definition {name} is not established", f"Run: kubectl describe crd {name}")
             time.sleep(0.5)
-
-
-def _is_established(live: Json) -> bool:
-    conditions = live["status"].get("conditions") or ()
-    return any((condition["type"], condition["status"]) == ("Established", "True") for condition in conditions)
 
 
 def _retire_versions(api: Api, wanted: Json, heartbeat: Callable[[], None]) -> None:

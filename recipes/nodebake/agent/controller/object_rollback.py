@@ -13,6 +13,7 @@ from functools import partial
 from nodebake.protocol.consent import RECREATED
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
+from nodebake.protocol.workloads import condition
 
 from ..kube.client import MERGE, METADATA, Api, get_object, is_unavailable
 from . import data_objects, inventory_configmap, object_record, owned_fields, prune
@@ -85,8 +86,7 @@ def returning(records: Mapping[str, Json]) -> dict[str, Json]:
     """
 
     def has_ended(item: Json) -> bool:
-        conditions = item.get("status", {}).get("conditions") or ()
-        return any(entry["type"] in ("Complete", "Failed") and entry["status"] == "True" for entry in conditions)
+        return bool(condition(item, "Complete") or condition(item, "Failed"))
 
     def rank(name: str) -> tuple[bool, bool, bool, str]:
         is_extension = data_objects.api_group(name) in data_objects.EXTENSIONS
