@@ -22,6 +22,7 @@ from nodebake.builder.render import monitoring, objects
 from nodebake.protocol import parts
 from nodebake.protocol.consent import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
@@ -66,7 +67,7 @@ def api_with(rollout: Rollout | None) -> Mock:
 def test_only_the_installation_and_a_running_plan_deploy(
     tmp_path: Path, on_disk: ClusterTarget, rollout: Rollout | None, deployed: int | None
 ) -> None:
-    (tmp_path / "target").write_text(on_disk.to_json())
+    (tmp_path / "target").write_text(ClusterRecord(target=on_disk).to_json())
     plan = deployment.read_plan(api_with(rollout), tmp_path / "target", NEW, InventoryRecord(NEW, deployed=OLD))
     assert (plan.target.build.number if plan.is_running else None) == deployed
 
