@@ -10,9 +10,11 @@ from __future__ import annotations
 import binascii
 import re
 import string
+import struct
 import zlib
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -21,6 +23,7 @@ _DEPTH = 4  # levels of nested encodings
 _LARGEST = 64 << 20  # bytes of unpacked gzip data; the rest is not searched
 _SHORTEST = 16  # characters; shorter runs of base64 digits are not searched
 _NUMBER = 32  # bytes; every secret number has at least this length, leading zeros included
+_BLOCK = 8  # bytes in an integer of the format "Q"
 
 _ESCAPE = b"\\"
 _DIGITS = f"{string.ascii_letters}{string.digits}+/".encode()  # of base64
@@ -55,11 +58,11 @@ class Findings(Generic[T]):
     unknown: frozenset[str]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SecretIndex(Generic[T]):
     """The known secrets: mappings from the bytes to search for to an object that identifies the secret.
 
-    The number of words and blobs does not affect the search time. Each text and each number makes the search slower.
+    Each text makes the search slower, so a secret that each worker has must be a number, a word or a blob.
     """
 
     texts: Mapping[bytes, T] = field(default_factory=dict)
@@ -93,8 +96,20 @@ class SecretIndex(Generic[T]):
     def _keys(self, blob: bytes) -> set[T]:
         if len(blob) <= _NUMBER:  # usually a digest, so compare the whole value only
             return {self.numbers[form] for form in (blob, blob.lstrip(b"\0")) if form in self.numbers}
-        keys = {secret for value, secret in self.numbers.items() if value in blob}
+        blocks = memoryview(blob)[: len(blob) - len(blob) % _BLOCK].cast("Q")
+        candidates = {number for block in self._by_block.keys() & blocks for number in self._by_block[block]}
+        keys = {self.numbers[number] for number in candidates if number in blob}
         return keys | ({self.blobs[blob]} if blob in self.blobs else set())
+
+    @cached_property
+    def _by_block(self) -> dict[int, list[bytes]]:
+        """Block -> the numbers that contain it. One of a number's first blocks is aligned, wherever the number is."""
+        index: dict[int, list[bytes]] = {}
+        for number in self.numbers:
+            for offset in range(_BLOCK):
+                [block] = struct.unpack_from("Q", number, offset)
+                index.setdefault(block, []).append(number)
+        return index
 
     def _unknown_credentials(self, text: bytes, words: Set[bytes]) -> Iterator[str]:
         possible = any(b"." + word in text for word in words if word not in self.words)

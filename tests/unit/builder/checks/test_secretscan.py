@@ -121,6 +121,15 @@ def test_a_known_value_is_found_in_any_text(before: str, behind: str, value: byt
         assert KNOWN.search(f'{before}\n"'.encode() + value + f'" {behind}'.encode()).secrets
 
 
+@pytest.mark.parametrize("offset", range(17))
+def test_numbers_are_found_at_every_offset_although_they_begin_alike(offset: int) -> None:
+    numbers = {NUMBER: "number", NUMBER[:-1] + b"!": "twin", NUMBER[:0:-1]: "short"}
+    index = SecretIndex(numbers=numbers)
+    for number, name in numbers.items():
+        assert index.search(bytes(2 + offset) + number).secrets == {name}
+        assert index.search(b"\xff" * (3 + offset) + number[:-1]) == NOTHING
+
+
 @given(st.binary())
 def test_any_bytes_can_be_searched(data: bytes) -> None:
     KNOWN.search(data)

@@ -1,0 +1,61 @@
+"""The work for one worker must not grow with the cluster. Otherwise a build takes quadratic time."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from nodebake.builder.artifacts import node, seed
+from nodebake.builder.artifacts.payload import NOT_BUILT
+from nodebake.builder.checks.secret_placement import Audit
+from nodebake.builder.model import distribution
+from nodebake.builder.model.cluster import Node
+from tests.support import artifacts, samples
+
+FEW = 2
+MANY = 230
+
+
+def executed_lines(work: Callable[[], None]) -> int:
+    """Return how many lines of Python a function executes. Each iteration of a comprehension counts."""
+    lines = 0
+
+    def trace(frame: object, event: str, argument: object) -> Any:
+        nonlocal lines
+        lines += event == "line"
+        return trace
+
+    earlier_trace = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(earlier_trace)
+    return lines
+
+
+def lines_for_one_worker(folder: Path, count: int) -> int:
+    """Return the lines that render, search and pack the files of the second of `count` workers with thin media."""
+    workers = [samples.node(f"worker-{number}", "worker", 20 + number, media="thin") for number in range(count)]
+    cluster = samples.ha(name=f"workers-{count}", nodes=(*samples.ha().control_planes, *workers))
+    secrets = artifacts.secrets(folder, cluster)
+
+    def build(worker: Node, audit: Audit) -> None:
+        fetch = distribution.fetch(cluster, worker, size=1)
+        files = node.own_files(cluster.payload_view, worker, secrets, NOT_BUILT, fetch=fetch)
+        audit.node_files(files, worker)
+        packed = node.pack(files, mtime=artifacts.MTIME)
+        audit.seed(seed.documents(cluster, worker, secrets, sha256=packed.sha256), worker)
+
+    build(workers[1], Audit(cluster, secrets))  # fills the caches of modules, which earlier tests may have filled too
+    audit = Audit(cluster, secrets)
+    build(workers[0], audit)
+    return executed_lines(lambda: build(workers[1], audit))
+
+
+def test_building_one_worker_does_not_loop_over_all_workers(tmp_path: Path) -> None:
+    extra_lines = lines_for_one_worker(tmp_path, MANY) - lines_for_one_worker(tmp_path, FEW)
+    # The numbers are not equal, because the search for secrets depends on the random keys.
+    assert extra_lines < MANY - FEW
