@@ -80,7 +80,7 @@ class ArchitectureStep(Step[Arch]):
     uses_lock = True
 
     def keys(self) -> Sequence[Arch]:
-        return sorted({node.arch for node in self.build.cluster.nodes})
+        return sorted({arch for _, arch in self.build.cluster.payloads})  # called for each of thousands of machines
 
     def name(self, key: Arch) -> str:
         return key

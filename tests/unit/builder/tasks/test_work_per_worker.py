@@ -6,12 +6,18 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 from nodebake.builder.artifacts import node, seed
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.checks.secret_placement import Audit
 from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Node
+from nodebake.builder.site.context import Build
+from nodebake.builder.tasks.doit_plugin.tasks import tasks
+from nodebake.builder.tasks.steps.machines import Seeds
+from nodebake.builder.tasks.steps.operating_system import OperatingSystems
+from nodebake.builder.tasks.steps.payloads import Payloads
 from tests.support import artifacts, samples
 
 FEW = 2
@@ -37,25 +43,28 @@ def executed_lines(work: Callable[[], None]) -> int:
 
 
 def lines_for_one_worker(folder: Path, count: int) -> int:
-    """Return the lines that render, search and pack the files of the second of `count` workers with thin media."""
+    """Return the lines that create the task of one of `count` thin workers, and render, search and pack its files."""
     workers = [samples.node(f"worker-{number}", "worker", 20 + number, media="thin") for number in range(count)]
     cluster = samples.ha(name=f"workers-{count}", nodes=(*samples.ha().control_planes, *workers))
     secrets = artifacts.secrets(folder, cluster)
+    build = Build(cluster, Mock(), folder, artifacts.NOW, scratch=folder)
+    needs = (Payloads(build), OperatingSystems(build))
 
-    def build(worker: Node, audit: Audit) -> None:
+    def work(worker: Node, audit: Audit) -> None:
+        next(tasks(Seeds(build), needs=needs, keys=[worker]))
         fetch = distribution.fetch(cluster, worker, size=1)
         files = node.own_files(cluster.payload_view, worker, secrets, NOT_BUILT, fetch=fetch)
         audit.node_files(files, worker)
         packed = node.pack(files, mtime=artifacts.MTIME)
         audit.seed(seed.documents(cluster, worker, secrets, sha256=packed.sha256), worker)
 
-    build(workers[1], Audit(cluster, secrets))  # fills the caches of modules, which earlier tests may have filled too
+    work(workers[1], Audit(cluster, secrets))  # fills the caches of modules, which earlier tests may have filled too
     audit = Audit(cluster, secrets)
-    build(workers[0], audit)
-    return executed_lines(lambda: build(workers[1], audit))
+    work(workers[0], audit)
+    return executed_lines(lambda: work(workers[1], audit))
 
 
 def test_building_one_worker_does_not_loop_over_all_workers(tmp_path: Path) -> None:
     extra_lines = lines_for_one_worker(tmp_path, MANY) - lines_for_one_worker(tmp_path, FEW)
     # The numbers are not equal, because the search for secrets depends on the random keys.
-    assert extra_lines < MANY - FEW
+    assert extra_lines < (MANY - FEW) / 2
