@@ -10,6 +10,7 @@ import hashlib
 import tarfile
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from typing import IO
 
 from .errors import InstallError
@@ -30,6 +31,7 @@ class BadPartError(InstallError):
         super().__init__(ExitCode.CORRUPT_ARTIFACT, f"cannot accept {name}: {reason}", remedy)
 
 
+@lru_cache(maxsize=256)  # the archives of thousands of machines have members of the same sizes
 def header(name: str, size: int) -> bytes:
     """Return a member's header. It is one block if the name has at most 100 bytes, also for sizes above 8 GiB."""
     member = tarfile.TarInfo(name)

@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cache, cached_property
 from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any
@@ -57,7 +58,7 @@ FETCH_SOURCE = overlays.AGENT / "install" / "fetch.py"
 _NO_LINEAGE = Lineage(Generation(0))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Packed:
     """Node files as a tar.gz.
 
@@ -71,9 +72,9 @@ class Packed:
     @property
     def sha256(self) -> str:
         """SHA-256 (hex). It changes with every file, and with the machine's payload."""
-        return hashlib.sha256(self.data).hexdigest()
+        return self.blob.part.digest
 
-    @property
+    @cached_property
     def blob(self) -> Blob:
         """The first part of the machine's manifest."""
         return Blob.of(NODE_FILES, self.data)
@@ -171,7 +172,7 @@ def own_files(
         is_plane = node.role == "control-plane"
         files += machine.settings_files(node.system, runs_kubelet=node.runs_kubelet, runs_api_server=is_plane)
     if fetch is not None:
-        files.append(File(FETCH, data=FETCH_SOURCE.read_bytes(), mode=0o755))
+        files.append(_fetch_program())
     if node.runs_kubelet:
         files.append(tokens.bootstrap_kubeconfig(cluster, node, secrets))
         files += registries.listed_hosts(cluster, int(node.address))
@@ -306,6 +307,11 @@ def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
     workers = {secrets.tokens[node.name].id: node.name for node in cluster.workers if not node.denied}
     document = {"nodes": nodes, "pools": pools, "servers": servers, "workers": workers}
     return File(agent_paths.CONTENT_USERS, data=json.dumps(document).encode() + b"\n")
+
+
+@cache  # all machines with thin media have the same program
+def _fetch_program() -> File:
+    return File(FETCH, data=FETCH_SOURCE.read_bytes(), mode=0o755)
 
 
 def _control_plane(

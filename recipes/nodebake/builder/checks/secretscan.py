@@ -28,7 +28,7 @@ _BLOCK = 8  # bytes in an integer of the format "Q"
 _ESCAPE = b"\\"
 _DIGITS = f"{string.ascii_letters}{string.digits}+/".encode()  # of base64
 _ONLY_RUNS = bytes(byte if byte in _DIGITS else 0x20 for byte in range(256))
-_WORD = re.compile(rb"(?<![A-Za-z0-9])[a-z0-9]{16}(?![A-Za-z0-9])")
+_WORD = re.compile(rb"/([a-z0-9]{16})(?=/)")  # a pattern that begins with a constant is far faster
 _HEX = re.compile(rb"(?:[0-9a-fA-F]{2}){32,}")
 _WRAPPED = re.compile(rb"\n(?<=[A-Za-z0-9+/]{60}\n)\s*(?=[A-Za-z0-9+/])")  # a line break in base64
 _PEM = re.compile(rb"-----BEGIN (?:[A-Z0-9]+ )*PRIVATE KEY(?: BLOCK)?-----([A-Za-z0-9+/=\s]*)")
@@ -83,7 +83,7 @@ class SecretIndex(Generic[T]):
                     unknown.add(f"a certificate of {_MASTERS.decode()}")
                 continue
             secrets |= {secret for value, secret in self.texts.items() if value in part}
-            words = {word for run in runs for word in _WORD.findall(run)}
+            words = set(_WORD.findall(b"/".join([b"", *runs, b""]).replace(b"+", b"/")))
             secrets |= {self.words[word] for word in words if word in self.words}
             unknown.update(self._unknown_credentials(part, words))
             for body in _PEM.findall(part) if runs else ():

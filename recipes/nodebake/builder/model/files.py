@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -131,9 +132,10 @@ class NamedImage(NamedTuple):
         return "guess" if self.is_guess else "required"
 
 
-def folders_of(path: str) -> list[str]:
+@lru_cache(maxsize=256)  # all machines have the same paths
+def folders_of(path: str) -> tuple[str, ...]:
     """Return the directories that contain a path on a machine, outermost first, without the root directory."""
     folders = []
     while path := path.rpartition("/")[0]:
         folders.append(path)
-    return folders[::-1]
+    return tuple(reversed(folders))

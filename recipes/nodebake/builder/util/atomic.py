@@ -61,9 +61,11 @@ def atomic_write(target: Path, *, mode: int = 0o600, defer_sync: bool = False) -
     Raises:
         BakeError: The disk is full or read-only, or access is denied.
     """
-    with disk_errors(target.parent):
-        target.parent.mkdir(parents=True, exist_ok=True)
-        descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
+    folder = target.parent
+    with disk_errors(folder):
+        if not folder.is_dir():
+            folder.mkdir(parents=True, exist_ok=True)
+        descriptor, name = tempfile.mkstemp(prefix=f".{target.name}.", dir=folder)
         temporary = Path(name)
         try:
             with os.fdopen(descriptor, "r+b") as out:
@@ -79,7 +81,7 @@ def atomic_write(target: Path, *, mode: int = 0o600, defer_sync: bool = False) -
         if defer_sync:
             _unsynced.append(target)
         else:
-            fsync(target.parent)
+            fsync(folder)
 
 
 def pending_syncs() -> list[Path]:

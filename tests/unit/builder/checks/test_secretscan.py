@@ -130,6 +130,13 @@ def test_numbers_are_found_at_every_offset_although_they_begin_alike(offset: int
         assert index.search(b"\xff" * (3 + offset) + number[:-1]) == NOTHING
 
 
+@pytest.mark.parametrize("before", [b"", b"+", b"/", b".", b"A", b"a", b"0123456789abcdef/"])
+@pytest.mark.parametrize("behind", [b"", b"+", b"/", b"\n", b"A", b"0"])
+def test_a_token_is_found_unless_it_is_part_of_a_longer_word(before: bytes, behind: bytes) -> None:
+    is_whole_word = not before[-1:].isalnum() and not behind.isalnum()
+    assert KNOWN.search(before + TOKEN + behind).secrets == ({"token"} if is_whole_word else set())
+
+
 @given(st.binary())
 def test_any_bytes_can_be_searched(data: bytes) -> None:
     KNOWN.search(data)
