@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -127,6 +129,18 @@ def test_a_finished_round_returns_only_from_a_disk_that_has_had_it(members: Memb
     assert synchronize(from_old_iso).finished is None, "no machine that is left could repair it"
     synchronize(survivor)
     assert synchronize(from_old_iso).finished == finished
+
+
+@pytest.mark.parametrize("value", [b"not compressed", zlib.compress(b'{"format": "later"}')], ids=["damaged", "later"])
+def test_an_unreadable_record_does_not_let_an_old_iso_serve(members: Members, tmp_path: Path, value: bytes) -> None:
+    survivor = disk(tmp_path, 2)
+    finished = finish(survivor, 2)
+    entry = {"key": encode("/nodebake/record"), "value": base64.b64encode(value).decode()}
+    members.client("only").call("kv/put", entry)
+    with pytest.raises(EtcdError, match="etcdctl del /nodebake/record"):
+        synchronize(disk(tmp_path, 1))
+    members.ctl("only", "del /nodebake/record")
+    assert synchronize(survivor).finished == finished
 
 
 def test_a_full_database_stops_only_changes(members: Members, tmp_path: Path) -> None:

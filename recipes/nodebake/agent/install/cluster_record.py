@@ -54,7 +54,7 @@ def ask_etcd(system: System) -> Answer:
     """Read the record from the first of this machine's etcd members that answers.
 
     Raises:
-        EtcdError: No member answers with a majority.
+        EtcdError: No member answers with a majority, or the record is damaged.
         OSError: The client certificate cannot be read, as on a worker.
     """
     urls = identity.environment(system).get("APISERVER_ETCD_SERVERS")
@@ -95,7 +95,7 @@ def synchronize(
         change: Returns the record with a change that etcd has to store. Called again if another machine was faster.
 
     Raises:
-        EtcdError: etcd has no majority, or has refused the change.
+        EtcdError: etcd has no majority, has a damaged record, or has refused the change.
         OSError: The client certificate cannot be read.
     """
     while True:
@@ -166,6 +166,12 @@ def _read(member: etcd.Etcd) -> Answer:
         record = ClusterRecord.parse(zlib.decompress(base64.b64decode(entry.get("value", ""))))
     except zlib.error:
         record = ClusterRecord()
+    if entry and record == ClusterRecord():  # a control plane from an old ISO would replace the record, and serve
+        raise etcd.EtcdError(
+            f"cannot read the key {_KEY} in etcd: its value is damaged, or comes from a later version of Nodebake",
+            "If other control planes can read it, reinstall this machine from a newer ISO. Otherwise power on all"
+            f" control planes, so that their copies return, and run as root on an etcd member: etcdctl del {_KEY}",
+        )
     return Answer(member, record, entry.get("mod_revision", "0"), response["header"]["cluster_id"])
 
 
