@@ -110,6 +110,9 @@ def test_all_mistakes_are_reported_at_once_without_their_values(site: Site, monk
     site.chart("large", job("j", "app name:1"), files={"blob": secrets.token_urlsafe(800_000)})
     site.chart("early", definition("Gadget"), custom("Gadget"))
     site.chart("unknown", custom("Unknown"))
+    admin = "roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-admin}"
+    flux = f"{admin}\nsubjects: [{{kind: ServiceAccount, name: flux, namespace: app}}]"  # it could define any kind
+    site.chart("flux", item("ClusterRoleBinding", "flux", flux, "rbac.authorization.k8s.io/v1"))
     site.chart("metrics", deployment("local-path-provisioner"))
     schema = '{"properties": {"password": {"pattern": "^a"}}}'
     site.chart("schema", values=f"password: {SECRET}", files={"values.schema.json": schema})
@@ -117,7 +120,7 @@ def test_all_mistakes_are_reported_at_once_without_their_values(site: Site, monk
         ("app/large: ", "larger than 1 MiB"),
         ("app/large: ", "is not a valid image name"),
         ("app/early: ", "needs the kind Gadget before"),
-        ("app/unknown, ", "no CustomResourceDefinition defines Unknown"),
+        ("no CustomResourceDefinition defines Unknown", "accept=rejected:app/unknown"),
         ("app/metrics: ", "installs local-path-provisioner too"),
         ("app/schema: ", "does not match pattern"),
     ]
@@ -129,8 +132,10 @@ def test_a_chart_that_helm_refuses_hides_no_other_mistake(site: Site) -> None:
     site.chart("yaml", values="a: 1\nb: c: d\n")
     site.chart("dns", item("ConfigMap", "coredns, namespace: kube-system"))
     site.chart("pod", item("Pod", "a", "spec: {hostPID: true, containers: [{name: a, image: 'a:1'}]}"))
+    site.chart("old", files={"Chart.yaml": "{apiVersion: v2, name: app, version: 1.0.0, kubeVersion: '< 1.20.0-0'}"})
     site.objects = [item("ConfigMap", "Upper")]
     expected = [
+        ("app/old: chart requires kubeVersion: < 1.20.0-0", "change kubernetes.version"),
         ("violates PodSecurity", "accept=rejected:app/pod"),
         ("c.yaml:7:14: cannot install the release app/fail", "app/templates/0.yaml:1:3): too weak: ..."),
         ("yaml:2:5: ", "cannot read this YAML"),
@@ -202,6 +207,7 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
         files={"crds/a.yaml": definition("Widget", url)},
     )
     site.chart("grown", definition("Gadget"), custom("Gadget"), service("b", "externalIPs: [192.0.2.7]"))
+    site.chart("later", custom("Later"))
     site.chart("aggregated", custom("Remote"), job("p", "pulled.example/a:1"), job("l", "login.example/a:1"))
     site.chart("schema", only_if(".Release.IsUpgrade", '{{ fail "no password" }}'), files=REMOTE_SCHEMA)
     texts = {
@@ -215,7 +221,7 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
     site.entries.append("{name: merged, namespace: app, chart: a.tgz, valuesFile: [a, b, c]}")
 
     with listener:
-        result = site.check(SETTINGS, accept="dataHooks,rejected:app/grown,rejected:Service/app/b")
+        result = site.check(SETTINGS, accept="dataHooks,rejected:app/grown,rejected:app/later,rejected:Service/app/b")
         assert not select.select([listener], [], [], 0)[0], "a webhook or an aggregated API was called"
 
     warnings = dict(result.warnings)
@@ -225,6 +231,7 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
         "pod-security:Deployment/strict/a",
         "pod-security:Pod/app/a",
         "rejected:app/grown",
+        "rejected:app/later",
         "rejected:Service/app/b",
         "remote-schema:app/schema",
     }

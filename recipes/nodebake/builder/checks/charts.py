@@ -189,6 +189,8 @@ def _examine(
             errors.append(error)
     try:
         if not outcome.errors:  # a chart that Helm cannot render may have any namespace and definition
+            for title, error in prerequisites.release_errors(cluster, [*everything, *defined]):
+                reject(f"rejected:{title}", error)
             warnings += prerequisites.check(cluster, [*rendered, *defined])
     except BakeErrors as missing:
         errors += missing.errors
@@ -226,8 +228,8 @@ def _release_errors(
     if release.failure and not is_explained:
         yield release.error()
     for kind, version in sorted(missing & used):  # a template can forge the failure, with a secret as the kind
-        may_serve = partial(prerequisites.may_serve, cluster, version, kind)
-        if may_serve(everything) and not may_serve(others):
+        serves = partial(prerequisites.serves, cluster, version, kind)
+        if serves(everything) and not serves(others):
             problem = (
                 f"cannot install the release {chart.title}: Helm needs the kind {kind} before the chart defines it"
             )

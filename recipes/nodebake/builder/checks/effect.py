@@ -5,6 +5,7 @@ A controller that would give an object its effect is recognized by the rights of
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -22,9 +23,12 @@ _SHOWN: Final = 5  # warnings for one kind of problem
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _MULTUS: Final = "/thin_entrypoint"
 _CNI_CONFIGURATION: Final = "/etc/cni/net.d"
-_WORKLOADS: Final = ("DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
 # resource -> API group. Jobs are left out: their creators, such as Argo Rollouts, run the images of their users.
 _STARTS_PODS: Final = {"daemonsets": "apps", "deployments": "apps", "pods": "", "statefulsets": "apps"}
+# Some resources that Kubernetes' own roles admin and edit may write
+_EDITABLE: Final = ("configmaps", "persistentvolumeclaims", "secrets", "services")
+# The images of programs that may create everything, but start only their users' pods. Rights cannot show that.
+_DEPLOYERS: Final = re.compile(r"(^|/)(argocd|fluxcd/[\w-]+|headlamp|velero)[:@]")
 # type of volume -> the program that the kubelet runs to mount it, and its Debian package
 _VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nfs", "nfs-common")}
 
@@ -55,8 +59,8 @@ def as_warnings(cluster: Cluster, problems: Iterable[Problem]) -> list[BakeWarni
     lines = []
     by_kind: dict[str, list[BakeWarning]] = defaultdict(list)
     for manifest, kind, problem, remedy in problems:
-        title = _title(manifest.content)
-        warning = BakeWarning(f"{kind}:{title.replace(' ', '/')}", f"{manifest.where}: {title} {problem}. {remedy}")
+        name = title(manifest.content)
+        warning = BakeWarning(f"{kind}:{name.replace(' ', '/')}", f"{manifest.where}: {name} {problem}. {remedy}")
         if warning.matches(cluster.acknowledged_warnings):  # it must not take the place of an open warning
             lines.append(warning)
         else:
@@ -73,12 +77,8 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
     contents = [manifest.content for manifest in manifests]
     classes = _storage_classes(cluster, contents)
     enforcers = accounts_that_may(contents, "networkpolicies", "watch")
-    enforcing = [
-        item
-        for item in _of_kind(contents, "DaemonSet")
-        if (kinds.namespace(item), _pod(item).get("serviceAccountName")) in enforcers
-    ]
-    enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or enforcing
+    has_enforcer = any(_account(item) in enforcers for item in _of_kind(contents, "DaemonSet"))
+    enforces_policies = cluster.network_policy or cluster.pod_network != "flannel" or has_enforcer
     has_load_balancer = cluster.service_addresses or accounts_that_may(contents, "services/status", "update", "patch")
     has_ingress = cluster.ingress or accounts_that_may(contents, "ingresses/status", "update", "patch")
     for manifest in manifests:
@@ -91,13 +91,6 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
                 "pod-security",
                 f"cannot run in this namespace: it violates {reason}",
                 f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
-            )
-        if cluster.network_policy and item in enforcing:
-            yield (
-                manifest,
-                "second-policy-enforcer",
-                "may enforce network policies, which the nodes do themselves",
-                "If it does, write addons.networkPolicy: false in the cluster file",
             )
         yield from _cni_problems(cluster, manifest)
         if kind == "NetworkPolicy" and not enforces_policies:
@@ -177,14 +170,11 @@ def _unknown_images(
         for resource, group in _STARTS_PODS.items()
         for account in accounts_that_may(contents, resource, "create", group=group)
     }
-    # Programs that may create everything, such as Argo CD and Velero, start the pods of their users.
-    pod_creators -= accounts_that_may(contents, "*", "create", group="*")
     for manifest in manifests:
         item = manifest.content
-        pod = _pod(item)
-        is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet")
-        may_start_pods = (kinds.namespace(item), pod.get("serviceAccountName") or "default") in pod_creators
-        if is_controller and may_start_pods and _names_only_own_images(manifest, with_custom, cluster):
+        is_controller = item["kind"] in ("DaemonSet", "Deployment", "StatefulSet") and _account(item) in pod_creators
+        is_deployer = any(map(_DEPLOYERS.search, kinds.texts_at(_pod(item), "containers", "image")))
+        if is_controller and not is_deployer and _names_only_own_images(manifest, with_custom, cluster):
             yield (
                 manifest,
                 "unknown-images",
@@ -197,15 +187,7 @@ def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
     """Yield each object that may need a program of the machines' own Linux, as _problems() does."""
     for manifest in manifests:
         item = manifest.content
-        pod = _pod(item)
-        if _may_run_storage_programs(pod):
-            yield (
-                manifest,
-                "storage-driver",
-                "may be a storage driver that runs host binaries, and Nodebake installs no iscsiadm or mount.nfs",
-                "Install what the driver needs with the operating system, such as open-iscsi and nfs-common",
-            )
-        volumes = [item.get("spec") or {}] if item["kind"] == "PersistentVolume" else pod.get("volumes") or ()
+        volumes = [item.get("spec") or {}] if item["kind"] == "PersistentVolume" else _pod(item).get("volumes") or ()
         for volume_type, (program, package) in _VOLUME_CLIENTS.items():
             if any(volume.get(volume_type) for volume in volumes):
                 yield (
@@ -232,15 +214,8 @@ def _names_only_own_images(workload: Manifest, manifests: Sequence[Manifest], cl
     return not has_related and not all(image.exemption for image in own_images)
 
 
-def _may_run_storage_programs(pod: Mapping[str, Any]) -> bool:
-    """Return whether a privileged pod mounts the machine's devices, and can enter the machine's file system."""
-    paths = _host_paths(pod)
-    containers = [*(pod.get("initContainers") or ()), *(pod.get("containers") or ())]
-    is_privileged = any(kinds.values_at(containers, ("securityContext", "privileged")))
-    return is_privileged and "/dev" in paths and bool(pod.get("hostPID") or paths & {"/", "/proc"})
-
-
-def _title(item: Object) -> str:
+def title(item: Object) -> str:
+    """Return the name of an object in warnings, such as "Deployment shop/web"."""
     if kinds.group_kind(item) in kinds.cluster_scoped([]):
         return f"{item['kind']} {item['metadata']['name']}"
     return f"{item['kind']} {kinds.namespace(item)}/{item['metadata']['name']}"
@@ -252,14 +227,11 @@ def _of_kind(contents: Iterable[Mapping[str, Any]], *kinds: str) -> list[Mapping
 
 def _pod(item: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the spec of the pods that an object stands for. It is empty for other objects."""
-    template: Any = {}
-    if item["kind"] == "Pod":
-        template = item
-    elif item["kind"] in _WORKLOADS:
-        template = next(kinds.values_at(item, ("spec", "template")), {})
-    elif item["kind"] == "CronJob":
-        template = next(kinds.values_at(item, ("spec", "jobTemplate", "spec", "template")), {})
-    return template.get("spec") or {}
+    return kinds.pod_template(item).get("spec") or {}
+
+
+def _account(workload: Mapping[str, Any]) -> tuple[str, str]:
+    return kinds.namespace(workload), _pod(workload).get("serviceAccountName") or "default"
 
 
 def _host_paths(pod: Mapping[str, Any]) -> set[str]:
@@ -303,21 +275,17 @@ def accounts_that_may(
         *verbs: Verbs of the API, such as create.
         group: The resource's API group. None accepts rules for any group.
     """
-    roles = {"cluster-admin"}
+    roles = {"cluster-admin", *(("admin", "edit") if resource in _EDITABLE else ())}
     for role in _of_kind(contents, "ClusterRole", "Role"):
         for rule in kinds.values_at(role, ["rules"]):
-            if group is not None and not {"*", group} & _texts(rule, "apiGroups"):
+            if group is not None and not {"*", group} & kinds.texts_at(rule, "apiGroups"):
                 continue
-            if {"*", resource} & _texts(rule, "resources") and {"*", *verbs} & _texts(rule, "verbs"):
+            if {"*", resource} & kinds.texts_at(rule, "resources") and {"*", *verbs} & kinds.texts_at(rule, "verbs"):
                 roles.add(role["metadata"]["name"])
     return {
         (str(subject.get("namespace") or kinds.namespace(binding)), str(subject.get("name")))
         for binding in _of_kind(contents, "ClusterRoleBinding", "RoleBinding")
-        if _texts(binding, "roleRef", "name") & roles
+        if kinds.texts_at(binding, "roleRef", "name") & roles
         for subject in kinds.values_at(binding, ["subjects"])
-        if "ServiceAccount" in _texts(subject, "kind")
+        if "ServiceAccount" in kinds.texts_at(subject, "kind")
     }
-
-
-def _texts(part: object, *path: str) -> set[str]:
-    return set(map(str, kinds.values_at(part, path)))

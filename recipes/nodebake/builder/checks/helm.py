@@ -136,6 +136,8 @@ class Release:
         if re.search("create: failed to create: .*(Too long|too large|larger than max)", self.failure):
             reason = "its record is larger than 1 MiB, the limit for a Secret"
             remedy = "add unneeded files to the chart's .helmignore, or move large objects to extraObjects"
+        elif self.failure.startswith("chart requires kubeVersion"):
+            remedy = "use a version of the chart that supports this Kubernetes, or change kubernetes.version"
         problem = f"cannot install the release {self.chart.title}: {reason[:2000]}"
         return BakeError(problem, where=self.chart.where, remedy=remedy)
 

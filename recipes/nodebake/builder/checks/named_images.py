@@ -29,6 +29,7 @@ _REFERENCE = re.compile(
     re.VERBOSE,
 )
 _VERSION = re.compile(r"v?\d+\.\d|latest$")
+_PLACEHOLDER = "auto"  # Istio's webhook replaces it with the image of the proxy
 _VOLUME = "volumes.image"
 _COMMENT = re.compile(r"^\s*#.*", re.MULTILINE)
 
@@ -133,7 +134,8 @@ def references(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tu
     elif isinstance(value, Mapping) and value.get("kind") not in ("CustomResourceDefinition", "Secret"):
         rest = dict(value)
         if field in ("containers", "initContainers", "ephemeralContainers") and isinstance(value.get("image"), str):
-            yield rest.pop("image"), (*path, "image"), True
+            if (reference := rest.pop("image")) != _PLACEHOLDER:
+                yield reference, (*path, "image"), True
         elif field == "volumes" and isinstance(image := value.get("image"), Mapping) and "reference" in image:
             yield str(rest.pop("image")["reference"]), (*path, "image"), True
         elif value.get("enabled") is not False:

@@ -31,7 +31,8 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
 
     Args:
         cluster: The cluster with its extraObjects.
-        rendered: The objects of helmCharts. They may be hooks, because Helm installs them.
+        rendered: The objects of helmCharts. They may be hooks, because Helm installs them. release_errors() checks
+            their kinds.
 
     Returns:
         A warning, with place and remedy, for each kind whose definition a controller may create later.
@@ -44,12 +45,13 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
     supply = _Supply(cluster, [manifest.content for manifest in manifests])
     errors = [*_hooks(applied), *_missing_namespaces(manifests, supply)]
     warnings = []
-    for (api_version, kind), users in _undefined_kinds(manifests, supply).items():
-        if creator := supply.possible_creator(api_version):
+    for (api_version, kind), users in _undefined_kinds(applied, supply).items():
+        # The operators of Calico and KubeVirt define kinds when they run. A similar kind suggests a typing mistake.
+        if supply.definers and not supply.similar_kind(api_version, kind):
             text = (
                 f"{users[0].where}: no CustomResourceDefinition defines {kind} in {api_version}. The cluster applies"
-                f" {_describe(users)} only after a controller creates the definition, which the service account"
-                f" {creator} may do. If no controller does, add the definition to extraObjects"
+                f" {_describe(users)} only after a controller creates the definition. If no controller does,"
+                " add the definition to extraObjects"
             )
             warnings.append(BakeWarning(f"undefined-kind:{kind}", text))
         else:
@@ -65,12 +67,24 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
     return warnings
 
 
-def may_serve(cluster: Cluster, api_version: str, kind: str, objects: Sequence[Object]) -> bool:
-    """Return whether a cluster with these objects may get a custom kind, at the latest when its pods run."""
-    supply = _Supply(cluster, objects)
-    if api_version.rpartition("/")[0] in operator_objects.OWN_GROUPS:
-        return False
-    return supply.serves(api_version, kind) or bool(supply.possible_creator(api_version))
+def release_errors(cluster: Cluster, manifests: Sequence[Manifest]) -> Iterator[tuple[str, BakeError]]:
+    """Yield NAMESPACE/NAME and an error for each release that needs a kind which none of the site's objects defines.
+
+    A controller that may create definitions is no excuse: until the kind exists, Helm installs nothing of the release.
+    """
+    supply = _Supply(cluster, [manifest.content for manifest in manifests])
+    for chart in cluster.helm_charts:
+        rendered = [manifest for manifest in manifests if manifest.release == chart.title]
+        for (api_version, kind), users in _undefined_kinds(rendered, supply).items():
+            problem = f"cannot install {_describe(users)}: no CustomResourceDefinition defines {kind} in {api_version}"
+            remedy = _remedy_for_kind(api_version, kind, supply)
+            remedy += f". Or disable each {kind} in the values: Helm installs nothing while a kind is missing"
+            yield chart.title, BakeError(problem, where=users[0].where, remedy=remedy)
+
+
+def serves(cluster: Cluster, api_version: str, kind: str, objects: Sequence[Object]) -> bool:
+    """Return whether these objects or an add-on define a custom kind."""
+    return _Supply(cluster, objects).serves(api_version, kind)
 
 
 class _Supply:
@@ -85,6 +99,7 @@ class _Supply:
         cluster_scoped: API group and kind of the kinds without a namespace.
         kinds: API version and kind of the custom resources.
         aggregated: API versions that an APIService serves. Their kinds are unknown on the build host.
+        definers: Namespace and name of the service accounts that may create CustomResourceDefinitions.
     """
 
     def __init__(self, cluster: Cluster, objects: Sequence[Object]) -> None:
@@ -100,23 +115,19 @@ class _Supply:
         self.aggregated = {f"{group}/{version}" for version, _, group in services}
         rights = [item for item in objects if kinds.group_kind(item)[0] == "rbac.authorization.k8s.io"]
         cluster_wide = [item for item in rights if item["kind"].startswith("Cluster")]
-        self._creators = effect.accounts_that_may(
+        self.definers = effect.accounts_that_may(
             cluster_wide, "customresourcedefinitions", "create", group="apiextensions.k8s.io"
         )
 
     def serves(self, api_version: str, kind: str) -> bool:
         return (api_version, kind) in self.kinds or api_version in self.aggregated
 
-    def possible_creator(self, api_version: str) -> str | None:
-        """Return a service account, as NAMESPACE/NAME, that may define the kinds of an API group when it runs.
-
-        The operators of Calico and Cilium do that. If the cluster has other definitions of the group, a missing kind
-        is more likely a typing mistake, and the result is None.
-        """
-        groups = {version.rpartition("/")[0] for version, _ in self.kinds}
-        if not self._creators or api_version.rpartition("/")[0] in groups:
-            return None
-        return "/".join(min(self._creators))
+    def similar_kind(self, api_version: str, kind: str) -> str | None:
+        """Return the defined kind of the same API group whose name is equal or nearly so, with its versions."""
+        same_group = sorted(pair for pair in self.kinds if pair[0].partition("/")[0] == api_version.partition("/")[0])
+        for similar in difflib.get_close_matches(kind, [name for _, name in same_group], n=1, cutoff=0.8):
+            return f"{similar} in {' or '.join(version for version, name in same_group if name == similar)}"
+        return None
 
 
 def _names(objects: Sequence[Object], group: str, kind: str) -> list[str]:
@@ -168,10 +179,8 @@ def _remedy_for_kind(api_version: str, kind: str, supply: _Supply) -> str:
     for addon in addons.ALL:
         if kind in addon.kinds.get(api_version, "").split():
             return f"enable addons.{addon.key} in the cluster file, or {remedy}"
-    same_group = sorted(pair for pair in supply.kinds if pair[0].partition("/")[0] == api_version.partition("/")[0])
-    for similar in difflib.get_close_matches(kind, [name for _, name in same_group], n=1, cutoff=0.8):
-        versions = " or ".join(version for version, name in same_group if name == similar)
-        return f"Did you mean {similar} in {versions}? Otherwise {remedy}"
+    if similar := supply.similar_kind(api_version, kind):
+        return f"Did you mean {similar}? Otherwise {remedy}"
     return remedy
 
 

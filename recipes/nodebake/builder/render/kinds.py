@@ -8,6 +8,7 @@ from typing import Any, Final
 from nodebake.builder.util.compact_json import Object
 
 _DEFINITION: Final = ("apiextensions.k8s.io", "CustomResourceDefinition")
+_WORKLOADS: Final = ("CronJob", "DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet")
 # API group -> its kinds without a namespace, in Kubernetes 1.37 (api/openapi-spec/swagger.json) and in the add-ons.
 # Kinds that the API server does not store, such as TokenReview, are left out.
 _CLUSTER_SCOPED: Final = {
@@ -51,6 +52,19 @@ def values_at(part: Any, path: Sequence[str]) -> Iterator[Any]:
         yield part
     elif isinstance(part, dict):
         yield from values_at(part.get(path[0]), path[1:])
+
+
+def texts_at(part: Any, *path: str) -> set[str]:
+    """Return the results of values_at() as text."""
+    return set(map(str, values_at(part, path)))
+
+
+def pod_template(item: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return metadata and spec of the pods that a valid object stands for. It is empty for other objects."""
+    if item["kind"] == "Pod":
+        return item
+    path = ("spec", "jobTemplate", "spec", "template") if item["kind"] == "CronJob" else ("spec", "template")
+    return next(values_at(item, path), {}) if item["kind"] in _WORKLOADS else {}
 
 
 def title(item: Object) -> str:

@@ -64,11 +64,11 @@ NFS = {"nfs": {"server": "192.0.2.1", "path": "/export"}}
 ISCSI = {"iscsi": {"targetPortal": "192.0.2.1", "iqn": "iqn.2026-01.internal.example:a", "lun": 0}}
 
 
-def driver(*paths: str, privileged: bool = True) -> dict[str, Any]:
-    """Return a DaemonSet that mounts these paths of the machine."""
-    volumes = [{"name": f"v{number}", "hostPath": {"path": path}} for number, path in enumerate(paths)]
-    containers = [{**CONTAINER, "securityContext": {"privileged": privileged}}]
-    return workload("DaemonSet", "kube-system", containers=containers, volumes=volumes)
+def administrator(kind: str, image: str) -> list[dict[str, Any]]:
+    """Return a workload whose service account has the role cluster-admin."""
+    binding = controller("*", "*")[1]
+    binding["roleRef"]["name"] = "cluster-admin"
+    return [workload(kind, account="agent", containers=[{**CONTAINER, "image": image}]), binding]
 
 
 def operator(*arguments: str) -> list[dict[str, Any]]:
@@ -112,7 +112,7 @@ def warned(folder: Path, *listed: dict[str, Any], pod_network: str = "flannel", 
             [*operator(), make_object("ConfigMap", data={"image": "busybox:1"})],
             "may start other pods",
         ),
-        "storage driver": ([driver("/dev/", "/")], "DaemonSet kube-system/x may be a storage driver"),
+        "operator with all permissions": (administrator("Deployment", "rancher/rancher:v2"), "may start other pods"),
         "NFS": (
             [{"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "x"}, "spec": NFS}],
             "1: PersistentVolume x needs mount.nfs on the machines",
@@ -147,10 +147,8 @@ def test_an_object_without_effect_gives_one_warning(
             *operator(),
             make_object("ConfigMap", data={"image": "example.internal/agent:1"}),
         ],
-        "GitOps controller": [workload("Deployment", account="agent"), *controller("*", "*")],
-        "pod network": [driver("/proc")],
-        "device plug-in": [driver("/dev")],
-        "monitoring": [driver("/dev", "/proc", privileged=False)],
+        "Flux": administrator("Deployment", "ghcr.io/fluxcd/helm-controller:v1"),
+        "mirrored Argo CD": administrator("StatefulSet", "example.internal/argocd:v3"),
         "volume by name": [claim(volumeName="data")],
         "load balancer": [BALANCED, *controller("services/status", "patch")],
         "storage class of the cluster file": [claim(storageClassName="local")],
@@ -164,7 +162,18 @@ def test_objects_with_effect_give_no_warning(listed: list[dict[str, Any]], tmp_p
 
 def test_the_operating_system_image_has_the_storage_clients(tmp_path: Path) -> None:
     user = workload("Deployment", "kube-system", volumes=[{"name": "a", **ISCSI}, {"name": "b", **NFS}])
-    assert warned(tmp_path, user, driver("/dev", "/")) == []
+    assert warned(tmp_path, user) == []
+
+
+def test_privileged_node_agents_get_no_advice(tmp_path: Path) -> None:
+    """Velero's agent may watch network policies, and Falco mounts what a storage driver mounts."""
+    volumes = [{"name": name, "hostPath": {"path": f"/{name}"}} for name in ("dev", "proc")]
+    containers = [{**CONTAINER, "securityContext": {"privileged": True}}]
+    falco = workload("DaemonSet", "kube-system", containers=containers, volumes=volumes)
+    file = tmp_path / "agents.json"
+    file.write_text("\n".join(map(json.dumps, [falco, *administrator("DaemonSet", "velero/velero:v1")])))
+    cluster = samples.ha(operating_system="none", network_policy=True, extra_objects=(ManifestFile(file),))
+    assert effect.warnings(cluster) == []
 
 
 @pytest.mark.parametrize(

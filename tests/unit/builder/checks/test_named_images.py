@@ -45,16 +45,20 @@ def test_a_pattern_in_a_policy_is_not_an_image(pattern: str, tmp_path: Path) -> 
     assert not list(references.requirements_of(File("/etc/nodebake/objects/10-cluster.yaml", data=data), cluster))
 
 
+def test_the_placeholder_of_istio_is_not_an_image(tmp_path: Path) -> None:
+    assert named_images.check(cluster_with(tmp_path, job("j", "auto")), []) == []
+
+
 def test_a_missing_guess_is_a_warning(tmp_path: Path) -> None:
     [warning] = named_images.check(cluster_with(tmp_path, POLICY.replace("IMAGE", "a.example/b:1")), [])
     assert warning.name == "possible-image:a.example/b:1" and warning.text.startswith(f"{tmp_path}/m.yaml:1: ")
 
 
 def test_a_missing_image_of_a_container_is_an_error_unless_it_is_ignored(tmp_path: Path) -> None:
-    with pytest.raises(BakeError, match=r"m\.yaml:2: the machines would lack the image docker\.io/library/auto:latest"):
-        named_images.check(cluster_with(tmp_path, "---\n" + job("j", "auto")), [])
-    for pattern in ("auto", "docker.io/*"):
-        assert named_images.check(cluster_with(tmp_path, job("j", "auto"), f"ignoreImages: ['{pattern}']"), []) == []
+    with pytest.raises(BakeError, match=r"m\.yaml:2: the machines would lack the image docker\.io/library/app:latest"):
+        named_images.check(cluster_with(tmp_path, "---\n" + job("j", "app")), [])
+    for pattern in ("app", "docker.io/*"):
+        assert named_images.check(cluster_with(tmp_path, job("j", "app"), f"ignoreImages: ['{pattern}']"), []) == []
 
 
 @pytest.mark.parametrize(
