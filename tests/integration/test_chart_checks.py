@@ -208,6 +208,9 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
     )
     site.chart("grown", definition("Gadget"), custom("Gadget"), service("b", "externalIPs: [192.0.2.7]"))
     site.chart("later", custom("Later"))
+    volumes = "volumes: [{name: a, secret: {secretName: twic}}]"
+    site.chart("names", deployment("names", pod=volumes))
+    site.objects += [deployment("names", pod=volumes.replace("twic", "twice"))]
     site.chart("aggregated", custom("Remote"), job("p", "pulled.example/a:1"), job("l", "login.example/a:1"))
     site.chart("schema", only_if(".Release.IsUpgrade", '{{ fail "no password" }}'), files=REMOTE_SCHEMA)
     texts = {
@@ -227,6 +230,7 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
     warnings = dict(result.warnings)
     assert set(warnings) == {
         "invalid-resource:Widget",
+        "missing-object:Secret/app/twic",
         "pod-security:Deployment/default/a",
         "pod-security:Deployment/strict/a",
         "pod-security:Pod/app/a",
@@ -337,7 +341,8 @@ def test_upstream_manifests_pass(site: Site) -> None:
         for name in ("calico-v3.31.7", "multus-v4.3.0", "kube-router-v2.1.0-all-features")
     ]
     site.objects = [file.read_text() for file in (*sorted(site.folder.rglob("*.yaml")), *files)]
-    site.check()
+    kinds = {warning.name.partition(":")[0] for warning in site.check().warnings}
+    assert kinds.isdisjoint({"missing-key", "missing-object", "missing-port", "tiny-size", "unmatched-selector"})
 
 
 def names_in(archive: bytes) -> set[str]:

@@ -1,4 +1,4 @@
 """Checks that stop a build: for missing parts, misplaced secrets, and changes that a running cluster cannot apply.
 
-effect.py only warns about the operator's objects.
+effect.py and names.py only warn about the operator's objects.
 """

@@ -19,6 +19,7 @@ from nodebake.builder.checks import (
     definitions,
     effect,
     installation,
+    names,
     prerequisites,
     refusals,
 )
@@ -197,6 +198,7 @@ def _examine(
     if errors:
         raise BakeErrors(list({str(error): error for error in errors}.values()))
     warnings += effect.warnings(cluster, rendered, partial(installation.pod_security_violation, server, cluster))
+    warnings += names.warnings(own, everything)
     return Examination(images, warnings)
 
 

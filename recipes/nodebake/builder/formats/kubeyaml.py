@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from nodebake.builder.util.errors import BakeError, Location
+from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.kubeyaml import Malformed, parse
 
@@ -61,3 +66,21 @@ def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:
         text = f"{location}: the key {key} is repeated; like kubectl, Nodebake uses the last value"
         warnings.append(BakeWarning("repeated-key", text))
     return [Manifest(item, Location(file, line + 1)) for line, item in parsed.objects], warnings
+
+
+def locate(manifest: Manifest, path: Sequence[str | int]) -> Location | str:
+    """Return the line and column of a field's value, or else the object's place, as for a chart or a merge key.
+
+    Args:
+        path: The keys and list indexes that lead to the field.
+    """
+    where = manifest.where
+    if isinstance(where, Location) and where.line:
+        with suppress(OSError, AttributeError, LookupError, StopIteration, TypeError, ValueError, yaml.YAMLError):
+            text = where.file.read_text(encoding="utf-8-sig").split("\n", where.line - 1)[-1]
+            node = next(yaml.compose_all(text, Loader=LOADER))
+            for step in path:
+                children = node.value if isinstance(step, int) else {key.value: value for key, value in node.value}
+                node = children[step]
+            return Location(where.file, where.line + node.start_mark.line, node.start_mark.column + 1)
+    return where
