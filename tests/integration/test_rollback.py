@@ -35,6 +35,7 @@ from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation
+from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.rollout import CONFIG_MAP
 from nodebake.protocol.rotation import CA, Keys
 from nodebake.protocol.target import Build, ClusterTarget
@@ -214,6 +215,18 @@ def test_a_key_that_an_update_has_added_to_a_secret_outlasts_a_retry_and_a_rollb
     assert site.secret("added", "app") == keys and "key" in keys
 
 
+def test_generated_keys_stay_for_an_older_claim_of_somebody_else(site: Site) -> None:
+    secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: app}\nstringData:\n  word: a\n"
+    site.update(site.chart("shared", secret))
+    claim = {"metadata": {"name": "database"}, "spec": charts.CLAIM_SPEC}
+    site.stand.admin.call("POST", "/api/v1/namespaces/shared/persistentvolumeclaims", claim)
+    extended = secret + "  key: a{{ randAlphaNum 20 }}\n  mode: {{ .Values.mode }}"
+    site.update(site.chart("shared", extended, VAULT_KEY, values="mode: wrong"))
+    keys = {"word": "a", "key": site.secret("shared", "app")["key"]}, site.secret("shared", "key")
+    site.roll_back()
+    assert (site.secret("shared", "app"), site.secret("shared", "key")) == keys
+
+
 def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(site: Site) -> None:
     def hook(name: str, events: str) -> str:
         metadata = f"{{name: {name}, annotations: {{helm.sh/hook: '{events}'}}}}"
@@ -221,6 +234,8 @@ def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(
 
     templates = [charts.SECRET, hook("generated", "pre-install,pre-upgrade"), hook("back", "post-rollback")]
     templates.append(charts.INSTALL_HOOK.replace("post-install", "pre-upgrade"))
+    account = {"metadata": {"name": "app", "labels": {"word": "{{ .Values.word }}"}}}
+    templates.append(json.dumps(resource("v1", "ServiceAccount", "app") | account))
     first = site.chart("fixed", *templates, values="word: wrong")
     site.update(first)
     upgrade = charts.helm_as(site.stand, charts.ADMINISTRATOR, "fixed", "upgrade", "app", str(first.file))
@@ -235,6 +250,7 @@ def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(
 
     assert "changed back: Secret fixed/app: .data.word" in plan and "hunter2" not in plan
     assert site.secret("fixed", "app") == {"word": "hunter2"} and site.secret("fixed", "generated") == generated
+    assert site.get("/api/v1/namespaces/fixed/serviceaccounts/app")["metadata"]["labels"]["word"] == "hunter2"
     [remaining] = site.get("/api/v1/namespaces/fixed/configmaps")["items"]
     assert remaining["metadata"] == migration["metadata"] and site.secret("fixed", "back")
     assert "this plan keeps revision" in site.roll_back(), "a second rollback runs no hook"
@@ -414,6 +430,81 @@ def test_an_interrupted_rollback_of_an_uninstalled_release_continues(site: Site)
         site.edit(f"{hook}/status", {"status": status})
         running.until_true(lambda: not charts.update_waits_for(site.stand), "the release is back")
     assert site.secret("again", "key") == key and charts.statuses(site.stand, "again")[-1] == "deployed"
+
+
+def test_a_release_that_an_update_has_adopted_is_not_uninstalled(site: Site) -> None:
+    entry = site.chart("adopted", charts.SECRET, values="word: new")
+    install = charts.helm_as(site.stand, charts.ADMINISTRATOR, "adopted", "install", "app", str(entry.file))
+    subprocess.run([*install, "--create-namespace", "--set=word=old"], check=True)
+    site.update()
+    second = site.build(entry)
+    site.ship(second, fails_with="Adopt the release")
+    record = "/api/v1/namespaces/adopted/secrets/sh.helm.release.v1.app.v1"
+    site.edit(record, {"metadata": {"labels": {REVISION_LABEL: "0"}}})
+    site.roll_back()
+    assert site.secret("adopted", "app") == {"word": "old"}
+
+    site.edit(record, {"metadata": {"labels": {REVISION_LABEL: None}}})
+    site.ship(second, fails_with="Adopt the release")
+    site.edit(record, {"metadata": {"labels": {REVISION_LABEL: "0"}}})
+    site.ship(second)
+    assert site.secret("adopted", "app") == {"word": "new"}
+    site.roll_back()
+    assert site.secret("adopted", "app") == {"word": "old"} and not ledger.get(site.stand.admin).releases
+
+
+def test_objects_that_have_moved_into_releases_return_to_the_cluster_file(site: Site) -> None:
+    def config_map(namespace: str, **data: str) -> Json:
+        return resource("v1", "ConfigMap", "moved", namespace=namespace, data=data)
+
+    paths = {name: f"/api/v1/namespaces/{name}/configmaps/moved" for name in ("upgraded", "installed")}
+    namespaces = [resource("v1", "Namespace", name) for name in paths]
+    site.update(*namespaces, *(config_map(name, word="old") for name in paths), site.chart("upgraded", charts.SECRET))
+    for name, path in paths.items():
+        owner = {"meta.helm.sh/release-name": "app", "meta.helm.sh/release-namespace": name}
+        site.edit(path, {"metadata": {"labels": {"app.kubernetes.io/managed-by": "Helm"}, "annotations": owner}})
+    site.update(*namespaces, *(site.chart(name, json.dumps(config_map(name, word="new", a="b"))) for name in paths))
+
+    plan = site.roll_back()
+
+    assert [site.get(path).get("data") for path in paths.values()] == [{"word": "old"}] * 2
+    assert "deleted: ConfigMap" not in plan and charts.statuses(site.stand, "installed") == []
+
+
+def test_an_object_that_has_moved_out_of_a_release_stays_and_returns(site: Site) -> None:
+    path = "/api/v1/namespaces/leaving/configmaps/moved"
+    old, new = (resource("v1", "ConfigMap", "moved", namespace="leaving", data={"a": word}) for word in ("old", "new"))
+    site.update(site.chart("leaving", charts.SECRET, json.dumps(old)))
+    site.update(site.chart("leaving", charts.SECRET), new)
+    assert site.get(path).get("data") == new["data"]
+    site.roll_back()
+    assert site.get(path).get("data") == old["data"]
+
+
+def test_a_moved_release_returns_with_the_ca_that_a_hook_gave_to_its_webhook(site: Site) -> None:
+    client = {"url": "https://127.0.0.1:1"}
+    webhook = {"name": "a.b.test", "admissionReviewVersions": ["v1"], "sideEffects": "None", "clientConfig": client}
+    name = "{{ .Release.Namespace }}"
+    template = resource("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration", name, webhooks=[webhook])
+    path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/here"
+    site.update(site.chart("here", VAULT_KEY, json.dumps(template)))
+    site.edit(path, {"webhooks": [webhook | {"clientConfig": client | {"caBundle": "Y2E="}}]})
+    key = site.secret("here", "key")
+    site.update(site.chart("there", VAULT_KEY, json.dumps(template)))
+    assert not site.get(path)
+    site.roll_back()
+    assert site.secret("here", "key") == key and not site.secret("there", "key")
+    assert site.get(path)["webhooks"][0]["clientConfig"].get("caBundle") == "Y2E="
+
+
+def test_a_key_that_an_application_has_written_into_a_manifests_secret_stays_with_a_claim(site: Site) -> None:
+    site.update()
+    secrets = [resource("v1", "Secret", name, namespace="filled", data={"a": "YQ=="}) for name in ("key", "plain")]
+    claim = resource("v1", "PersistentVolumeClaim", "files", namespace="filled", spec=charts.CLAIM_SPEC)
+    site.update(resource("v1", "Namespace", "filled"), claim, *secrets)
+    site.edit("/api/v1/namespaces/filled/secrets/key", {"stringData": {"key": "generated"}})
+    site.roll_back()
+    assert site.secret("filled", "key").get("key") == "generated" and not site.secret("filled", "plain")
 
 
 def test_undo_records_hold_a_mebibyte_and_only_administrators_write_them(site: Site) -> None:

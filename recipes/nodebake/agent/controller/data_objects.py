@@ -13,10 +13,11 @@ from nodebake.protocol.types import Json
 
 from ..kube.client import METADATA_LIST, Api, ApiError
 from .inventory import title
-from .server_side_apply import ServerSideApply
+from .server_side_apply import MANAGER, ServerSideApply
 
 RBAC = "rbac.authorization.k8s.io"
 EXTENSIONS = ("admissionregistration.k8s.io", "apiregistration.k8s.io")  # API groups
+_KNOWN_WRITERS = (MANAGER, "helm", "kube-controller-manager")  # field managers
 _DATA_KINDS = (
     "CustomResourceDefinition.apiextensions.k8s.io",
     "Namespace",
@@ -43,6 +44,12 @@ def is_always_removed(name: str) -> bool:
     Otherwise a tenant could keep a permission, or a webhook or APIService that blocks everybody without its pods.
     """
     return api_group(name) in (RBAC, *EXTENSIONS)
+
+
+def _is_filled(secret: Json) -> bool:
+    """Return whether the Secret with this metadata has values that are in no manifest, except an account's token."""
+    entries = [entry for entry in secret.get("managedFields", ()) if entry.get("manager") not in _KNOWN_WRITERS]
+    return any({"f:data", "f:stringData"} & entry.get("fieldsV1", {}).keys() for entry in entries)
 
 
 def describe_kept(name: str, reason: str) -> str:
@@ -92,6 +99,10 @@ class DataObjects:
         if is_always_removed(name):
             return ""
         kind = name.partition(" ")[0].partition(".")[0]
+        if kind == "Secret" and _is_filled(metadata):
+            for claim in map(title, self.objects.values()):
+                if claim.startswith(f"PersistentVolumeClaim {metadata['namespace']}/"):
+                    return f"another program has written to it, so it may have the key to {claim}"
         return self._reasons.get(metadata["uid"]) or self.doubt_about(kind, metadata.get("namespace", ""))
 
     def doubt_about(self, kind: str, namespace: str) -> str:

@@ -75,7 +75,10 @@ def restore(client: ServerSideApply, saved: Json, consent: Mapping[str, str], ma
     step = Step.back_to(client, saved, manager)
     if step.make_room(client.api, consent):
         step = Step.back_to(client, saved, manager)
-    return dict(client.patch(step.item, step.manager)["metadata"])
+    stored = client.patch(step.item, step.manager)
+    if manager == MANAGER and owned_fields.has_helm(stored) and not owned_fields.has_helm(saved):
+        client.patch(owned_fields.identity(saved), "helm")  # a release has adopted it, so drop the chart's fields
+    return dict(stored["metadata"])
 
 
 def returning(records: Mapping[str, Json]) -> dict[str, Json]:

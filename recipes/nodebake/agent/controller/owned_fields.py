@@ -30,8 +30,18 @@ def to_restore(saved: Json, live: Json, manager: str) -> Json:
         trees += [{"f:data": tree["f:stringData"]} for tree in trees if "f:stringData" in tree]
     item: Json = _select(saved, [{"f:apiVersion": {}, "f:kind": {}}, *trees])
     item.pop("status", None)
-    names = {key: saved["metadata"][key] for key in ("name", "namespace") if key in saved["metadata"]}
-    return item | {"metadata": item.get("metadata", {}) | names}
+    return item | {"metadata": item.get("metadata", {}) | identity(saved)["metadata"]}
+
+
+def identity(item: Json) -> Json:
+    """Return an object without any fields but its type and its name."""
+    names = {key: item["metadata"][key] for key in ("name", "namespace") if key in item["metadata"]}
+    return {"apiVersion": item["apiVersion"], "kind": item["kind"], "metadata": names}
+
+
+def has_helm(item: Json) -> bool:
+    """Return whether Helm owns fields of a stored object."""
+    return any(entry.get("manager") == "helm" for entry in item["metadata"].get("managedFields", ()))
 
 
 def stale_keys(live: Json, item: Json, manager: str) -> list[str]:

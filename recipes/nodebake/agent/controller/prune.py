@@ -16,7 +16,7 @@ from .object_record import AppliedObject
 
 log = logging.getLogger(__name__)
 
-_WEBHOOKS = ("MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
+WEBHOOKS = ("MutatingWebhookConfiguration.", "ValidatingWebhookConfiguration.")
 
 
 def find(api: Api, entry: AppliedObject) -> Json:
@@ -71,5 +71,5 @@ def request_deletion(api: Api, name: str, entry: AppliedObject) -> None:
     if data_objects.api_group(name) == data_objects.RBAC:  # a finalizer must not prolong a permission
         fields = dict.fromkeys(("subjects", "rules", "aggregationRule"))
         api.call("PATCH", entry.path, {"metadata": {"uid": entry.uid}, **fields}, kind=MERGE)
-    elif name.startswith(_WEBHOOKS):  # it would refuse requests until the garbage collector has run
+    elif name.startswith(WEBHOOKS):  # it would refuse requests until the garbage collector has run
         api.call("PATCH", entry.path, {"metadata": {"uid": entry.uid}, "webhooks": None}, kind=MERGE)

@@ -70,6 +70,21 @@ def test_an_owner_of_data_is_kept(kind: str, owner: str, is_kept: bool) -> None:
     assert bool(data.reason_to_keep("Machine.example.com shop/a", {"uid": "Machine", "namespace": "shop"})) == is_kept
 
 
+@pytest.mark.parametrize(
+    ("manager", "namespace", "is_kept"),
+    [
+        ("app", "shop", True),
+        ("app", "mail", False),
+        ("nodebake", "shop", False),
+        ("kube-controller-manager", "shop", False),
+    ],
+)
+def test_a_secret_that_a_program_has_filled_stays_beside_a_claim(manager: str, namespace: str, is_kept: bool) -> None:
+    data = DataObjects(cast(Api, Server("PersistentVolumeClaim", "Deleted")))
+    metadata = {"uid": "a", "namespace": namespace, "managedFields": [{"manager": manager, "fieldsV1": {"f:data": {}}}]}
+    assert bool(data.reason_to_keep(f"Secret {namespace}/a", metadata)) == is_kept
+
+
 def test_an_unknown_owner_of_a_namespace_stops_helm(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Server("Namespace", "Broken")
     [namespace] = server.items("Namespace", "")
@@ -88,7 +103,8 @@ def test_an_owner_in_a_broken_api_keeps_only_objects_of_its_namespace() -> None:
     assert not data.reason_to_keep("APIService.apiregistration.k8s.io v1.broken.example.com", {"uid": "a"})
 
 
-def test_an_unknown_owner_of_data_stops_an_upgrade_but_no_rollback() -> None:
+def test_an_unknown_owner_of_data_stops_an_upgrade_but_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(object_record, "get", lambda api: object_record.ObjectRecord())
     api = cast(Api, Server("PersistentVolumeClaim", "Broken"))
     objects = {"Secret shop/added": resource("v1", "Secret", "added", namespace="shop")}
     release = Mock(objects=objects, titles=set(objects), hooks=lambda _: [], reason_to_keep_key=lambda _: "")

@@ -29,7 +29,7 @@ from ...kube.client_certificates import Authority, issue
 from .. import definitions, inventory_configmap
 from . import kept_data, leftovers
 from .ledger import Outcome
-from .records import HelmError, ReleaseRecords, is_manual
+from .records import HelmError, ReleaseRecords, is_adopted, is_manual
 from .release_rollback import ReleaseRollback
 from .releases import HelmRelease
 from .stored_release import Operation, StoredRelease, named_objects
@@ -127,14 +127,14 @@ class Helm:
             raise HelmError("cannot parse the rendered chart") from None  # the parser may quote a secret value
 
     def uninstall(self, title: str) -> None:
-        """Uninstall the release NAMESPACE/NAME, if it has a trusted record. Its data stays.
+        """Uninstall the release NAMESPACE/NAME, if Nodebake has made a revision. Its data stays.
 
         Raises:
             HelmError: Helm has failed, or only some of the release's records can be trusted.
         """
         namespace, name = title.split("/")
         records = ReleaseRecords(self.api, namespace, name)
-        if records.trusted():
+        if not all(map(is_adopted, records.trusted())):
             records.protect()
             with self._following_up(title) as before:
                 self._keep_data(before, "delete")

@@ -14,6 +14,7 @@ from http import HTTPStatus
 from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, Api, ApiError, get_object
+from .. import object_record
 from ..data_objects import DataObjects, describe_kept, holds_data
 from ..inventory import title
 from ..server_side_apply import ServerSideApply
@@ -32,10 +33,11 @@ def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
     return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 
 
-def kept(data: DataObjects, release: StoredRelease) -> dict[str, str]:
-    """Return reasons() for a release's objects, with its Secrets. A key has to stay as long as its data."""
+def kept(api: Api, data: DataObjects, release: StoredRelease) -> dict[str, str]:
+    """Return reasons() for a release's objects, with its keys, and the objects that the cluster file has too."""
     keys = {name: reason for name in release.objects if (reason := release.reason_to_keep_key(name))}
-    return reasons(data, release.objects.values()) | keys
+    moved = dict.fromkeys(release.titles.intersection(object_record.get(api).wanted), "it is in the cluster file")
+    return reasons(data, release.objects.values()) | keys | moved
 
 
 def check_keys(api: Api, release: StoredRelease, rendered: Collection[Json]) -> None:
@@ -73,16 +75,17 @@ def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
     for item in release.objects.values():
         if operation != "rollback" and (doubt := data.doubt_about(item["kind"], item["metadata"]["namespace"])):
             raise HelmError(doubt)
-    staying = kept(data, release)
+    staying = kept(api, data, release)
     if staying and operation == "delete":
         release.mark_as_kept(staying)
     unprotected = release.titles - staying.keys()
     removable = {uid for uid, item in data.objects.items() if title(item) in unprotected}
     client = ServerSideApply(api)
-    keys = [item for name, item in release.objects.items() if release.reason_to_keep_key(name)]
-    for item in (*data.objects.values(), *keys):
+    without_data = staying.keys() - map(title, data.objects.values())
+    others = [item for item in release.objects.values() if titles_of([item]) & without_data]
+    for item in (*data.objects.values(), *others):
         changes: Json = {}
-        if title(item) in staying and operation != "delete":
+        if titles_of([item]) & staying.keys() and operation != "delete":
             changes["annotations"] = {RESOURCE_POLICY: "keep"}
         references = item["metadata"].get("ownerReferences", ())
         if any(reference["uid"] in removable for reference in references):  # Helm cannot orphan single objects

@@ -40,6 +40,11 @@ def is_manual(revision: Json) -> bool:
     return bool(revision["labels"][REVISION_LABEL] != revision["labels"]["version"])
 
 
+def is_adopted(revision: Json) -> bool:
+    """Return whether the revision with this metadata is from before Nodebake's first run (helm-charts.md)."""
+    return bool(revision["labels"][REVISION_LABEL] == "0")
+
+
 def last_manual(revisions: Sequence[Json]) -> Json:
     """Return an administrator's last revision, or {} if there is none or Nodebake has deployed a later revision."""
     decisive = [revision for revision in revisions if is_manual(revision) or has_succeeded(revision)]

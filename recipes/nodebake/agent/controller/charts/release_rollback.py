@@ -20,17 +20,18 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
 
-from ...kube.client import MERGE, METADATA, Api, get_object, try_call
+from ...kube.client import MERGE, METADATA, STRATEGIC_MERGE, Api, get_object, try_call
 from .. import object_record, object_rollback, prune
 from ..checkpoint import Checkpoint, Kind
 from ..data_objects import DataObjects, holds_data
 from ..inventory import title as title_of
 from ..inventory_configmap import pack
 from ..object_rollback import Step
+from ..owned_fields import identity
 from ..server_side_apply import ServerSideApply
 from . import releases
 from .ledger import Ledger, Outcome
-from .records import ReleaseRecords, is_manual
+from .records import ReleaseRecords, is_adopted, is_manual
 from .stored_release import RESOURCE_POLICY, Revision, StoredRelease, annotations_of, keys_of, titles_of
 
 _MANAGER = "helm"
@@ -38,26 +39,34 @@ _MAX_MANAGER = 128  # characters in the name of a field manager
 
 
 def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
-    """Save the release NAMESPACE/NAME, unless it has an undo record, or a rollback has to uninstall it."""
+    """Save the release NAMESPACE/NAME, unless it has an undo record, or a rollback has to uninstall it.
+
+    Also save the objects that have left the cluster file, and are annotated for this release.
+    """
     api = checkpoint.api
     base = checkpoint.base()
+    for name in object_record.get(api).removed:
+        live = get_object(api, base.entries[name].path) if base and name in base.entries else {}
+        if live and prune.release_of(live["metadata"]) == title:
+            checkpoint.save_object(name, live)
     is_added = title in ledger.releases and not (base and title in releases.digests(base.inventory.document))
     records = ReleaseRecords(api, *title.split("/"))
     revisions = records.trusted()
     deployed = [revision for revision in revisions if revision["labels"]["status"] == "deployed"]
-    if is_added or not deployed or checkpoint.has(Kind.RELEASE, title):
+    if not deployed or (is_added and not is_adopted(deployed[-1])) or checkpoint.has(Kind.RELEASE, title):
         return
     revision = Revision.read(records, deployed[-1]["name"])
     client = ServerSideApply(api)
     items = [*revision.objects, *(item for _, item in revision.hooks)]
     paths = {client.path(item) for item in items if title_of(item).startswith(("Secret ", "Namespace "))}
+    webhooks = [client.path(item) for item in revision.objects if title_of(item).startswith(prune.WEBHOOKS)]
     content = {
         "release": revision.packed,
         "is_manual": is_manual(deployed[-1]),
         "earlier": [metadata["uid"] for metadata in revisions],
-        "digest": ledger.releases[title].digest if title in ledger.releases else None,
-        "claims": StoredRelease(api, title).claims,
+        "digest": ledger.releases[title].digest if title in ledger.releases and not is_added else None,
         "objects": [live for path in sorted(paths) if (live := get_object(api, path))],
+        "authorities": {path: _authorities(get_object(api, path)) for path in webhooks},
     }
     checkpoint.save(Kind.RELEASE, title, content)
 
@@ -137,7 +146,7 @@ class ReleaseRollback:
         by a record that also names the added objects. Both records exist only while Helm runs.
         """
         objects = [self._hand_over_keys(step, consent) for step in self.manifest]
-        removed = [_identity(item) for item, reason in self.added.values() if not reason]
+        removed = [identity(item) for item, reason in self.added.values() if not reason]  # whole objects might not fit
         namespace = f"/api/v1/namespaces/{self.records.namespace}"
         if not get_object(self._api, namespace, METADATA):
             self._api.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.records.namespace}})
@@ -154,6 +163,7 @@ class ReleaseRollback:
             for step in self.manifest:
                 step.make_room(self._api, consent)
             yield version
+            self._restore_authorities()
             if self._undo["is_manual"]:
                 patch = {"metadata": {"labels": {REVISION_LABEL: str(version)}}}
                 self._api.call("PATCH", self._path(result), patch, kind=MERGE, accept=METADATA)
@@ -163,18 +173,19 @@ class ReleaseRollback:
                     try_call(self._api, "DELETE", self._path(number), tolerated=(HTTPStatus.NOT_FOUND,))
 
     def _with_saved_values(self, name: str, item: Json, live: Json) -> Json:
-        """Return a manifest's object. A Secret gets the values that it really had, and keeps the keys of new claims."""
+        """Return a manifest's object. A Secret gets the values that it really had, and keeps generated keys."""
         saved = self._saved_objects.get(name, {})
         if saved.get("kind") != "Secret":
             return item
         data = {key: value for key, value in saved.get("data", {}).items() if key in keys_of(item)}
-        if set(self.stored.claims).difference(self._undo["claims"]):
-            data |= {key: value for key, value in live.get("data", {}).items() if key not in saved.get("data", {})}
+        for key, value in live.get("data", {}).items():
+            if key not in saved.get("data", {}) and self.stored.claims and not self.stored.is_among_values(value):
+                data[key] = value
         rest = {key: value for key, value in item.items() if key not in ("data", "stringData")}
         return rest | {"data": data} if data else rest
 
     def _hand_over_keys(self, step: Step, consent: Mapping[str, str]) -> Json:
-        """Return a step's object for Helm, after each key of a new claim has got a field manager of its own.
+        """Return a step's object for Helm, after each generated key has got a field manager of its own.
 
         If such a key were in Helm's manifest, the next upgrade would remove it, or replace it without a check.
         """
@@ -184,8 +195,16 @@ class ReleaseRollback:
         data = dict(step.item.get("data", {}))
         for key in data.keys() - saved.get("data", {}).keys():
             manager = f"nodebake-key-{key}"[:_MAX_MANAGER]
-            self._client.patch(_identity(step.item) | {"data": {key: data.pop(key)}}, manager)
+            self._client.patch(identity(step.item) | {"data": {key: data.pop(key)}}, manager)
         return step.item | {"data": data} if "data" in step.item else step.item
+
+    def _restore_authorities(self) -> None:
+        """Give each webhook without a caBundle its saved one. Many charts set it in a hook that no rollback runs."""
+        for path, saved in self._undo["authorities"].items():
+            missing = [name for name, bundle in _authorities(get_object(self._api, path)).items() if not bundle]
+            hooks = [{"name": name, "clientConfig": {"caBundle": saved[name]}} for name in missing if saved.get(name)]
+            if hooks:
+                self._api.call("PATCH", path, {"webhooks": hooks}, kind=STRATEGIC_MERGE, accept=METADATA)
 
     def _path(self, version: int) -> str:
         return f"{self.records.path}/sh.helm.release.v1.{self.records.name}.v{version}"
@@ -208,7 +227,6 @@ class ReleaseRollback:
         self._api.call("POST", self.records.path, secret, accept=METADATA)
 
 
-def _identity(item: Json) -> Json:
-    """Return what Helm needs to delete an object. Whole objects might not fit into the record."""
-    metadata = {key: item["metadata"][key] for key in ("name", "namespace")}
-    return {"apiVersion": item["apiVersion"], "kind": item["kind"], "metadata": metadata}
+def _authorities(configuration: Json) -> dict[str, str]:
+    """Return the name of each webhook -> its caBundle, or ""."""
+    return {hook["name"]: hook["clientConfig"].get("caBundle", "") for hook in configuration.get("webhooks") or ()}

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import json
-import re
 import zlib
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -117,27 +116,27 @@ class StoredRelease:
 
     @cached_property
     def claims(self) -> list[str]:
-        """The titles of the release's claims in the cluster."""
+        """The titles of the claims whose data may need the release's keys."""
         failed = [item for revision in self._failed_revisions for item in revision.objects]
         return self.claims_with([*self.objects.values(), *failed])
 
     def claims_with(self, objects: Collection[Json]) -> list[str]:
-        """Return the titles of the claims that name the release, or that these objects create or mount."""
-        release = self._records
-        patterns = [(item["metadata"]["namespace"], pattern) for item in objects for pattern in _claim_names(item)]
-        owner = {"meta.helm.sh/release-name": release.name, "meta.helm.sh/release-namespace": release.namespace}
+        """Return the titles of all claims in the namespaces of the release and of these objects.
+
+        The data that a key protects may be in the claim of an operator, or in the database of another release.
+        """
         claims = []
-        for namespace in sorted({release.namespace, *(namespace for namespace, _ in patterns)}):
+        for namespace in sorted({self._records.namespace, *(item["metadata"]["namespace"] for item in objects)}):
             path = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
-            for claim in release.api.items(path, accept=METADATA_LIST):
-                name = claim["metadata"]["name"]
-                if (
-                    owner.items() <= annotations_of(claim).items()
-                    or claim["metadata"].get("labels", {}).get("app.kubernetes.io/instance") == release.name
-                    or any(place == namespace and re.fullmatch(pattern, name) for place, pattern in patterns)
-                ):
-                    claims.append(f"PersistentVolumeClaim {namespace}/{name}")
+            items = self._records.api.items(path, accept=METADATA_LIST)
+            claims += [f"PersistentVolumeClaim {namespace}/{item['metadata']['name']}" for item in items]
         return claims
+
+    def is_among_values(self, encoded: str) -> bool:
+        """Return whether a Secret's value (base64) is a copy from the release's values, and therefore not generated."""
+        contents = [revision.content for revision in self._revisions]
+        values = [(content.get("config"), content["chart"].get("values")) for content in contents]
+        return json.dumps(base64.b64decode(encoded).decode(errors="replace"))[1:-1] in json.dumps(values)
 
     def reason_to_keep_key(self, name: str) -> str:
         """Return why the release's object with this title has to stay as long as a claim, or ""."""
@@ -172,16 +171,6 @@ class Revision:
         """Return the content of the Secret with this name."""
         data = records.api.call("GET", f"{records.path}/{secret}").get("data", {})
         return cls(records, secret, base64.b64decode(data.get("release", "")).decode(errors="replace"))
-
-
-def _claim_names(item: Json) -> Iterator[str]:
-    """Yield regular expressions for the names of the claims that an object is, mounts, or creates as a StatefulSet."""
-    name = re.escape(str(item["metadata"]["name"]))
-    if item["kind"] == "PersistentVolumeClaim":
-        yield name
-    if item["kind"] == "StatefulSet":
-        yield rf".+-{name}-\d+"
-    yield from map(re.escape, re.findall(r'"claimName": "([^"]+)"', json.dumps(item.get("spec"), default=str)))
 
 
 def titles_of(objects: Iterable[Json]) -> set[str]:

@@ -98,7 +98,10 @@ class RollbackPlan:
         for step in {step.title: step for step in (*rollback.beside_helm, *rollback.manifest)}.values():
             yield from self._try_step(step)
         for added, (_, reason) in rollback.added.items():
-            self.lines.append(f"kept: {data_objects.describe_kept(added, reason)}" if reason else f"deleted: {added}")
+            if reason:
+                self.lines.append(f"kept: {data_objects.describe_kept(added, reason)}")
+            elif not self.objects.get(added):  # otherwise it returns to the cluster file
+                self.lines.append(f"deleted: {added}")
 
     def _try_step(self, step: Step) -> Iterator[str]:
         self._note_permission(step.title, step.item, step.live)
