@@ -431,7 +431,7 @@ def test_a_slow_hook_outlives_helm_and_resume_waits_for_it(stand: Stand, cause: 
             running.until_true(lambda: not migration.step().is_active, "the update pauses")
             store(stand, migration.step())
         migration.resume("y\n")
-        running.until_true(lambda: "waiting until its hook has ended" in update_waits_for(stand), "Helm waits")
+        running.until_true(lambda: "waiting until a hook has ended" in update_waits_for(stand), "Helm waits")
         assert (migration.uid("dump"), migration.uid("migrate")) == uids
         migration.succeed("migrate")
         running.until_true(lambda: migration.uid("dump") not in ("", uids[0]), "the first hook runs again")

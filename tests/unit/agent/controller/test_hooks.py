@@ -61,6 +61,8 @@ def test_the_log_has_no_secrets_and_outlives_the_job() -> None:
         "the hook Job shop/migrate has failed."
         " Its last log lines: login ... ... postgres://app:...@db | error: dirty? database"
     )
+    in_rollback = FAILED._replace(pods=[pod], values='{\n"token": "from-values"\n}')
+    assert hooks.follow(api, [in_rollback], HookRun(), "").log == run.log
 
 
 def test_the_progress_names_only_the_hook_of_the_current_run() -> None:
@@ -81,6 +83,7 @@ def test_a_failed_hook_of_an_update_suggests_the_rollback(is_rollback: bool) -> 
     rollout = replace(STARTED, state=RolloutState.VERIFYING, is_rollback=is_rollback)
     paused = advance(rollout, Observation(helm=HelmProgress(0, "the hook has failed", failure="no table")))
     assert paused.state == RolloutState.PAUSED and ("nodebake update rollback" in paused.message) != is_rollback
+    assert "; the hook has failed. " in paused.message
 
 
 def test_a_rollback_changes_no_machine_while_a_hook_runs() -> None:

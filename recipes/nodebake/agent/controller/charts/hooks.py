@@ -8,6 +8,7 @@ The functions raise AgentError or OSError.
 from __future__ import annotations
 
 import base64
+import json
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -49,12 +50,14 @@ class Hook(NamedTuple):
         title: KIND NAMESPACE/NAME.
         started: Helm's timestamp, which identifies this run of the hook.
         pods: The pods that still exist, oldest first.
+        values: The secret values of the hook's revision, as JSON with one scalar in each line.
     """
 
     title: str
     started: str
     state: State
     pods: Sequence[Json]
+    values: str = ""
 
 
 def of_unfinished_run(api: Api, release: str) -> list[Hook]:
@@ -71,15 +74,20 @@ def of_unfinished_run(api: Api, release: str) -> list[Hook]:
     begun = max(seconds(content["info"].get(key)) for key in ("last_deployed", "deleted"))
     entries = [entry for entry in content.get("hooks") or () if entry.get("kind") in _COLLECTIONS]
     started = [entry for entry in entries if seconds(entry.get("last_run", {}).get("started_at")) >= begun]
-    return sorted(
-        (_observe(api, records.namespace, entry) for entry in started), key=lambda hook: seconds(hook.started)
-    )
+    values = json.dumps(content.get("config"), indent=0, ensure_ascii=False)
+    hooks = [_observe(api, records.namespace, entry)._replace(values=values) for entry in started]
+    return sorted(hooks, key=lambda hook: seconds(hook.started))
 
 
 def repeated(api: Api) -> list[Hook]:
     """Return the hooks that have started, and that Helm will run again when it retries the unfinished releases."""
     unfinished = [release for release, outcome in ledger.get(api).releases.items() if not outcome.digest]
     return [hook for release in unfinished for hook in of_unfinished_run(api, release)]
+
+
+def running(api: Api) -> list[Hook]:
+    """Return the hooks of all releases that have a running container."""
+    return [hook for hook in repeated(api) if hook.state == State.RUNNING]
 
 
 def follow(api: Api, hooks: Sequence[Hook], run: HookRun, values: str) -> HookRun:
@@ -89,7 +97,7 @@ def follow(api: Api, hooks: Sequence[Hook], run: HookRun, values: str) -> HookRu
     last = hooks[-1]
     log = run.log if run.hook == last.title else ""  # Helm may delete a failed hook with its log
     with suppress(AgentError, OSError):
-        log = _last_log_lines(api, last, values) or log
+        log = _last_log_lines(api, last, values or last.values) or log
     started = len(hooks) if hooks[0].started != run.confirmed else 0
     return run._replace(started=started, hook=last.title, state=last.state, log=log)
 

@@ -145,11 +145,14 @@ class ChartInstaller:
         with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
             started = hooks.of_unfinished_run(api, title)
             run = hooks.judge(started, self._ledger.hooks.get(title, HookRun()), rollout)
+            if rollout and rollout.is_rollback and not hooks.must_wait(started, rollout):
+                started = hooks.running(api) or started  # this release may be the database of another release's hook
             if not (run.is_stopped or hooks.must_wait(started, rollout)):
+                run = run._replace(hook="", state="", log="")  # of a hook for which Helm has waited
                 self._ledger = replace(self._ledger, hooks={**self._ledger.hooks, title: run})  # stored with the lock
                 return True
             run = hooks.follow(api, started, run, release.values if release else "")
-            error = f"the Helm release {title} is waiting until its hook has ended"
+            error = f"the Helm release {title} is waiting until a hook has ended"
             if run.is_stopped:
                 error = self._ledger.releases.get(title, Outcome()).error or f"the Helm release {title} was interrupted"
             outcomes = {**self._ledger.releases, title: Outcome(error=error)}
@@ -222,9 +225,7 @@ class ChartInstaller:
         if not self._program.exists():
             raise AgentError("this machine's payload has no Helm", "Update the machine with the newest build")
         with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
-            if checkpoint := Checkpoint.begin(api, deployment.target):
-                with suppress(HelmError):  # Helm does not run with a record that cannot be parsed
-                    release_rollback.save(checkpoint, self._ledger, title)
+            self._save_undo(api, deployment, title)
             if not self._take_lock(api, deployment, title, release.digest if release else ""):
                 return
             self._revisions = {}
@@ -242,6 +243,20 @@ class ChartInstaller:
                 self._ledger = ledger.put(api, replace(self._ledger, releases=outcomes))
                 Checkpoint(api, deployment.target.build).forget(Kind.RELEASE, title)
             self._ledger = ledger.put(api, replace(self._ledger, holder="", releases=outcomes))
+
+    def _save_undo(self, api: Api, deployment: Deployment, title: str) -> None:
+        """Save a release. If that is refused, also put the reason into the ledger, from which the update reports it."""
+        try:
+            if checkpoint := Checkpoint.begin(api, deployment.target):
+                with suppress(HelmError):  # Helm does not run with a record that cannot be parsed
+                    release_rollback.save(checkpoint, self._ledger, title)
+        except ApiError as error:
+            if outcome := self._ledger.releases.get(title):
+                refused = outcome._replace(error=f"cannot save the Helm release {title} for a rollback: {error}")
+                self._ledger = ledger.put(
+                    api, replace(self._ledger, releases={**self._ledger.releases, title: refused})
+                )
+            raise
 
     def _take_lock(self, api: Api, deployment: Deployment, title: str, digest: str) -> bool:
         """Return False if another control plane was faster.

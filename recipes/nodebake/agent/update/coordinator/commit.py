@@ -74,7 +74,7 @@ def running_hook(system: System, api: Api) -> str:
     if all(outcome.digest for outcome in ledger.get(api).releases.values()):
         return ""
     with masters.connect(system) as administrator:
-        return next((hook.title for hook in hooks.repeated(administrator) if hook.state == hooks.State.RUNNING), "")
+        return next((hook.title for hook in hooks.running(administrator)), "")
 
 
 def _unapplied(api: Api, record: InventoryRecord, target: ClusterTarget, attempt: str) -> dict[str, str]:
