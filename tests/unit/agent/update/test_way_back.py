@@ -52,6 +52,14 @@ def test_a_crashing_generation_is_not_the_way_back(site: Site, capsys: pytest.Ca
     assert site.target.build.generation == FIRST.generation
 
 
+def test_the_plan_says_if_only_machines_would_return(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("nodebake.agent.update.command.removal_plan.has_checkpoint", lambda *_: False)
+    site.update(NEWEST)
+    assert "a rollback would return to generation 1, but only on the machines" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize(("name", "number"), [("shop/web", 2), ("shop/db", 1)])
 def test_the_operator_accepts_a_workload_by_its_name(site: Site, name: str, number: int) -> None:
     site.update(NEWEST, accepted_workloads=[name])

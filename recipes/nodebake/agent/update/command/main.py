@@ -272,7 +272,8 @@ def _propose(
         print(*proposal.changes, *plan.describe(system, rounds, reports, offer, warnings), *objects.lines, sep="\n")
         images = image_plan.create(system, reports[offer.leader].phase, config_map.confirmed)
         obstacle = way_back.obstacle(target, proposal.objects, reports, partial(node_files.facts, system, content))
-        for line in (*images.lines, *way_back.describe(target, obstacle)):
+        has_records = target.way_back is None or removal_plan.has_checkpoint(system, target.way_back)
+        for line in (*images.lines, *way_back.describe(target, obstacle, has_records=has_records)):
             print(line)
         if options.dry_run:
             print("The checks have passed. This was a dry run, so no machine was updated.")

@@ -76,7 +76,12 @@ def save(system: System, content: Client, build: Build) -> None:
                 }
                 checkpoint.save(Kind.BUILD, "", record)
     except (AgentError, OSError) as error:
-        log.warning("cannot save the description of generation %d for a rollback: %s", build.number, error)
+        log.warning(
+            "cannot save the undo records of generation %d: %s. No object changes until that works."
+            " If a webhook or a policy refuses them, exempt Nodebake from it (see the-update-went-wrong.md)",
+            build.number,
+            error,
+        )
 
 
 def saved_objects(checkpoint: Checkpoint) -> inventory.DesiredState | None:
