@@ -44,13 +44,12 @@ from tests.support import chart_installer as charts
 from tests.support import samples, upstream
 from tests.support.charts import job, package
 from tests.support.layout import on_loopback
-from tests.support.plane import Stand, begun, is_ready
+from tests.support.plane import UNDO_RECORDS, Stand, begun, is_ready
 from tests.support.removals import confirm_target, store
 from tests.support.upstream_files import FILES
 
 pytestmark = pytest.mark.built
 
-UNDO_RECORDS = "/api/v1/namespaces/kube-system/secrets"
 VAULT_KEY = """
 {{- if not .Values.existingSecret }}
 {{- $old := and .Values.lookup (lookup "v1" "Secret" .Release.Namespace "key") }}
@@ -516,6 +515,7 @@ def test_undo_records_hold_a_mebibyte_and_only_administrators_write_them(site: S
     checkpoint.save(Kind.OBJECT, "large", large)
     checkpoint.save(Kind.OBJECT, "large", {})
     assert checkpoint.read(Kind.OBJECT) == {"large": large}
+    assert not list(editor.items("/api/v1/namespaces/kube-system/secrets", labelSelector=LABEL)), "charts read these"
     with pytest.raises(ApiError, match="only cluster administrators"):
         editor.call("PATCH", f"{UNDO_RECORDS}/{name}", {"stringData": {"content": ""}}, kind=MERGE)
     assert checkpoint.base() is None, "a restored etcd may have the records of another checkpoint only"

@@ -57,6 +57,7 @@ CLIENT = csr_rules.CLIENT_SIGNER
 SERVING = csr_rules.SERVING_SIGNER
 RECORD = f"{CONFIG_MAPS}/{record.NAME}"
 OBJECT_RECORD = f"{CONFIG_MAPS}/{object_record.NAME}"
+UNDO_RECORDS = "/api/v1/namespaces/kube-node-lease/secrets"
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
@@ -440,7 +441,7 @@ class Stand:
         for collection, query in (
             (NODES, {}),
             (csr_approver.CSRS, {}),
-            (bootstrap_tokens.SECRETS, {"labelSelector": checkpoint.LABEL}),
+            (UNDO_RECORDS, {"labelSelector": checkpoint.LABEL}),
             (bootstrap_tokens.SECRETS, bootstrap_tokens.TOKEN_SELECTOR),
         ):
             self.admin.call("DELETE", collection, query=query)

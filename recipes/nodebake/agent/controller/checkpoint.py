@@ -1,7 +1,7 @@
 """The checkpoint: undo records of what updates have changed since the generation to which a rollback returns.
 
-The records are Secrets in kube-system, so etcd replicates, encrypts and backs them up with the objects that they
-describe. They have REVISION_LABEL, with which only cluster administrators can write a Secret (charts/records.py).
+The records are Secrets, so etcd replicates, encrypts and backs them up with the objects that they describe.
+They have REVISION_LABEL, with which only cluster administrators can write a Secret (charts/records.py).
 
 The first record of a thing wins. A rollback deletes each record that it has carried out, so that the next update saves
 the state of its own time. All methods raise ApiError or OSError.
@@ -22,7 +22,6 @@ from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 
 from ..kube.client import METADATA, Api, get_object, try_call
-from ..kube.resources import NAMESPACE
 from . import inventory, inventory_configmap, object_record
 from .data_objects import holds_data
 from .object_record import AppliedObject
@@ -30,7 +29,9 @@ from .object_record import AppliedObject
 LABEL = "nodebake.local/checkpoint"
 _KIND_LABEL = "nodebake.local/undo"
 _RECORD_LABEL = "nodebake.local/undo-record"
-_SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
+# It always exists and has no pods. In kube-system, many charts may read Secrets, and would get those of all namespaces.
+_NAMESPACE = "kube-node-lease"
+_SECRETS = f"/api/v1/namespaces/{_NAMESPACE}/secrets"
 _PART_SIZE = 1_200_000  # characters of base64. A Secret holds 1 MiB, and so may the object that a record describes
 
 
@@ -151,7 +152,7 @@ class Checkpoint:
 
     def command_to_forget(self, kind: Kind, title: str) -> str:
         """Return the command with which an administrator leaves a thing out of the rollback."""
-        return f"kubectl -n {NAMESPACE} delete secret {self._name(kind, title)}"
+        return f"kubectl -n {_NAMESPACE} delete secret {self._name(kind, title)}"
 
     @property
     def _label(self) -> str:
