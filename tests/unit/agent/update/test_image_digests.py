@@ -19,7 +19,10 @@ from nodebake.protocol import paths
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.rollout import Phase, Rollout, Trigger
 from nodebake.protocol.types import Json
+from tests.support.coordinator import Cluster
 from tests.support.follower import ROLLBACK, UPDATE
+from tests.support.generations import REKEYED
+from tests.support.plans import Site
 
 TAG = "docker.io/library/app:1"
 OLD = "0" * 64
@@ -83,6 +86,25 @@ def test_the_plan_names_the_tag_and_the_workloads_with_other_content(
     api.items.return_value = []
     assert image_plan.create(system, Phase.DONE, paused).images == plan.images
     assert image_plan.create(system, Phase.DONE, replace(paused, provisional_generation=0)).images == {}
+
+
+def test_the_command_prints_the_images_and_gives_them_to_the_rollout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(image_plan, "create", lambda *_: image_plan.ImagePlan({TAG: [NEW]}, [TAG]))
+    Site(cluster, monkeypatch).update(REKEYED)
+    assert TAG in capsys.readouterr().out and cluster.rollout.images == {TAG: [NEW]}
+
+
+def test_a_daemon_set_is_restarted_for_the_image_of_an_init_container() -> None:
+    agent = pod("agent", f"sha256:{OLD}", "DaemonSet", image="other:1")
+    agent["spec"]["initContainers"] = [{"name": "setup", "image": "app:1"}]
+    agent["status"]["initContainerStatuses"] = [{"name": "setup", "imageID": f"sha256:{OLD}"}]
+    api = Mock(items=Mock(return_value=[agent]))
+    spec: Json = {"template": {"metadata": {}}}
+    api.call.return_value = {"kind": "DaemonSet", "metadata": {"generation": 2}, "spec": spec, "status": {}}
+    assert not image_digests.replace_pods(api, {TAG: [NEW]}, 5, since=100)
+    assert api.call.call_args.args[:2] == ("PATCH", "/apis/apps/v1/namespaces/shop/daemonsets/agent")
 
 
 @pytest.mark.parametrize("is_rollback", [False, True])

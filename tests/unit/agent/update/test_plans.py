@@ -461,6 +461,18 @@ def test_the_first_plan_after_a_rollback_compares_with_what_runs() -> None:
     assert "shop/web (1.0 -> 3.0)" in line
 
 
+def test_the_command_compares_with_the_generation_that_a_rollback_has_restored(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.finish(REKEYED)
+    site.run(command.roll_back)
+    site.finish()
+    monkeypatch.setattr("nodebake.agent.update.command.node_files.facts", lambda _, __, build: {"of": build.number})
+    monkeypatch.setattr(FastForward, "plan", compare := Mock(return_value=[]))
+    site.update(NEWEST, dry_run=True)
+    assert compare.call_args.args[1] == {"of": 1}
+
+
 def test_a_rollback_without_undo_records_moves_only_machines(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: Output
 ) -> None:

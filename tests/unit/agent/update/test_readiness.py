@@ -22,7 +22,7 @@ from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.support.coordinator import Cluster, reconcile
-from tests.support.generations import REKEYED
+from tests.support.generations import REKEYED, build
 from tests.support.plans import Site
 
 TARGET = ClusterTarget(Build(Generation(2), "last"), Build(Generation(2), "last"))
@@ -76,6 +76,18 @@ def test_only_a_confirmed_plan_records_a_baseline(cluster: Cluster, monkeypatch:
     site.update(REKEYED, dry_run=True)
     site.update(REKEYED)
     site.readiness.record_baseline.assert_called_once_with(cluster.system, before, site.target)
+
+
+@pytest.mark.parametrize(
+    ("is_finished", "is_stable", "is_recorded"), [(True, True, True), (True, False, False), (False, True, False)]
+)
+def test_what_an_update_has_broken_does_not_become_the_baseline(
+    monkeypatch: pytest.MonkeyPatch, is_finished: bool, is_stable: bool, is_recorded: bool
+) -> None:
+    monkeypatch.setattr(masters, "connect", connect := Mock(side_effect=OSError))
+    current = ClusterTarget(build(2), build(2), build(1), is_finished=is_finished)
+    readiness.record_baseline(System(), current, current.moved_to(build(3), 0, is_stable=is_stable))
+    assert connect.called == is_recorded
 
 
 def test_the_coordinator_waits_between_the_keys_and_the_removals(
