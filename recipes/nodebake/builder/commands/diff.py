@@ -1,4 +1,4 @@
-"""Implement `doit diff`: show what an update would change. Nothing is downloaded, generated or written."""
+"""Implement `doit diff`: show what an update would change. Nothing is downloaded, and the site stays as it is."""
 
 from __future__ import annotations
 

@@ -163,7 +163,7 @@ def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
         if role == "control-plane" and (key := dict(build.cluster.image_keys).get(image)):
             yield f"signature of {parse(image)}", f"by {key_id(key)}"
         if image.startswith("/"):  # an archive
-            yield f"{IMAGE}archive {Path(image).name}{pools}", sha256_of(Path(image))[:12]
+            yield f"{IMAGE}archive {Path(image).name}{pools}", build.host.cache.digest_of(Path(image))[:12]
         elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):
             yield f"{IMAGE}{parse(image)}{pools}", str(locked).removeprefix("sha256:")[:12]
         else:

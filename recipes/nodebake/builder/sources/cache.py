@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import hashlib
 import hmac
 import json
 import os
@@ -18,9 +19,12 @@ from pathlib import Path
 from nodebake.builder.sources import cache_key
 from nodebake.builder.util import atomic
 from nodebake.builder.util.atomic import disk_errors, fsync
-from nodebake.builder.util.hashing import hash_file, remember, sha256_of
+from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.filecopy import CHUNK
+from nodebake.builder.util.hashing import hash_file, known_sha256, remember, sha256_of, shows_changes, stat_key
 
 STALE = 2 * 86400.0  # seconds; older temporary files belong to runs that were killed
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Cache:
@@ -39,18 +43,37 @@ class Cache:
     def find(self, sha256: str) -> Path | None:
         """Return the path of a file, or None if the cache does not have it.
 
-        Each file is hashed again once per run. A damaged file is moved to root/rejected, and the result is None.
+        The file is checked with digest_of(). A damaged file is moved to root/rejected, and the result is None.
         """
         if not re.fullmatch("[0-9a-f]{64}", sha256):  # a path in a lock file would have any file moved as damaged
             return None
         path = self.path(sha256)
         try:
-            if sha256_of(path) == sha256:
+            if self.digest_of(path) == sha256:
                 return path
             self.reject(path, f"{sha256}.damaged")
         except FileNotFoundError:
             pass
         return None
+
+    def digest_of(self, path: Path) -> str:
+        """Return the SHA-256 (hex) of a file in the cache or elsewhere, without reading a large file in each run.
+
+        A note with a MAC keeps the digest while the file is unchanged. The note ends with the day (UTC) and with a
+        reboot, because neither a failing disk nor another operating system updates the file's change time.
+        """
+        with path.open("rb") as file:
+            stat = os.fstat(file.fileno())  # not of the path, which a writer of the cache could point elsewhere
+            if stat.st_size < CHUNK or known_sha256(stat) or not (shows_changes(file.fileno()) and _BOOT_ID.exists()):
+                return sha256_of(path)
+            note = self.root / "digests" / self.mac(stat.st_dev, stat.st_ino)
+            state = [stat_key(stat), _BOOT_ID.read_text(), time.time() // 86400]
+            if (sha256 := self._read_note(note, state)) is None:
+                sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+                with contextlib.suppress(OSError, BakeError):  # the cache may be read-only
+                    self._write_note(note, state, sha256)
+        remember(stat, sha256)
+        return sha256
 
     def add(self, temp: Path, sha256: str) -> Path:
         """Move a file into the cache, and return its new path. The cache may already have the same file.
@@ -103,12 +126,19 @@ class Cache:
 
     def find_derived(self, inputs: object) -> Path | None:
         """Return the file that note_derived() has recorded for this user, or None. See derived()."""
-        note = self.root / "derived" / self.mac(inputs)
-        sha256, _, mac = (note.read_text("ascii", "ignore") if note.exists() else "").partition(" ")
-        return self.find(sha256) if hmac.compare_digest(mac, self.mac(inputs, sha256)) else None
+        sha256 = self._read_note(self.root / "derived" / self.mac(inputs), inputs)
+        return self.find(sha256) if sha256 else None
 
     def note_derived(self, inputs: object, sha256: str) -> None:
-        atomic.write(self.root / "derived" / self.mac(inputs), f"{sha256} {self.mac(inputs, sha256)}".encode())
+        self._write_note(self.root / "derived" / self.mac(inputs), inputs, sha256)
+
+    def _read_note(self, note: Path, subject: object) -> str | None:
+        """Return the digest that this user has noted for a JSON value, or None."""
+        sha256, _, mac = (note.read_text("ascii", "ignore") if note.exists() else "").partition(" ")
+        return sha256 if hmac.compare_digest(mac, self.mac(subject, sha256)) else None
+
+    def _write_note(self, note: Path, subject: object, sha256: str) -> None:
+        atomic.write(note, f"{sha256} {self.mac(subject, sha256)}".encode())
 
     def reject(self, path: Path, name: str) -> Path:
         """Move a damaged or wrong file to root/rejected, where the operator can examine it. Return its new path."""

@@ -5,13 +5,19 @@ A file counts as unchanged while its inode, size, modification time and change t
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import os
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from nodebake.builder.util.filecopy import CHUNK
+
+_SETTLED = 2.0  # seconds; a second write within one tick of a file system's clock leaves the change time as it is
+# ext4, XFS, Btrfs and tmpfs in statfs(2). FAT has no change time, and a server or a FUSE program can report any time.
+_LOCAL_FILE_SYSTEMS = (0xEF53, 0x58465342, 0x9123683E, 0x01021994)
 
 _digests: dict[tuple[int, ...], str] = {}
 
@@ -53,3 +59,15 @@ def remember(stat: os.stat_result, sha256: str) -> None:
 def stat_key(stat: os.stat_result) -> tuple[int, ...]:
     """Return a key that changes whenever the file's content, mode or owner changes."""
     return stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
+
+
+def shows_changes(descriptor: int) -> bool:
+    """Return whether stat_key() of an open file can be trusted to show all changes from now on, also in later runs.
+
+    No other user may be able to write the file, because a write through mmap(2) can leave both times as they are.
+    """
+    stat = os.fstat(descriptor)
+    is_private = stat.st_uid in (0, os.geteuid()) and not stat.st_mode & 0o022
+    statfs = (ctypes.c_ulong * 32)()  # larger than the structure, which begins with the type
+    is_local = ctypes.CDLL(None).fstatfs(descriptor, statfs) == 0 and statfs[0] in _LOCAL_FILE_SYSTEMS
+    return is_private and is_local and time.time() - stat.st_ctime > _SETTLED
