@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import translate
 from functools import cache, lru_cache
@@ -243,11 +243,12 @@ def inputs(files: Files) -> dict[str, Files]:
     tracked = {path: content for path, content in files.items() if not _matches(path, READ_AT_EACH_USE)}
     with suppress(KeyError, ValueError, AttributeError):  # without the digests, the programs count as changed
         tracked |= {path: Content(digest) for path, digest in json.loads(files[paths.PROGRAM_DIGESTS].text).items()}
-    names = {path.split("/")[4].removesuffix(".d") for path in tracked if path.startswith(f"{_UNITS}/")}
-    by_unit: dict[str, Files] = {unit: _own_inputs(unit, tracked) for unit in names - HOST_UNITS.keys()}
-    for unit, patterns in HOST_UNITS.items():
-        by_unit[unit] = {path: tracked[path] for path in tracked if _matches(path, (f"{_UNITS}/{unit}.d/*", *patterns))}
-    return by_unit
+    environment = {path: tracked[path] for path in ENVIRONMENT_FILES if path in tracked}
+    assignments = _ASSIGNMENT.findall("\n".join(content.text for content in environment.values()))
+    tracked |= {f"${variable}": Content(value) for variable, value in assignments}
+    tracked |= {path: content._replace(text="") for path, content in environment.items()}
+    references = tuple((name, _references(content.text)) for name, content in tracked.items())
+    return {unit: {name: tracked[name] for name in names} for unit, names in _input_names(references).items()}
 
 
 def unaccounted(files: Files, by_unit: Mapping[str, Files]) -> set[str]:
@@ -292,41 +293,50 @@ def _needs_drain(before: Files, after: Files) -> bool:
         return False
 
 
-def _own_inputs(unit: str, files: Files) -> Files:
-    """Return the inputs of one of the artifact's own units."""
+@lru_cache(maxsize=16)  # the machines of a group have different contents, but the same names and references
+def _input_names(items: tuple[tuple[str, frozenset[str]], ...]) -> dict[str, set[str]]:
+    """Return unit -> the names of its inputs, for pairs of a file or variable and its _references()."""
+    references = dict(items)
+    unnamed = frozenset(name for name in references if name[:1] == "$" and not NAMED_VARIABLES.fullmatch(name[1:]))
+    references |= {path: unnamed for path in ENVIRONMENT_FILES if path in references}
+    if paths.NODEBAKE in references:
+        references[paths.NODEBAKE] = frozenset((AGENT, DEBIAN))
+    units = {path.split("/")[4].removesuffix(".d") for path in references if path.startswith(f"{_UNITS}/")}
+    by_unit = {unit: _own_inputs(unit, references) for unit in units - HOST_UNITS.keys()}
+    for unit, patterns in HOST_UNITS.items():
+        by_unit[unit] = {path for path in references if _matches(path, (f"{_UNITS}/{unit}.d/*", *patterns))}
+    return by_unit
+
+
+def _own_inputs(unit: str, references: Mapping[str, frozenset[str]]) -> set[str]:
+    """Return the names of the inputs of one of the artifact's own units."""
     patterns = (f"{_UNITS}/{unit}", f"{_UNITS}/{unit}.d/*", *_SYSTEMD_DEFAULTS, *_UNNAMED_INPUTS.get(unit, ()))
-    variables = dict(_ASSIGNMENT.findall("\n".join(files[path].text for path in ENVIRONMENT_FILES if path in files)))
-    waiting = [path for path in files if _matches(path, patterns)]
-    collected: dict[str, Content] = {}
+    waiting = [path for path in references if _matches(path, patterns)]
+    collected: set[str] = set()
     while waiting:
         name = waiting.pop()
         if name in collected:
             continue
-        if name in ENVIRONMENT_FILES:
-            collected[name] = files[name]._replace(text="")
-            waiting += [f"${variable}" for variable in variables if not NAMED_VARIABLES.fullmatch(variable)]
-            continue
-        collected[name] = Content(variables[name[1:]]) if name.startswith("$") else files[name]
-        references = (AGENT, DEBIAN) if name == paths.NODEBAKE else _references(collected[name].text)
-        for reference in references:
+        collected.add(name)
+        for reference in references[name]:
             if reference.startswith("/"):
-                waiting += _files_at(reference, files)
-            elif reference[1:] in variables:
+                waiting += _files_at(reference, references)
+            elif reference in references:  # a variable
                 waiting.append(reference)
     return collected
 
 
-@lru_cache(maxsize=256)  # most files are the same before and after a change, and on all machines
-def _references(text: str) -> tuple[str, ...]:
+@lru_cache(maxsize=512)  # most files are the same before and after a change, and on all machines
+def _references(text: str) -> frozenset[str]:
     """Return the absolute paths and the variables ("$NAME") that a text names outside of comments."""
     text = _SHORT_CALL.sub("", _COMMENT.sub("", text))
     references = {f"${name}" for name in _VARIABLE.findall(text)}
     for path in _PATH.findall(text):
         references.update(path.split(":"))  # as in PATH
-    return tuple(references)
+    return frozenset(references)
 
 
-def _files_at(path: str, files: Files) -> Iterator[str]:
+def _files_at(path: str, files: Collection[str]) -> Iterator[str]:
     """Yield the file with this path, the files in this folder, or DEBIAN for another program of the payload."""
     if path in _SHARED_FOLDERS:
         return
