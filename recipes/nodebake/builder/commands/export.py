@@ -26,7 +26,7 @@ from nodebake.builder.tasks import debian_versions
 from nodebake.builder.tasks.steps.charts import needed_programs, obtain_and_check
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import pieces
@@ -136,17 +136,12 @@ def import_export(build: Build, name: str, sha256: str) -> None:
     cache_key.require_stored(host.cache.key_file)
     path = Path(name)
     digest = sha256.lower()
-    try:
-        with pieces.open_joined(path) as file:
-            manifest = export_file.verify(file, digest, host)
-            created = _date(manifest.created)
-            _check(path, manifest, created, host)
-            export_file.unpack(file, manifest, host)
-    except OSError as error:
-        problem = f"cannot import this file: {error.strerror or error}"
-        raise BakeError(
-            problem, where=error.filename or path, remedy="specify a regular file that you can read"
-        ) from error
+    remedy = "specify a regular file that you can read"
+    with os_errors("cannot import this file", where=path, remedy=remedy), pieces.open_joined(path) as file:
+        manifest = export_file.verify(file, digest, host)
+        created = _date(manifest.created)
+        _check(path, manifest, created, host)
+        export_file.unpack(file, manifest, host)
     for section, entries in manifest.lock.items():
         for key, value in entries.items():
             if (section, key) in manifest.verified:

@@ -22,7 +22,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from nodebake.builder.clusterfile import fields, validation
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.util import atomic, portable_yaml
-from nodebake.builder.util.errors import BakeError, BakeErrors, printable, single_errors
+from nodebake.builder.util.errors import BakeError, BakeErrors, os_errors, printable, single_errors
 
 TEMPLATES = Path(__file__).with_name("site_files")
 IGNORED = ("/build/", "/.venv/", "__pycache__/")  # lines of .gitignore; the secret store has its own
@@ -111,16 +111,12 @@ def create_site(folder: Path, arguments: Mapping[str, str]) -> str:
     Raises:
         BakeError: If a value is missing or invalid, or if a file exists or cannot be written.
     """
-    try:
+    with os_errors("cannot create a site", where=folder, remedy="choose another directory"):
         _refuse_existing(folder, ["dodo.py", "doit.cfg"])  # before the operator answers any question
         values = _values(folder, arguments)
         files = _render(values)
         _refuse_existing(folder, list(files))
         _write(folder, files | _gitignore(folder))
-    except OSError as error:
-        raise BakeError(
-            f"cannot create a site: {error.strerror}", where=error.filename or folder, remedy="choose another directory"
-        ) from error
     return _next_steps(folder, f"{values['name']}.yaml")
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import pieces
 from nodebake.protocol.generation import Generation
@@ -33,11 +33,8 @@ class Verifier:
         """Return a description of an intact file, or raise BakeError. The first piece stands for all pieces."""
         if not os.path.isfile(path):  # noqa: PTH113 - never raises. A device may have no end
             raise BakeError("cannot verify this path: it is not a regular file", where=path, remedy="check the path")
-        try:
+        with os_errors("cannot read this file", where=path, remedy="check the media and your permissions"):
             digest = hash_file(path)
-        except OSError as error:
-            remedy = "check the media and your permissions"
-            raise BakeError(f"cannot read this file: {error.strerror}", where=path, remedy=remedy) from error
         for folder in path.absolute().parents[:2]:  # files that were handed over come with their list
             self._read_list(folder / self._build.paths.checksums[0].name)
         if digest in self._forked and digest not in self._known:

@@ -24,7 +24,7 @@ from typing import Any
 import pyrage
 
 from nodebake.builder.util.atomic import fsync
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.locks import locked
 
 ENCRYPTED = "secrets.tar.age"
@@ -142,16 +142,10 @@ class Key:
         if self.file is None:
             raise BakeError("cannot decrypt the secret store without its key", where=where, remedy="add key=FILE")
         if self._read is None:
-            try:
-                with self.file.open("rb") as stream:
-                    status = os.fstat(stream.fileno())
-                    self._read = stream.read()
-            except OSError as error:
-                raise BakeError(
-                    f"cannot read the key: {error.strerror}",
-                    where=self.file,
-                    remedy="specify another file with key=FILE",
-                ) from error
+            remedy = "specify another file with key=FILE"
+            with os_errors("cannot read the key", where=self.file, remedy=remedy), self.file.open("rb") as stream:
+                status = os.fstat(stream.fileno())
+                self._read = stream.read()
             if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
                 raise BakeError(
                     "other users of this computer can read the key",

@@ -73,7 +73,7 @@ from nodebake.builder.credentials.profiles import (
     update_owner,
 )
 from nodebake.builder.model.cluster import Cluster, PublicCertificate
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.locks import locked
 from nodebake.protocol.administrators import ADMIN_USER
 from nodebake.protocol.manifest import Manifest, fingerprint_of
@@ -390,18 +390,13 @@ def _locked_files(directory: Path, key: Key | None, *, create: bool) -> Iterator
     """
     if not create and not directory.exists():
         raise _no_secrets(directory)
-    try:
+    remedy = "check free space, permissions and the file system, then run doit again. No secret is lost"
+    with os_errors("cannot use the secret store", where=directory, remedy=remedy):
         prepare(directory)
         with locked(directory / ".lock"):
             files = open_files(directory, key or Key())
             _apply_journal(files)
             yield files
-    except OSError as error:
-        raise BakeError(
-            f"cannot use the secret store: {error.strerror or error}",
-            where=str(error.filename or directory),
-            remedy="check free space, permissions and the file system, then run doit again. No secret is lost",
-        ) from error
 
 
 def _no_secrets(directory: Path) -> BakeError:

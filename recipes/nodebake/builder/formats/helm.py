@@ -13,7 +13,7 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.files import File
 from nodebake.builder.util import links
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 
 
 class ChartInputs(NamedTuple):
@@ -34,7 +34,7 @@ def archive(chart: Path) -> bytes:
     Raises:
         BakeError: A file is unreadable, or a link leaves the chart.
     """
-    try:
+    with os_errors("cannot read the chart", remedy="make the file readable, or add it to .helmignore"):
         if not chart.is_dir():
             return chart.read_bytes()
         ignore_file = chart / ".helmignore"
@@ -45,9 +45,6 @@ def archive(chart: Path) -> bytes:
         rules = [rule for rule in map(str.strip, lines) if PurePosixPath(rule).name and not rule.startswith("#")]
         rules += ["templates/.?*", "/.git"]  # .git differs between clones, and may contain a login
         return targz.pack(_files(chart, chart, rules), mtime=0)[0]
-    except OSError as error:
-        remedy = "make the file readable, or add it to .helmignore"
-        raise BakeError(f"cannot read the chart: {error.strerror}", where=error.filename, remedy=remedy) from error
 
 
 def _files(chart: Path, folder: Path, rules: Sequence[str]) -> Iterator[File]:

@@ -20,7 +20,7 @@ import deflate
 
 from nodebake.builder.model.files import USERS, File, folders_of
 from nodebake.builder.util.atomic import atomic_write
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.hashing import known_sha256
 from nodebake.builder.util.progress import Advance
 from nodebake.builder.util.workers import CORES
@@ -142,12 +142,8 @@ def _member(file: File, mtime: int) -> Iterator[bytes]:
 
 def _stream(file: File, mtime: int) -> Iterator[bytes]:
     assert file.source is not None  # noqa: S101 - held by checked()
-    try:
+    with os_errors(f"cannot pack {file.path}", where=file.source, remedy="run doit again"):
         source = file.source.open("rb", buffering=0)
-    except OSError as error:
-        raise BakeError(
-            f"cannot pack {file.path}: {error.strerror}", where=file.source, remedy="run doit again"
-        ) from error
     with source:
         stat = os.fstat(source.fileno())
         sha256 = known_sha256(stat)

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from nodebake.builder.site.paths import BUILD
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.installation import runs_in_checkout
 
 DOWNLOADS = BUILD / "downloads"
@@ -35,17 +35,12 @@ def link_shared_cache() -> None:
             where=DOWNLOADS,
             remedy="run doit validate once without sudo",
         )
-    try:
+    remedy = f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a directory that you can write to"
+    with os_errors("cannot create the download cache", remedy=remedy):
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may hold images from private registries
         BUILD.mkdir(exist_ok=True)
         with suppress(FileExistsError):  # the cache was removed and the link was not, or another build was faster
             DOWNLOADS.symlink_to(cache)
-    except OSError as error:
-        raise BakeError(
-            f"cannot create the download cache: {error.strerror}",
-            where=error.filename,
-            remedy=f"remove {DOWNLOADS} if it exists, and set XDG_CACHE_HOME to a directory that you can write to",
-        ) from error
 
 
 def default_cache(user: str = "") -> Path:

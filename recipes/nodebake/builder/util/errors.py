@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -71,6 +72,16 @@ def combined(errors: list[BakeError]) -> BakeError:
     """Return one error with the problems and remedies of several, each in a line of its own."""
     remedy = "\n  -> ".join(error.remedy for error in errors if error.remedy)
     return BakeError("\n  and ".join(error.problem for error in errors), remedy=remedy)
+
+
+@contextmanager
+def os_errors(problem: str, *, where: Path | None = None, remedy: str) -> Iterator[None]:
+    """Turn an OSError into a BakeError about the OSError's file, or else about `where`. The reason is appended."""
+    try:
+        yield
+    except OSError as error:
+        place = Path(os.fsdecode(error.filename)) if error.filename else where
+        raise BakeError(f"{problem}: {error.strerror or error}", where=place, remedy=remedy) from error
 
 
 @contextmanager
