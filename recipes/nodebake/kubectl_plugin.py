@@ -530,7 +530,7 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
     if len(rollout["rounds"]) > 1:  # also when `reapply` continues a rollback
         print("The key rotation is complete. If you use NAME.rotation.conf, change to NAME.conf now.")
     if state == "finished" and not rollout["is_reboot"]:
-        print(f"For a smaller bundle next time, run on the build host: doit update since={rollout['generation']}")
+        print(f"Carry back to the build host: doit update since={rollout['generation']}")
     return 0
 
 

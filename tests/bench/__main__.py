@@ -7,7 +7,7 @@ import platform
 import subprocess
 
 from nodebake.builder.util.workers import CORES
-from tests.bench import boot, build, bundles, compare_scale, first_build, flood, pulls, rollout, scale, updates
+from tests.bench import boot, build, bundles, compare_scale, first_build, flood, loop, pulls, rollout, scale, updates
 from tests.conftest import ROOT
 
 # Name -> the module, and the optional number that its main() takes
@@ -18,6 +18,7 @@ BENCHMARKS = {
     "boot": (boot, "rounds"),
     "compare-scale": (compare_scale, "rounds"),
     "bundles": (bundles, None),
+    "loop": (loop, "rounds"),
     "updates": (updates, "rounds"),
     "rollout": (rollout, "machines"),
     "pulls": (pulls, "nodes"),

@@ -32,9 +32,11 @@ from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
 from nodebake.agent.controller.charts.releases import HelmRelease
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
 from nodebake.agent.controller.inventory_configmap import pack, unpack
+from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
+from nodebake.agent.status.cluster_objects import Release, read_report
 from nodebake.agent.update.command import control, removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, scheduler, transitions
@@ -42,7 +44,7 @@ from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
 from nodebake.builder.util.hashing import sha256_of
-from nodebake.protocol import kubeyaml
+from nodebake.protocol import kubeyaml, paths
 from nodebake.protocol.consent import LOSS
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
@@ -146,6 +148,15 @@ def converge(stand: Stand, *charts: HelmChart) -> Path:
     return folder
 
 
+def shown_releases(stand: Stand, folder: Path) -> list[Release]:
+    """Return the releases that `nodebake status` reads from the controller's reports."""
+    system = System(stand.folder / "machine")
+    write_atomic(system.path(paths.INVENTORY), (folder / "inventory.json").read_text())
+    for path in (paths.CONTROLLER_STATUS, paths.CHARTS_STATUS):
+        write_atomic(system.path(path), (stand.folder / "runtime-control-1" / Path(path).name).read_text())
+    return read_report(system).releases
+
+
 def word(stand: Stand, namespace: str) -> str:
     secret = stand.admin.call("GET", f"/api/v1/namespaces/{namespace}/secrets/app")
     return base64.b64decode(secret["data"]["word"]).decode()
@@ -163,9 +174,11 @@ def crash_in_hook(stand: Stand, namespace: str, running: Running) -> None:
 def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: Stand) -> None:
     deployment = "/apis/apps/v1/namespaces/web/deployments/app-podinfo"
     old, new = (chart(stand, "web", upstream.file(f"charts/podinfo-{number}.tgz")) for number in ("6.9.1", "6.9.2"))
-    converge(stand, old)
+    folder = converge(stand, old)
     assert "podinfo:6.9.1" in str(stand.found(deployment))
-    converge(stand, new)
+    assert shown_releases(stand, folder) == [Release("web/app", "deployed", "podinfo", "6.9.1", "6.9.1")]
+    folder = converge(stand, new)
+    assert shown_releases(stand, folder) == [Release("web/app", "deployed", "podinfo", "6.9.2", "6.9.2")]
     assert "podinfo:6.9.2" in str(stand.found(deployment))
     converge(stand, new)
     assert statuses(stand, "web") == ["superseded", "deployed"] and update_waits_for(stand) == ""

@@ -139,7 +139,7 @@ CONTENT_USERS = "/etc/nodebake/content-users.json"  # the machines whose certifi
 MACHINE_CERTIFICATE = "/etc/nodebake/machine.pem"  # with its key; workers have one only with thin media
 MACHINE_CA = "/etc/nodebake/machine-ca.pem"  # has signed each MACHINE_CERTIFICATE; only on control planes
 CONTROLLER_STATUS = "/run/nodebake-controller/status.json"  # whether the cluster's objects are applied
-CHARTS_STATUS = "/run/nodebake-controller/charts.json"  # the Helm releases that do not follow the artifact yet
+CHARTS_STATUS = "/run/nodebake-controller/charts.json"  # versions of the Helm releases, and warnings about them
 CHARTS = "/etc/nodebake/charts"  # the archives and values of helmCharts; only on control planes
 
 # Metrics, only with monitoring.namespace

@@ -27,7 +27,7 @@ from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import ApiError
 from ..kube.resources import NODES
-from ..status.target import next_bundle_advice, pause_warnings
+from ..status.target import finished_generation, next_bundle_advice, pause_warnings
 from ..update.command import machine_list
 from .requirements import local_content_service
 
@@ -79,11 +79,13 @@ def show(*, as_json: bool) -> ExitCode:
         from ..status import deleted_objects  # needs `cryptography`, which only control planes have
 
         warnings += deleted_objects.warnings(System())
+    since = finished_generation(generations.record(System()).target)
     if as_json:
-        print(json.dumps({"healthy": is_healthy, "machines": list(map(asdict, rows)), "warnings": warnings}, indent=1))
+        machines = list(map(asdict, rows))
+        print(json.dumps({"healthy": is_healthy, "machines": machines, "warnings": warnings, "since": since}, indent=1))
     else:
         wrapped = [table([[warning]]) for warning in warnings]
-        print(text(rows), *wrapped, *next_bundle_advice(generations.record(System()).target), sep="\n")
+        print(text(rows), *wrapped, *next_bundle_advice(since), sep="\n")
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 

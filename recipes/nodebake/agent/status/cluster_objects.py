@@ -15,6 +15,17 @@ _TIMEOUT_S = 120  # maximum time for the controller to notice an artifact and ap
 
 
 @dataclass(frozen=True)
+class Release:
+    """The last revision of a Helm release, as in `helm list`. `name` is NAMESPACE/NAME. Unknown values are ""."""
+
+    name: str
+    status: str
+    chart: str
+    chart_version: str
+    app_version: str
+
+
+@dataclass(frozen=True)
 class ObjectsReport:
     """The controller's report, as text for administrators.
 
@@ -22,11 +33,13 @@ class ObjectsReport:
         state: One line. Empty until the controller has processed the installed artifact.
         problems: Why the objects are not applied, one line each.
         warnings: What the controller has skipped, one line each.
+        releases: The target's releases that have a revision, in the cluster file's order.
     """
 
     state: str = ""
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    releases: list[Release] = field(default_factory=list)
 
 
 def read_report(system: System) -> ObjectsReport:
@@ -41,9 +54,11 @@ def read_report(system: System) -> ObjectsReport:
         problems = [str(line) for line in report["problems"]]
         warnings = [str(line) for line in report["warnings"]]
         charts = json.loads(system.text(paths.CHARTS_STATUS) or "{}")
+        releases = []
         if charts.get("artifact") == report.get("deployed", report["artifact"]):
             warnings += map(str, charts["warnings"])
-        return ObjectsReport(str(report["state"]), problems, warnings)
+            releases = [Release(**entry) for entry in charts["releases"]]
+        return ObjectsReport(str(report["state"]), problems, warnings, releases)
     except (ValueError, LookupError, TypeError, RecursionError):
         return ObjectsReport()
 

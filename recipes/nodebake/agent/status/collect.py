@@ -15,7 +15,7 @@ from ..etcd import backup_target, backups
 from ..etcd import client as etcd
 from ..etcd.member import removal
 from ..helpers import send_logs
-from ..host import data_disks, mirror, slots, systemd
+from ..host import data_disks, generations, mirror, slots, systemd
 from ..host.identity import Machine, identity
 from ..host.mirror import Mirror
 from ..host.slots import RunningOs
@@ -25,6 +25,7 @@ from ..kube import api_servers
 from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health, target
 from .addons import Addon
 from .certificates import Certificate
+from .cluster_objects import Release
 from .endpoints import Endpoint
 from .first_boot import Blocker, FirstBoot
 from .network import checks as network_checks
@@ -44,10 +45,12 @@ class Status:
         certificates: All certificates on the machine.
         problems: Why the machine is not healthy or not installed, one line each.
         target: The cluster's target and this machine's position, in one line, or "".
+        since: The generation for `doit update since=N`, or None.
         warnings: What may become a problem, one line each.
         not_checked: What could not be checked, and why, one line each.
         etcd_disk_latency_ms: Duration of a synchronous write to etcd's disk at the installation.
         cluster_objects: On control planes, whether the controller has applied the cluster's objects.
+        releases: On control planes, the Helm releases with their versions.
         addons: The state of each add-on.
         choices: The interfaces and disks that were chosen on this machine, one line each.
         backups: On machines that back up etcd, the state of the backups.
@@ -64,10 +67,12 @@ class Status:
     certificates: list[Certificate] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     target: str = ""
+    since: int | None = None
     warnings: list[str] = field(default_factory=list)
     not_checked: list[str] = field(default_factory=list)
     etcd_disk_latency_ms: float | None = None
     cluster_objects: str = ""
+    releases: list[Release] = field(default_factory=list)
     addons: list[Addon] = field(default_factory=list)
     choices: list[str] = field(default_factory=list)
     backups: str = ""
@@ -105,6 +110,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
     status.target, deviations = target.state(system)
+    status.since = target.finished_generation(generations.record(system).target)
     status.warnings += deviations + target.pause_warnings(system)
     _check_addons(system, status)
     if backups.TIMER in unit_names:
@@ -212,6 +218,7 @@ def _check_etcd(system: System, status: Status, unit_names: list[str]) -> None:
 def _check_cluster_objects(system: System, status: Status) -> None:
     report = cluster_objects.read_report(system)
     status.cluster_objects = report.state
+    status.releases = report.releases
     status.problems += report.problems
     status.warnings += report.warnings
     if report.state and _is_healthy(status, "kube-apiserver"):

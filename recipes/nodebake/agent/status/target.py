@@ -26,8 +26,7 @@ def state(system: System) -> tuple[str, list[str]]:
         )
     if position == Position.AT_TARGET and not target.build.bundle and slots.running(system):
         position += " (OS not compared)"  # only a bundle names the operating system
-    since = f"; next bundle: since={target.build.number}" if next_bundle_advice(target) else ""
-    return f"generation {target.build.number}; this machine: {position}{since}", warnings
+    return f"generation {target.build.number}; this machine: {position}", warnings
 
 
 def pause_warnings(system: System) -> list[str]:
@@ -39,8 +38,16 @@ def pause_warnings(system: System) -> list[str]:
     return [f"{rollout.title}: {rollout.pause_reason}"] if rollout.state == RolloutState.PAUSED else []
 
 
-def next_bundle_advice(target: ClusterTarget | None) -> list[str]:
-    """Return the line with the argument that the operator carries to the build host, if an update has finished."""
-    if target is None or target.is_rollback or not (target.is_finished and target.build.bundle):
-        return []
-    return [f"For a smaller bundle next time, run on the build host: doit update since={target.build.number}"]
+def finished_generation(target: ClusterTarget | None) -> int | None:
+    """Return the number for `doit update since=N`, if an update or a rollback has finished.
+
+    An installation does not count, because its machines may come from ISOs of different generations.
+    """
+    if target and target.is_finished and (target.build.bundle or target.is_rollback):
+        return target.build.number
+    return None
+
+
+def next_bundle_advice(since: int | None) -> list[str]:
+    """Return the line that the operator carries to the build host, for a result of finished_generation()."""
+    return [f"Carry back to the build host: doit update since={since}"] if since else []

@@ -16,9 +16,11 @@ from nodebake.protocol.tables import WIDTH, lay_out
 from ..host.identity import Machine
 from ..host.systemd import Unit
 from .certificates import Certificate
+from .cluster_objects import Release
 from .collect import Status
 from .endpoints import Endpoint
 from .first_boot import StepProgress, StepState
+from .target import next_bundle_advice
 
 
 class _Colour(StrEnum):
@@ -77,6 +79,9 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_list("backup target", [status.backup_target])
     if status.healthy or not summarize:  # an add-on that needs attention is also a warning
         page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
+        page.add_table("Helm releases", [_release_row(release) for release in status.releases])
+    for line in next_bundle_advice(status.since):
+        page.add_line(line)
     if summarize:
         _add_summary(page, status, now)
     else:
@@ -164,6 +169,13 @@ def _unit_row(unit: Unit, now: datetime) -> _Row:
         details.append(f"restarts: {unit.restarts}")
     cells = [unit.name.removesuffix(".service"), ", ".join(details), _since(unit.since, now)]
     return _Row(cells, _Colour.RED if unit.problem else _Colour.GREEN)
+
+
+def _release_row(release: Release) -> _Row:
+    chart = f"chart {release.chart} {release.chart_version}" if release.chart else "unreadable record"
+    application = f"application {release.app_version}" if release.app_version else ""
+    colour = _Colour.DEFAULT if release.status == "deployed" else _Colour.YELLOW
+    return _Row([release.name, release.status, chart, application], colour)
 
 
 def _endpoint_row(endpoint: Endpoint) -> _Row:

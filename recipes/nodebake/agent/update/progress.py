@@ -14,7 +14,7 @@ from nodebake.protocol.types import Json
 from ..host import generations
 from ..host.files import write_atomic
 from ..host.system import System
-from ..status.target import next_bundle_advice
+from ..status.target import finished_generation, next_bundle_advice
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ def as_lines(system: System, rollout: Rollout | None) -> list[str]:
         lines.append(f"no progress for {rollout.waited:.0f} s; timing out after {rollout.deadline} s")
     if rollout.state == RolloutState.PAUSED:
         lines.append(_REBOOT_PAUSE_REMEDY if rollout.is_reboot else _PAUSE_REMEDY)
-    lines += next_bundle_advice(rollout.target or generations.record(system).target)
+    lines += next_bundle_advice(finished_generation(rollout.target or generations.record(system).target))
     age = _age_seconds(system)
     if age > _OUTDATED_S:
         lines.append(

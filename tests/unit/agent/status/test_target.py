@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -40,12 +41,15 @@ def test_status_shows_a_pause_and_why_the_machine_is_behind(system: System) -> N
 
 @pytest.mark.parametrize("summarize", [False, True])
 def test_status_shows_the_base_of_the_next_bundle_after_a_reboot(system: System, summarize: bool) -> None:
-    assert "since=2" in "\n".join(terminal.lines(collect.gather(system), colour=False, summarize=summarize))
+    status = collect.gather(system)
+    lines = terminal.lines(status, colour=False, summarize=summarize)
+    assert "Carry back to the build host: doit update since=2" in lines
+    assert json.loads(status.json())["since"] == 2
 
 
-@pytest.mark.parametrize("plans", ["", "2?", "2 3 2"])
-def test_only_a_finished_update_is_a_base(plans: str) -> None:
-    assert not target.next_bundle_advice(target_after(plans))
+@pytest.mark.parametrize(("plans", "since"), [("", None), ("2?", None), ("2 3 2?", None), ("2 3 2", 2), ("2 1", 1)])
+def test_only_a_finished_update_or_rollback_is_a_base(plans: str, since: int | None) -> None:
+    assert target.finished_generation(target_after(plans)) == since
 
 
 @pytest.mark.parametrize(("plans", "has_note"), [("", True), ("2", False), ("2 1", True)])

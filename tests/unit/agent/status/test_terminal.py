@@ -13,6 +13,7 @@ from nodebake.agent.host.systemd import Unit
 from nodebake.agent.status import terminal
 from nodebake.agent.status.addons import Addon
 from nodebake.agent.status.certificates import Certificate
+from nodebake.agent.status.cluster_objects import Release
 from nodebake.agent.status.collect import Status
 from nodebake.agent.status.first_boot import FirstBoot, StepProgress, StepState
 
@@ -27,7 +28,8 @@ def status() -> Status:
         units=[Unit(f"unit{number}.service", "active", "success", int(number == 7), NOW, None) for number in range(20)],
         certificates=[Certificate(f"/{days}.crt", not_after=NOW + timedelta(days)) for days in range(120, 99, -1)],
         warnings=["a warning"],
-        target="generation 3; this machine: at target; next bundle: since=3",
+        target="generation 3; this machine: at target",
+        since=3,
         cluster_objects="applied",
         addons=[Addon(f"addon{number}", "ready") for number in range(5)],
         choices=["interface a: b", "interface c: d"],
@@ -48,6 +50,21 @@ def test_a_healthy_status_fits_the_console(status: Status) -> None:
     assert [line for line in lines if "target" in line] == [f"healthy; target: {status.target}"]
     assert {"warnings: a warning", "restarts: unit7 1"} < set(lines)
     assert "certificates: the first expires on 2027-04-11 (100 days)" in lines
+
+
+def test_each_release_has_a_row_with_its_versions(status: Status) -> None:
+    status.releases = [
+        Release("web/shop", "deployed", "podinfo", "6.9.1", "v2\x1b"),
+        Release("db/main", "failed", "sql", "1.0.0", ""),
+        Release("db/old", "deployed", "", "", ""),
+    ]
+    rows = console_rows(status)
+    assert rows[rows.index("Helm releases:") + 1 :][:4] == [
+        "  web/shop  deployed  chart podinfo 6.9.1  application v2?",
+        "  db/main   failed    chart sql 1.0.0",
+        "  db/old    deployed  unreadable record",
+        "Carry back to the build host: doit update since=3",
+    ]
 
 
 def test_an_unhealthy_status_fits_the_console_and_ends_with_the_next_steps(status: Status) -> None:

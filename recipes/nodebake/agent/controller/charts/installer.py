@@ -39,7 +39,7 @@ from .helm import Helm
 from .ledger import Attempt, HookRun, Ledger, Outcome
 from .records import HelmError, ReleaseRecords, blocks_upgrades, has_succeeded, last_manual
 from .releases import HelmRelease
-from .stored_release import StoredRelease
+from .stored_release import StoredRelease, read_chart
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +81,7 @@ class ChartInstaller:
         self._tries: Counter[str] = Counter()  # by title
         self._revisions: dict[str, list[Json]] = {}  # title -> ReleaseRecords.trusted()
         self._revisions_read_at = time.monotonic()
+        self._charts: dict[str, Json] = {}  # UID of a release's last record -> read_chart(), because records are large
 
     def wake(self) -> None:
         """Check the releases now, because the cluster's inventory or this machine's artifact has changed."""
@@ -205,7 +206,15 @@ class ChartInstaller:
     def _read_revisions(self, titles: list[str]) -> None:
         if titles and (titles != list(self._revisions) or time.monotonic() - self._revisions_read_at >= _RESYNC_S):
             with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
-                self._revisions = {title: ReleaseRecords(api, *title.split("/")).trusted() for title in titles}
+                revisions = {}
+                charts = {}
+                for title in titles:
+                    records = ReleaseRecords(api, *title.split("/"))
+                    revisions[title] = records.trusted()
+                    for last in revisions[title][-1:]:
+                        charts[last["uid"]] = self._charts.get(last["uid"]) or read_chart(records, last["name"])
+            self._revisions = revisions
+            self._charts = charts
             self._revisions_read_at = time.monotonic()
 
     def _is_held_by_another(self) -> bool:
@@ -354,9 +363,12 @@ class ChartInstaller:
         return Outcome(release.digest) if release else None
 
     def _report(self, deployment: Deployment, due: Sequence[str], removed: Sequence[str]) -> None:
-        """Write how the releases differ from the target, for `nodebake status`."""
+        """Write the versions of the releases, and how they differ from the target, for `nodebake status`."""
         warnings = []
+        versions = []
         for title, digest in releases.digests(deployment.inventory.document).items():
+            for last in self._revisions[title][-1:]:
+                versions.append({"name": title, "status": last["labels"]["status"], **self._charts[last["uid"]]})
             outcome = self._ledger.releases.get(title, Outcome())
             manual = last_manual(self._revisions[title])
             if manual and (outcome.digest == digest or self._ledger.yields_to(manual, title, digest)):
@@ -372,5 +384,5 @@ class ChartInstaller:
             elif not self._revisions[title]:
                 warnings.append(f"the Helm release {title} is gone. It returns when its entry in helmCharts changes")
         warnings += [error for title in removed if (error := self._ledger.releases[title].error)]
-        report = {"artifact": deployment.inventory.digest, "warnings": warnings}
+        report = {"artifact": deployment.inventory.digest, "warnings": warnings, "releases": versions}
         write_atomic(self._config.runtime / "charts.json", json.dumps(report), mode=0o600)

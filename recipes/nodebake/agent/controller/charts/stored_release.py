@@ -169,8 +169,22 @@ class Revision:
     @classmethod
     def read(cls, records: ReleaseRecords, secret: str) -> Revision:
         """Return the content of the Secret with this name."""
-        data = records.api.call("GET", f"{records.path}/{secret}").get("data", {})
-        return cls(records, secret, base64.b64decode(data.get("release", "")).decode(errors="replace"))
+        return cls(records, secret, _read_packed(records, secret))
+
+
+def read_chart(records: ReleaseRecords, secret: str) -> dict[str, str]:
+    """Return "chart", "chart_version" and "app_version" from the record with this name. Unknown values are ""."""
+    fields = {"chart": "name", "chart_version": "version", "app_version": "appVersion"}
+    try:
+        metadata = json.loads(unpack(_read_packed(records, secret)))["chart"]["metadata"]
+        return {key: str(metadata.get(name, "")) for key, name in fields.items()}
+    except (ValueError, LookupError, TypeError, AttributeError, zlib.error):
+        return dict.fromkeys(fields, "")
+
+
+def _read_packed(records: ReleaseRecords, secret: str) -> str:
+    data = records.api.call("GET", f"{records.path}/{secret}").get("data", {})
+    return base64.b64decode(data.get("release", "")).decode(errors="replace")
 
 
 def titles_of(objects: Iterable[Json]) -> set[str]:
