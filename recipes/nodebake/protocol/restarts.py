@@ -204,8 +204,10 @@ def impact(before: Files, after: Files) -> Impact:
     old_inputs = inputs(before)
     new_inputs = inputs(after)
     changed_files = _differences(before, after)
-    restarted = _enabled(after) - _enabled(before)
-    stopped = _enabled(before) - _enabled(after)
+    was_enabled = _enabled(before)
+    enabled = _enabled(after)
+    restarted = enabled - was_enabled
+    stopped = was_enabled - enabled
     if changed_files & (unaccounted(before, old_inputs) | unaccounted(after, new_inputs)):
         restarted.update(units)
     for files in (before, after):
@@ -350,6 +352,7 @@ def _differences(before: Files, after: Files) -> set[str]:
     return {name for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
 
 
+@lru_cache(maxsize=4096)  # `doit diff` asks about the same paths for each machine
 def _matches(path: str, patterns: tuple[str, ...]) -> bool:
     return _compile(patterns).match(path) is not None
 

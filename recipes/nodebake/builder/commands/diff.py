@@ -193,8 +193,9 @@ def _built(last: LastBuild) -> dict[str, Machine]:
         key: {name: restarts.Content(*content) for name, content in listing.items()}
         for key, listing in last.outlines.items()
     }
+    settings = {key: listing_of(last.shared_files(key)) for key in last.settings}
     return {
-        name: Machine(outlines[machine["outline"]], listing_of(last.node_files(name)))
+        name: Machine(outlines[machine["outline"]], settings[machine["settings"]] | listing_of(last.own_files(name)))
         for name, machine in last.machines.items()
     }
 

@@ -8,6 +8,7 @@ has no payloads, only their outlines. The node files stay compressed as they are
 from __future__ import annotations
 
 import base64
+import gzip
 import hashlib
 import io
 import json
@@ -71,20 +72,18 @@ class LastBuild:
         """Return the left-out modules of the locked kernel. If the cache lacks it, return those of the last build."""
         return system_image.left_out_modules(arch, build.host) or self.left_out.get(arch, [])
 
-    def node_files(self, name: str) -> Iterator[File]:
-        """Yield the node files of a machine."""
-        machine = self.machines[name]
-        packed = base64.b64decode(self.settings[machine["settings"]]) + base64.b64decode(machine["own"])
-        with tarfile.open(fileobj=io.BytesIO(packed), mode="r:gz") as tar:
-            for member in tar:
-                content = None if member.issym() else tar.extractfile(member)
-                data = content.read() if content else None
-                yield File(f"/{member.name}", data, link=member.linkname or None, mode=member.mode, owner=member.uname)
+    def shared_files(self, settings: str) -> Iterator[File]:
+        """Yield the node files that machines share, for a key of the attribute `settings`."""
+        return _unpack(self.settings[settings])
+
+    def own_files(self, name: str) -> Iterator[File]:
+        """Yield the other node files of a machine."""
+        return _unpack(self.machines[name]["own"])
 
     def charts(self, cluster: Cluster) -> dict[str, ChartInputs]:
         """Return NAMESPACE/NAME -> chart and values, from the first control plane that has been built."""
         names = [node.name for node in cluster.control_planes if node.name in self.machines]
-        files = {file.path: file.data or b"" for file in self.node_files(names[0])} if names else {}
+        files = {file.path: file.data or b"" for file in self.own_files(names[0])} if names else {}
         releases = json.loads(files.get(RELEASES, b"{}")).items()
         return {title: ChartInputs(files[f"{CHARTS}/{item['chart']}.tgz"], item["values"]) for title, item in releases}
 
@@ -170,6 +169,15 @@ def _add_machines(last: LastBuild, build: Build, nodes: Sequence[Node], files_of
     for node in nodes:
         packed = files_of(node).data
         last.machines[node.name] = shared | {"own": base64.b64encode(packed.removeprefix(settings)).decode()}
+
+
+def _unpack(members: str) -> Iterator[File]:
+    """Yield the files in gzip members of a tar archive, given in base64."""
+    archive = gzip.decompress(base64.b64decode(members))
+    with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+        for member in tar:
+            data = None if member.issym() else archive[member.offset_data : member.offset_data + member.size]
+            yield File(f"/{member.name}", data, link=member.linkname or None, mode=member.mode, owner=member.uname)
 
 
 def _first_member(data: bytes) -> bytes:
