@@ -22,6 +22,7 @@ from nodebake.builder.sources.debian import packages, runtime
 from nodebake.builder.sources.debian.tools import Tools
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.links import stays_in
+from nodebake.builder.util.portable_yaml import LOADER
 
 _UNITS = "usr/lib/systemd/system"
 
@@ -52,7 +53,7 @@ class Definition:
     @classmethod
     def read(cls, arch: Arch) -> Definition:
         text = (overlays.OVERLAYS / "os.yaml").read_text(encoding="utf-8")
-        fields = yaml.safe_load(text.replace("{arch}", arch))
+        fields = yaml.load(text.replace("{arch}", arch), Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
         fields["boot"] += fields.pop("microcode")[arch]
         return cls(**fields)
 
