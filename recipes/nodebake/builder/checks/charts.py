@@ -16,6 +16,7 @@ from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.checks import (
     chart_images,
+    chart_values,
     definitions,
     effect,
     installation,
@@ -199,6 +200,9 @@ def _examine(
         raise BakeErrors(list({str(error): error for error in errors}.values()))
     warnings += effect.warnings(cluster, rendered, partial(installation.pod_security_violation, server, cluster))
     warnings += names.warnings(own, everything)
+    warnings += chart_values.unused(list(outcome.rendered))
+    secrets = (chart_values.changing_secrets(item, outcome.rendered[item], upgrades[item]) for item in upgrades)
+    warnings += effect.as_warnings(cluster, chain(*secrets))
     return Examination(images, warnings)
 
 

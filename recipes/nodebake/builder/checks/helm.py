@@ -30,6 +30,8 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import helm_records, kubeyaml
 
 _HOOK: Final = "helm.sh/hook"
+# A call of `lookup`, with its kind unless the template computes it
+_LOOKUP: Final = re.compile(r"""lookup\s+(?:"[^"]*"\s+"(\w+)"|[\\"`$.(])""")
 _NO_NETWORK: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), "http://127.0.0.1:0")  # Go exempts loopback
 
 
@@ -59,6 +61,7 @@ class Release:
         self._redactor = redactor
         self._revision = revision
         self._schema_failure = ""
+        self._isolated_rendering: tuple[list[str], str] = ([], "")  # arguments and output of the last success
         self._printable_failures: set[str] = set()  # those that cannot contain a result of `lookup`
 
     @cached_property
@@ -72,6 +75,16 @@ class Release:
             raise BakeError(problem, where=self.chart.where, remedy=remedy) from error
         self._redactor.allow(f"{self.chart.title} {skeleton.text}")
         return skeleton
+
+    @cached_property
+    def text(self) -> str:
+        """The chart's files and the values, which can be templates too."""
+        return f"{self.skeleton.text}\n{self._inputs.values}"
+
+    @cached_property
+    def looked_up_kinds(self) -> set[str]:
+        """The kinds that the templates may read with `lookup`. "" stands for any kind."""
+        return set(_LOOKUP.findall(self.text))
 
     def check_values(self) -> None:
         """Check the values against the chart's schemas, if that works offline. install() reports a mismatch."""
@@ -92,12 +105,29 @@ class Release:
         """
         defined = kinds.defined_by(others)
         mentioned = [(version, kind) for version, kind in defined if version.partition("/")[0] in self.skeleton.text]
-        arguments = [helm_records.SKIP_SCHEMA, *_api_versions([*self._server.served, *mentioned])]
-        output, _ = self._run_in_isolation(self._inputs.archive, *arguments, *options)
+        arguments = [helm_records.SKIP_SCHEMA, *_api_versions([*self._server.served, *mentioned]), *options]
+        output, failure = self._run_in_isolation(self._inputs.archive, *arguments)
         self._redactor.allow(output)
+        if not failure:
+            self._isolated_rendering = (arguments, output)
         with suppress(BakeError):  # objects() reports the mistakes that remain with a server
             manifests = self._parse(output, kinds.cluster_scoped(others))
             self.isolated_objects += [manifest.content for manifest in manifests]
+
+    def ignores(self, path: Sequence[str]) -> bool:
+        """Return whether the isolated rendering is the same without a value, apart from lines that always differ."""
+        arguments, output = self._isolated_rendering
+        if not output:
+            return False
+        removal = "".join(f"{{{json.dumps(key)}: " for key in path) + "null" + "}" * len(path)
+        without, again = (
+            self._run_in_isolation(self._inputs.archive, *arguments, more_values=f"\n---\n{text}\n")[0].splitlines()
+            for text in (removal, f"{{}} # {removal}")  # the unchanged values come last, so that they show a new time
+        )
+        lines = output.splitlines()
+        if not len(lines) == len(without) == len(again):
+            return False
+        return all(line == without[at] for at, line in enumerate(lines) if line == again[at])
 
     def install(self) -> None:
         """Run Helm as a control plane does, but without hooks."""
@@ -115,10 +145,13 @@ class Release:
         """Return the objects and hooks after install(), without tests. Raise BakeError if Helm cannot render them."""
         return self._render() if self.record is None else self._parse(self.record)
 
-    def objects_of_upgrade(self) -> list[Manifest]:
-        """Return the objects and hooks of a later upgrade, or none if only the real cluster can render an upgrade."""
+    def objects_of_upgrade(self, attempt: int = 1) -> list[Manifest]:
+        """Return the objects and hooks of a later upgrade, or none if only the real cluster can render an upgrade.
+
+        Another attempt gives other random values.
+        """
         with suppress(BakeError):
-            return self._render("--is-upgrade")
+            return self._render("--is-upgrade", f"--description={attempt}")
         return []
 
     def template_with_crds(self) -> str:
@@ -188,17 +221,18 @@ class Release:
     def _kube_version(self) -> str:
         return f"--kube-version={self._server.request('GET', '/version').json()['gitVersion']}"
 
-    def _run_in_isolation(self, chart: bytes, *options: str) -> tuple[str, str]:
+    def _run_in_isolation(self, chart: bytes, *options: str, more_values: str = "") -> tuple[str, str]:
         """Run `helm template` without access to the server."""
-        output, failure = self._run(chart, "template", "--kubeconfig=/dev/null", self._kube_version(), *options)
+        command = ["template", "--kubeconfig=/dev/null", self._kube_version(), *options]
+        output, failure = self._run(chart, *command, more_values=more_values)
         failure = failure.partition("\n\nUse --debug flag")[0].strip()  # `helm install` lacks this hint
         self._printable_failures.add(failure)
         return output, failure
 
-    def _run(self, chart: bytes, *arguments: str) -> tuple[str, str]:
+    def _run(self, chart: bytes, *arguments: str, more_values: str = "") -> tuple[str, str]:
         """Return Helm's output, and its error or ""."""
         folder = self._server.folder.absolute()
-        with memory_file(chart) as archive, memory_file(self._inputs.values.encode()) as values:
+        with memory_file(chart) as archive, memory_file((self._inputs.values + more_values).encode()) as values:
             release = [self.chart.name, f"/proc/self/fd/{archive.fileno()}", f"--namespace={self.chart.namespace}"]
             try:
                 result = subprocess.run(

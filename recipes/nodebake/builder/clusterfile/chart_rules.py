@@ -20,6 +20,15 @@ def is_file(entry: ChartEntry) -> bool:
     return entry.repo is None and "://" not in entry.chart
 
 
+def line_of_sops(values: str) -> int | None:
+    """Return the line, from 1, where a values file in YAML or JSON has the metadata of SOPS, or None.
+
+    The metadata is the top-level key `sops`. A nested one may belong to an object for an operator that decrypts it.
+    """
+    key = re.search(r'(?m)^(sops|(\t| {2}| {4})"sops"):', values)
+    return values.count("\n", 0, key.start()) + 1 if key and "ENC[AES256_GCM," in values else None
+
+
 def findings(spec: ClusterFile) -> Iterator[Finding]:
     """Yield the mistakes in helmCharts that need no look at a file."""
     titles = set()

@@ -878,7 +878,10 @@ class _Rules:
             self._check_links(name, *loc, at)
             try:
                 if path := self._file(name, *loc, at):
-                    path.read_text(encoding="utf-8")
+                    if line := chart_rules.line_of_sops(path.read_text(encoding="utf-8")):
+                        problem = f"cannot use {name}: SOPS has encrypted it (line {line}), and Helm does not decrypt"
+                        remedy = "Write the output of `sops decrypt` to a file that git ignores, and name that file."
+                        self.error(problem, remedy, *loc, at)
                     yield path
             except UnicodeDecodeError:
                 self.error(f"cannot read {name} as text", "Save the file as UTF-8.", *loc, at)

@@ -30,6 +30,8 @@ class ChartSkeleton:
             may have lines that look like Helm's separators.
         files: The original contents of those files, including those of disabled subcharts.
         text: The names and contents of all original files, including the templates.
+        metadata: Path -> content of each Chart.yaml, requirements.yaml and values.yaml. A packed subchart counts as a
+            directory.
         has_schema: Whether the chart or a subchart has a values.schema.json.
         has_unsafe_schema: Whether `archive` has an empty schema instead of one of them.
 
@@ -40,6 +42,7 @@ class ChartSkeleton:
     def __init__(self, chart: bytes) -> None:
         self.files: list[bytes] = []
         self.text = ""
+        self.metadata: dict[str, bytes] = {}
         self.has_schema = False
         self.has_unsafe_schema = False
         self._remaining_bytes = _MAX_BYTES
@@ -54,7 +57,7 @@ class ChartSkeleton:
         listed = re.findall(r"(?m)^# Source: (.+)\n(\d+)$", output)
         return sorted((path, contents[index]) for path, index in listed if index in contents)
 
-    def _reduce(self, chart: bytes) -> bytes:
+    def _reduce(self, chart: bytes, folder: str = "") -> bytes:
         unpacked = gzip.GzipFile(fileobj=io.BytesIO(chart)).read(self._remaining_bytes + 1)
         self._remaining_bytes -= len(unpacked)
         if self._remaining_bytes < 0:
@@ -75,13 +78,15 @@ class ChartSkeleton:
                     raise ValueError(f"the link {member.name} leaves the chart")
                 if member.isfile() and not path_in_chart.startswith("templates/"):
                     content = unpacked[member.offset_data : member.offset_data + member.size]
-                    replacement = self._replace(path_in_chart, content)
+                    replacement = self._replace(path_in_chart, content, folder + path)
                     header = tarfile.TarInfo(f"chart/{path}")
                     header.size = len(replacement)
                     target.addfile(header, io.BytesIO(replacement))
         return reduced.getvalue()
 
-    def _replace(self, path: str, content: bytes) -> bytes:
+    def _replace(self, path: str, content: bytes, full_path: str) -> bytes:
+        if path in ("Chart.yaml", "requirements.yaml", "values.yaml"):
+            self.metadata[full_path] = content
         if path.startswith("crds/"):
             self.files.append(content)
             return str(len(self.files) - 1).encode()
@@ -90,7 +95,7 @@ class ChartSkeleton:
             if values_schema.may_read_host(content):
                 self.has_unsafe_schema = True
                 return b"{}"
-        return self._reduce(content) if _PACKED_SUBCHART.fullmatch(path) else content
+        return self._reduce(content, f"{full_path}/") if _PACKED_SUBCHART.fullmatch(path) else content
 
 
 def _leaves_chart(member: tarfile.TarInfo) -> bool:

@@ -41,6 +41,32 @@ def test_a_mistake_gets_one_error_in_its_line(entries: str, tmp_path: Path) -> N
     assert line == 8 and MISTAKES[entries] in problem and remedy
 
 
+ENCRYPTED = "ENC[AES256_GCM,data:YQ==,iv:YQ==,tag:YQ==,type:str]"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"password: {ENCRYPTED}\nsops:\n    mac: {ENCRYPTED}\n",
+        f'{{\n\t"sops": {{\n\t\t"mac": "{ENCRYPTED}"\n\t}}\n}}\n',
+    ],
+)
+def test_values_that_sops_has_encrypted_are_refused(text: str, tmp_path: Path) -> None:
+    (tmp_path / "a.tgz").touch()
+    (tmp_path / "v.yaml").write_text(text)
+    [(line, _, problem, remedy)] = errors(
+        tmp_path, cluster("helmCharts: [{name: a, chart: a.tgz, valuesFile: v.yaml}]")
+    )
+    assert line == 8 and "v.yaml: SOPS has encrypted it (line 2)" in problem and "sops decrypt" in remedy
+
+
+@pytest.mark.parametrize("text", ["sops: {enabled: true}", f"objects:\n  - sops:\n      mac: {ENCRYPTED}\n"])
+def test_values_may_configure_sops_or_contain_an_encrypted_object(text: str, tmp_path: Path) -> None:
+    (tmp_path / "a.tgz").touch()
+    (tmp_path / "v.yaml").write_text(text)
+    assert load(tmp_path, cluster("helmCharts: [{name: a, chart: a.tgz, valuesFile: v.yaml}]")).helm_charts
+
+
 @pytest.mark.parametrize(("line", "has_helm"), [("", False), ("helmCharts: []", True)])
 def test_only_control_planes_of_a_cluster_with_the_key_have_helm(line: str, has_helm: bool, tmp_path: Path) -> None:
     view = load(tmp_path, cluster(line)).payload_view

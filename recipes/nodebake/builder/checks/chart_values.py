@@ -1,0 +1,194 @@
+"""Warn about values that a chart ignores, and about Secrets that it generates again in each upgrade."""
+
+from __future__ import annotations
+
+import base64
+import difflib
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import yaml
+
+from nodebake.builder.checks.effect import Problem
+from nodebake.builder.checks.helm import Release
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.settings import merge
+from nodebake.builder.render import kinds
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import Location
+from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.builder.util.warnings import BakeWarning
+
+KeyPath = tuple[str, ...]
+_OF_HELM: Final = ("global", "tags")  # sites give the same ones to all charts
+# These differ in each rendering without being another password: salted bcrypt hashes, dates, and seconds since 1970.
+_HARMLESS: Final = re.compile(rb"\$2[aby]\$\d\d\$[./\w]{53}|\d{4}-\d\d-\d\d[ T][\d:.]+( \S+ \S+ m=\S+)?|\b\d{10}\b")
+_PEM: Final = re.compile(rb"(?s)-----BEGIN .*?-----END ")
+
+
+class _Key(NamedTuple):
+    """A key of a values file that the chart's defaults lack.
+
+    Attributes:
+        siblings: The keys that the defaults have at the same level.
+        children: The keys below this key in the values file.
+    """
+
+    where: Location
+    path: KeyPath
+    siblings: Sequence[str]
+    children: Sequence[str]
+
+
+def unused(releases: Sequence[Release]) -> Iterator[BakeWarning]:
+    """Yield a warning for each key that the defaults lack, that no template names, and that changes no object.
+
+    Helm must have accepted the values. If releases share a file, all of them must ignore the key.
+    """
+    charts = {release: _Chart(release) for release in releases}
+    ignored = {release: {key.where: key for key in chart.ignored_keys()} for release, chart in charts.items()}
+    for release, keys in ignored.items():
+        for where, key in keys.items():
+            users = [other for other in releases if where.file in other.chart.values_files]
+            if release is users[0] and all(where in ignored[other] for other in users):
+                name = ".".join(key.path)
+                nearest = charts[release].nearest(key)
+                remedy = f"Did you mean {nearest}?" if nearest else "Remove it, or see `helm show values`"
+                text = f"{where}: {name} has no effect: the chart of {release.chart.title} has no such value. {remedy}"
+                yield BakeWarning(f"unused-value:{release.chart.title}/{name}", text)
+
+
+class _Chart:
+    """The values that a release's chart knows, and those that its templates may read."""
+
+    def __init__(self, release: Release) -> None:
+        self._release = release
+        self._subcharts: set[str] = set()
+
+    def ignored_keys(self) -> Iterator[_Key]:
+        with suppress(yaml.YAMLError, ValueError, RecursionError):  # Helm's parser accepts a little more
+            for file in self._release.chart.values_files:
+                for document in yaml.compose_all(file.read_text("utf-8-sig"), LOADER):
+                    keys = self._unknown_keys(file, document, self._defaults, ())
+                    yield from (key for key in keys if not self._may_read(key) and self._release.ignores(key.path))
+
+    def nearest(self, key: _Key) -> str:
+        """Return a similar key at the same level, or the place where the chart has the key or its content, or ""."""
+        parent = key.path[:-1]
+        names = _similar(key, cutoff=0.75) or [name for name in key.children if name in key.siblings]
+        if names:
+            return ".".join((*parent, names[0]))
+        places = [".".join(path) for path in _paths(self._defaults) if path[-1] == key.path[-1]]
+        return "".join(difflib.get_close_matches(".".join(key.path), places, n=1, cutoff=0))
+
+    @cached_property
+    def _defaults(self) -> Object:
+        return self._defaults_in("")
+
+    def _defaults_in(self, folder: str) -> Object:
+        """Return the default values of a chart and its subcharts. Helm would leave out those of disabled subcharts."""
+        defaults = self._load(f"{folder}values.yaml")
+        metadata = self._load(f"{folder}requirements.yaml") | self._load(f"{folder}Chart.yaml")
+        for file in self._release.skeleton.metadata:
+            if subchart := re.fullmatch(rf"({re.escape(folder)}charts/[^._/][^/]*/)Chart.yaml", file):
+                name = self._load(file).get("name")
+                entries = [entry for entry in kinds.values_at(metadata, ["dependencies"]) if entry.get("name") == name]
+                for alias in [entry.get("alias") or name for entry in entries] or [name]:
+                    self._subcharts.add(str(alias))
+                    defaults = merge({str(alias): self._defaults_in(subchart[1])}, defaults)
+        return defaults
+
+    def _load(self, file: str) -> Object:
+        content = yaml.load(self._release.skeleton.metadata.get(file, b""), LOADER)  # noqa: S506 - safe
+        return content if isinstance(content, dict) else {}
+
+    def _unknown_keys(self, file: Path, node: yaml.Node, defaults: Object, parent: KeyPath) -> Iterator[_Key]:
+        """Yield the topmost keys that the defaults lack. Lists and empty defaults take any content."""
+        for key, value in _entries(node):
+            path = (*parent, key.value)
+            if key.value in _OF_HELM:
+                continue
+            if key.value not in defaults:
+                lines = file.read_text("utf-8-sig").split("\n")[key.start_mark.line : value.end_mark.line + 1]
+                if not re.search(r"(?<!\S)&[\w-]", "\n".join(lines)):  # the key may exist only to hold an anchor
+                    where = Location(file, key.start_mark.line + 1, key.start_mark.column + 1)
+                    yield _Key(where, path, list(map(str, defaults)), [child.value for child, _ in _entries(value)])
+            elif isinstance(defaults[key.value], dict) and defaults[key.value]:
+                yield from self._unknown_keys(file, value, defaults[key.value], path)
+
+    def _may_read(self, key: _Key) -> bool:
+        """Return whether a template may read a key, perhaps only with other values or in the running cluster."""
+        paths, words = self._references
+        forms = [key.path[start:] for start in range(len(key.path)) if self._subcharts.issuperset(key.path[:start])]
+        if key.path[-1] in words or any(path[: len(form)] == form for form in forms for path in paths):
+            return True
+        parents = {form[:end] for form in forms for end in range(1, len(form))}
+        is_passed_on = parents & paths or words.intersection(key.path[:-1])  # as with toYaml
+        return bool(is_passed_on) and not _similar(key, cutoff=0.85)
+
+    @cached_property
+    def _references(self) -> tuple[set[KeyPath], set[str]]:
+        """The paths below .Values in templates and conditions, and the keys that templates read in other ways."""
+        actions = " ".join(re.findall(r"(?s)\{\{.{0,5000}?\}\}", self._release.text))
+        chains = re.findall(r"(?:\$\w*|(?<!\w))((?:\.\w+)+)", actions)
+        paths = [chain.partition(".Values.")[2] for chain in chains]
+        paths += re.findall(
+            r"[\w.-]+", " ".join(re.findall(r"""\bcondition"?: *["']?([\w., -]+)""", self._release.text))
+        )
+        words = {word for chain in chains if ".Values." not in chain for word in chain.split(".")}
+        return {tuple(path.split(".")) for path in paths}, words | set(re.findall(r'["`]([\w./-]+)["`]', actions))
+
+
+def _entries(node: yaml.Node) -> list[tuple[yaml.Node, Any]]:
+    """Return the keys and values of a mapping, without merge keys."""
+    entries = node.value if isinstance(node, yaml.MappingNode) else []
+    return [(key, value) for key, value in entries if isinstance(key, yaml.ScalarNode) and key.value != "<<"]
+
+
+def _similar(key: _Key, *, cutoff: float) -> list[str]:
+    siblings = {name.lower(): name for name in key.siblings}
+    return [siblings[name] for name in difflib.get_close_matches(key.path[-1].lower(), siblings, cutoff=cutoff)]
+
+
+def _paths(values: object, parent: KeyPath = ()) -> Iterator[KeyPath]:
+    for key, value in values.items() if isinstance(values, dict) else ():
+        yield (*parent, str(key))
+        yield from _paths(value, (*parent, str(key)))
+
+
+def changing_secrets(
+    release: Release, installed: Sequence[Manifest], upgraded: Sequence[Manifest]
+) -> Iterator[Problem]:
+    """Yield each Secret that differs between two upgrades with the same values.
+
+    Args:
+        installed: The result of release.objects().
+        upgraded: The result of release.objects_of_upgrade().
+    """
+    secrets = {kinds.title(item.content): item for item in upgraded if kinds.group_kind(item.content) == ("", "Secret")}
+    existing = {kinds.title(item.content) for item in installed if release.record and not item.is_hook}
+    for second in release.objects_of_upgrade(attempt=2) if secrets else ():
+        title = kinds.title(second.content)
+        first = secrets.get(title)
+        if first is None or (first.is_hook and "-upgrade" not in str(first.content["metadata"]["annotations"])):
+            continue
+        if release.looked_up_kinds and title not in existing:  # the chart may keep a value that only the cluster has
+            continue
+        if keys := sorted({key for key, _ in _passwords(first.content) - _passwords(second.content)}):
+            remedy = "Set the value in the values file, or let the chart use an existing Secret"
+            yield first, "changing-secret", f"gets a new {', '.join(keys)} in each upgrade of its release", remedy
+
+
+def _passwords(secret: Object) -> set[tuple[str, bytes]]:
+    """Return the keys and values of a Secret, without the parts that may change."""
+    values: dict[str, bytes] = {}
+    with suppress(AttributeError, ValueError):  # the server has not seen this rendering
+        values |= {key: base64.b64decode(str(text or "")) for key, text in (secret.get("data") or {}).items()}
+        values |= {key: str(text).encode() for key, text in (secret.get("stringData") or {}).items()}
+    if any(b"BEGIN CERTIFICATE" in value for value in values.values()):  # charts renew those of their webhooks
+        values = {key: _PEM.sub(b"", value) for key, value in values.items()}
+    return {(key, _HARMLESS.sub(b"", value)) for key, value in values.items()}
