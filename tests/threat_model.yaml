@@ -283,6 +283,7 @@ Files in `build/` are changed:
 A workload attacks the host of a rehearsal:
   - unit/builder/lab/test_devices.py::test_only_harmless_devices_can_be_opened
   - unit/builder/lab/test_miniature.py::test_the_sites_logins_stay_out
+  - unit/builder/site/test_earlier.py::test_the_repositorys_configuration_runs_no_command
 
 The cluster file is malicious:
   - integration/test_hostile_clusterfile.py::test_any_text_in_a_field

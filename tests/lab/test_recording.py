@@ -25,6 +25,7 @@ from tests.lab import workload
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, install, run_steps, wait_healthy
 from tests.support.cache import DOWNLOADS
+from tests.support.git import commit, git
 from tests.tools.recording import Command
 
 TRANSCRIPT = ROOT / "build/recording.json"
@@ -106,6 +107,8 @@ def create_site(site: Path) -> Path:
     file.write_text(CLUSTER_FILE)
     lock_file.beside(file).update({section: StateFile(REMEMBERED).section(section) for section in PINS})
     workload.archive(site / "busybox.tar")
+    with (site / ".gitignore").open("a") as ignored:
+        ignored.write("/.venv\n/*.tar\n")
     shutil.copytree(Path(__file__).with_name("shop"), site / "shop")
     (site / "values.yaml").write_text(f"message: {BEFORE}\nport: 8080\nhookExitCode: 0\n")
     return file
@@ -116,6 +119,8 @@ def recorder(tmp_path: Path, warm_cache: None) -> Iterator[Recorder]:
     site = tmp_path / "demo"
     cluster = validation.load(create_site(site), now=datetime.now(UTC))
     subprocess.run([".venv/bin/doit"], cwd=site, check=True)
+    git(site, "init")
+    commit(site)
     with Lab(site / "build/demo", cluster) as lab:
         yield Recorder(site, lab)
     remove_folder(site / "build")
@@ -139,7 +144,9 @@ def edit(recorder: Recorder) -> None:
 
 def rehearse(recorder: Recorder) -> None:
     recorder.scene = "rehearse"
-    assert re.search("ready +Deployment default/shop", recorder.build_host("sudo .venv/bin/doit rehearse"))
+    assert re.search(
+        "ready +ready +ready +Deployment default/shop", recorder.build_host("sudo .venv/bin/doit rehearse")
+    )
 
 
 def carry(recorder: Recorder) -> None:

@@ -1,15 +1,16 @@
-"""Run `doit rehearse` for a site with 5,000 bonded machines, a real operator, and ordinary mistakes."""
+"""Run `doit rehearse` for a site with 5,000 bonded machines, a real operator, a database, and ordinary mistakes."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import signal
 import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +20,13 @@ import yaml
 from nodebake.builder.lab import cgroups, host
 from nodebake.builder.model.resources import resource
 from tests.conftest import copy_project
-from tests.lab import applications, workload
+from tests.lab import applications, notes, workload
 from tests.lab.outside import Host
+from tests.lab.releases import CHARTS
 from tests.lab.scenario import report
 from tests.support.cluster_files import edit
 from tests.support.doit_runs import BuildHost, add_cluster
+from tests.support.git import commit, git
 
 SMALL = """\
 apiVersion: nodebake/v1
@@ -54,9 +57,23 @@ helmCharts: [{name: shop, namespace: shop, chart: shop}, {name: online, chart: o
 ALERTMANAGER = "quay.io/prometheus/alertmanager:v0.33.1"  # compiled into the operator
 RELOADER = "quay.io/prometheus-operator/prometheus-config-reloader:v0.93.0"
 SIDECAR = "mesh.example.org/proxy:1"
+WITH_DATABASE = """\
+apiVersion: nodebake/v1
+name: site
+machineNetwork: {subnet: 172.30.0.0/16, interface: eno1}
+pools: [{name: control, role: control-plane, count: 1, firstAddress: 172.30.0.11}]
+addons: {metricsServer: false, networkPolicy: false}
+images: [busybox.tar, postgresql.tar, migrate.tar]
+helmCharts: [{name: notes, chart: notes, valuesFile: values.json}]
+"""
+CONNECTION = [
+    {"name": "PGHOST", "value": "notes-database"},
+    {"name": "PGUSER", "value": "notes"},
+    {"name": "PGPASSWORD", "valueFrom": {"secretKeyRef": {"name": "notes", "key": "password"}}},
+]
 
 
-def pod(command: str, **container: Any) -> dict[str, Any]:
+def pod(command: str, /, **container: Any) -> dict[str, Any]:
     spec = workload.pod(command)
     spec["containers"][0] |= container
     return spec
@@ -72,6 +89,20 @@ def deployment(name: str, spec: dict[str, Any]) -> dict[str, Any]:
     return resource(
         "apps/v1", "Deployment", name, spec={"selector": {"matchLabels": {"app": name}}, "template": template}
     )
+
+
+def cron_job(name: str, spec: dict[str, Any]) -> dict[str, Any]:
+    template = {"spec": {**job(name, spec)["spec"], "backoffLimit": 0}}
+    return resource("batch/v1", "CronJob", name, spec={"schedule": "0 3 29 2 *", "jobTemplate": template})
+
+
+def service(name: str, app: str, port: str | int) -> dict[str, Any]:
+    return resource("v1", "Service", name, spec={"selector": {"app": app}, "ports": [{"port": 80, "targetPort": port}]})
+
+
+def client(command: str) -> dict[str, Any]:
+    """Return a pod that runs a shell command with access to the database of the chart `notes`."""
+    return pod(command, image="lab.local/postgresql:1", env=CONNECTION, command=["sh", "-ec", command])
 
 
 def injector() -> list[dict[str, Any]]:
@@ -164,7 +195,7 @@ def test_a_rehearsal_finds_what_the_build_cannot(site: BuildHost, disks: list[st
         tmp_path / "extra.yaml",
         resource("monitoring.coreos.com/v1", "Alertmanager", "sample", spec={"replicas": 1}),
         vanishing,
-        job("smoke-test", pod("until busybox wget -O- http://web.shop; do busybox sleep 1; done")),
+        job("smoke-test", pod("busybox wget -O- http://web.shop")),
         job("disks", pod(read_disks, securityContext={"privileged": True}), namespace="kube-system"),
     )
     assert not any(ALERTMANAGER in path.read_text() for path in folder.rglob("*.yaml"))
@@ -207,29 +238,113 @@ def test_an_interrupted_rehearsal_leaves_nothing(site: BuildHost) -> None:
         assert process.returncode == 130 and "Traceback" not in output, output
 
 
+def write_notes(folder: Path, migrations: list[str], query: str) -> None:
+    """Write a version of an application. It starts only with its own schema, and queries one table."""
+    (folder / "values.json").write_text(json.dumps({"migrations": migrations}))
+    version = "psql -Atc 'SELECT version FROM schema_migrations WHERE NOT dirty'"
+    start = (
+        f"until found=$({version}) && test $found; do sleep 1; done; "
+        f'test $found = {len(migrations)} || {{ echo "unknown schema $found"; exit 3; }}'
+    )
+    readers = [
+        deployment(f"{table}-reader", client(f"{start}; psql -c '{query} FROM {table}'; exec sleep infinity"))
+        for table in ("notes", "drafts")
+    ]
+    test = job("notes-test", client(f"psql -c '{query} FROM notes'"), annotations={"helm.sh/hook": "test"})
+    test["spec"]["backoffLimit"] = 0
+    write(folder / "notes/templates/readers.yaml", *readers, test)
+
+
+def dead_ends() -> list[dict[str, Any]]:
+    """Return valid objects that do not work, and a CronJob that does."""
+    idle = "exec busybox sleep 9999"
+    [claim] = workload.claim(None, "shared")
+    claim["spec"]["accessModes"] = ["ReadWriteMany"]
+    backend = {"service": {"name": "store", "port": {"number": 80}}}
+    return [
+        cron_job("backup", client("pg_dump >/dev/null")),
+        cron_job("report", pod("echo no such bucket; exit 2")),
+        deployment("unhealthy", pod(idle, livenessProbe={"tcpSocket": {"port": 81}, "initialDelaySeconds": 20})),
+        deployment("pinned", {**pod(idle), "nodeSelector": {"kubernetes.io/hostname": "contrl-1"}}),
+        service("selector-typo", "ntoes", 80),
+        service("port-typo", "notes", "web"),
+        resource("networking.k8s.io/v1", "Ingress", "no-backend", spec={"defaultBackend": backend}),
+        claim,
+    ]
+
+
+def test_an_update_meets_existing_rows_and_its_rollback_a_migrated_schema(tmp_path: Path, warm_cache: None) -> None:
+    site = add_cluster(copy_project(tmp_path / "project"), "site", WITH_DATABASE)
+    folder = site.file.parent
+    workload.archive(folder / "busybox.tar")
+    notes.write_images(folder)
+    shutil.copytree(CHARTS / "notes", folder / "notes")
+    tables = f"{notes.CREATE_TABLE}; CREATE TABLE drafts (text text)"
+    write_notes(folder, [tables], "SELECT text")
+    (folder / ".gitignore").write_text("/*.tar\n")
+    git(folder, "init")
+    commit(folder)
+    columns = "; ".join(f"ALTER TABLE {table} ADD COLUMN size integer DEFAULT 0" for table in ("notes", "drafts"))
+    write_notes(folder, [tables, columns], "SELECT 100 / size")
+    write(folder / "mistakes.yaml", *dead_ends())
+    edit(site.file, "extraObjects: [mistakes.yaml]")
+    seed = write(tmp_path / "seed.yaml", job("seed", client("psql -c \"INSERT INTO notes VALUES ('first')\"")))
+    test = write(tmp_path / "test.yaml", job("one-row", client("test $(psql -Atc 'SELECT text FROM notes') = first")))
+    with leaving_nothing(site):
+        command = site.project.command("rehearse", test, f"seed={seed}", "from=HEAD", "--json", f"cluster={site.file}")
+        done = subprocess.run(command, cwd=site.project.root, stdout=subprocess.PIPE, text=True)
+    print(done.stdout)
+    result = json.loads(done.stdout)
+    assert (done.returncode, result["errors"], result["upgrade_tested"]) == (1, [], True)
+    install, update, rollback = (
+        {row["name"]: row for row in result["workloads"] if row["step"] == step}
+        for step in ("install", "update", "rollback")
+    )
+    assert {row["status"] for row in install.values()} == {"ready"}
+    assert install.keys() >= {"Job default/seed", "Job default/one-row", "helm test default/notes"}
+    assert {name for name, row in update.items() if row["status"] != "ready"} == {
+        "nodebake update",
+        "Deployment default/notes-reader",
+        "helm test default/notes",
+        "Job default/notes-test",
+        "CronJob default/report",
+        "Deployment default/unhealthy",
+        "Deployment default/pinned",
+        "Service default/selector-typo",
+        "Service default/port-typo",
+        "Ingress default/no-backend",
+        "PersistentVolumeClaim default/shared",
+    }
+    assert {row["status"] for row in update.values()} == {"ready", "failed"}
+    assert update.keys() >= {"Deployment default/drafts-reader", "Job default/notes-migrate", "CronJob default/backup"}
+    assert "division by zero" in update["Deployment default/notes-reader"]["log"][-1]
+    assert update["CronJob default/report"]["log"] == ["no such bucket"]
+    assert "liveness probe" in update["Deployment default/unhealthy"]["reason"]
+    assert rollback["nodebake update"]["status"] == "failed"
+    assert rollback["Deployment default/drafts-reader"]["log"] == ["unknown schema 2"]
+    assert rollback["Job default/one-row"]["status"] == rollback["helm test default/notes"]["status"] == "ready"
+
+
 def test_a_built_site_rehearses_offline_and_stays_unchanged(site: BuildHost) -> None:
-    """Also report the time of `doit lab` for the same machines, until the same workloads are ready."""
-    site.doit("images", "os", "payload")  # downloads and layers are the same for both commands
-    with closing(Host()) as outside:
-
-        def doit(word: str) -> str:
-            command = outside.command(*site.project.command(word, f"cluster={site.file}"))
-            return subprocess.check_output(command, cwd=site.project.root, text=True)
-
-        started = time.monotonic()
-        try:
-            doit("lab")
-            report(f"doit lab, until the nodes are Ready: {time.monotonic() - started:.0f} s")
-            kubectl = outside.command(f"{site.build}/lab/kubectl", f"--kubeconfig={site.build}/lab/kubeconfig")
-            for words in ("wait deploy --all -A --for=condition=Available", "rollout status -n shop daemonset/web"):
-                host.wait(partial(host.run, [*kubectl, *words.split()]), 600, words, interval=2)
-            report(f"doit lab, until the workloads are ready: {time.monotonic() - started:.0f} s")
-        finally:
-            doit("lab:down")
+    """As in the tutorial, the update starts from the base generation in Git, and adds the first chart."""
+    site.file.write_text(SMALL.partition("helmCharts")[0])
+    site.doit("node:control-1")
+    git(site.file.parent, "init")
+    commit(site.file.parent)
+    site.file.write_text(SMALL + "kubelet: {maxPods: 90}")
+    site.doit("validate", "--fetch")  # locks Helm
+    with closing(Host()) as outside, leaving_nothing(site):
         outside.run("ip", "address", "add", "172.30.0.11/16", "dev", "gw0")  # `doit lab` would refuse this host
+        command = outside.command(*site.project.command("rehearse", f"cluster={site.file}"))
         started = time.monotonic()
-        with leaving_nothing(site):
-            output = doit("rehearse")
+        done = subprocess.run(command, cwd=site.project.root, capture_output=True, text=True)
         report(f"doit rehearse: {time.monotonic() - started:.0f} s")
+        print(done.stderr, done.stdout)
         assert outside.sent == 0
-    assert "Deployment default/prometheus-operator" in output and output.endswith(" ready\n"), output
+    for line in re.findall("The step .* took .*", done.stderr):
+        report(line)
+    assert done.returncode == 0 and "the update from generation 1" in done.stderr
+    assert re.search("restarts.* kubelet", done.stderr)
+    for row in ("ready +ready +ready +Deployment default/prometheus-operator", "- +ready +- +DaemonSet shop/web"):
+        assert re.search(row, done.stdout)
+    assert re.search(r"- +ready +ready +nodebake update\n\n\d+ ready, 0 failed, 0 of \d+ not tested.\n$", done.stdout)

@@ -85,18 +85,19 @@ _T = TypeVar("_T")
 _DIVIDE: Final = "Split them into several clusters."
 
 
-def load(path: Path, *, now: datetime) -> Cluster:
+def load(path: Path, *, now: datetime, fallback: Path | None = None) -> Cluster:
     """Read a cluster file.
 
     Args:
         now: The current time with a time zone, which installBy is compared with.
+        fallback: The directory for the relative paths that lead to nothing from the cluster file's directory.
 
     Raises:
         BakeError: If the file is not valid YAML.
         BakeErrors: With every violation of the schema or, if there is none, with every other error. Each error has its
             line and column.
     """
-    rules = _Rules(*schema.read(path), now)
+    rules = _Rules(*schema.read(path), now, fallback)
     cluster = rules.cluster()
     if cluster is None:
         raise schema.in_order(list(rules.errors.values()))
@@ -106,7 +107,8 @@ def load(path: Path, *, now: datetime) -> Cluster:
 class _Rules:
     """Builds the Cluster, and collects errors and warnings."""
 
-    def __init__(self, spec: ClusterFile, document: Document, now: datetime) -> None:
+    def __init__(self, spec: ClusterFile, document: Document, now: datetime, fallback: Path | None) -> None:
+        self.fallback = fallback
         self.spec = spec
         self.document = document
         self.now = now
@@ -907,7 +909,10 @@ class _Rules:
         return None
 
     def _resolve(self, text: str) -> Path:
-        return Path(os.path.abspath(self.document.file.parent / text))  # noqa: PTH100 (a link stays a link)
+        path = self.document.file.parent / text
+        if self.fallback and not os.path.lexists(path):
+            path = self.fallback / text
+        return Path(os.path.abspath(path))  # noqa: PTH100 (a link stays a link)
 
 
 def _duplicates(values: Iterable[_T]) -> Iterator[tuple[int, _T]]:

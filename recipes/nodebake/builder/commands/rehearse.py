@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sys
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from nodebake.builder.checks import named_images
@@ -20,37 +22,108 @@ from nodebake.builder.commands.lab import system_image
 from nodebake.builder.commands.result import Result
 from nodebake.builder.lab import background, devices, host, runs
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.rehearsal import miniature
+from nodebake.builder.lab.rehearsal import miniature, table
 from nodebake.builder.lab.rehearsal.stage import Stage
-from nodebake.builder.lab.rehearsal.verdicts import Images, Status, Verdict
+from nodebake.builder.lab.rehearsal.steps import ROLLOUT, Rows, Steps
+from nodebake.builder.lab.rehearsal.table import Step
+from nodebake.builder.lab.rehearsal.verdicts import SiteState, Status, Verdict, title_of
 from nodebake.builder.model.cluster import Cluster, ManifestFile
+from nodebake.builder.render import operator_objects
+from nodebake.builder.site import earlier, history, history_file, lock_file, ownership
 from nodebake.builder.site.context import Build
+from nodebake.builder.sources.components import versions_of
 from nodebake.builder.sources.records import read_images
 from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.interrupts import safe_interrupts
-from nodebake.protocol.tables import lay_out
+from nodebake.protocol.facts import built_with
+from nodebake.protocol.types import Json
+from nodebake.protocol.versions import NODEBAKE_VERSION, distance
 
 TIMEOUT_S = 600
 CAUTION = "Containers are no security boundary, and charts may be privileged: use a disposable host."
+_LOSS = "loss:"  # begins a name in accept= that stands for `nodebake update --accept-loss`
 
 
 def rehearse(site: Build, manifests: Sequence[str]) -> Result:
-    """Run the site's workloads and these manifests in a temporary lab, and describe how they have ended."""
+    """Install the earlier state of the site in a temporary lab, update it and roll it back. Describe each step."""
     timeout = argument("timeout") or str(TIMEOUT_S)
-    if not timeout.isdecimal():
-        raise BakeError(f"cannot use timeout={timeout}: it is not a number", remedy="use whole seconds")
-    cluster = _with_additions(miniature.derive(site.cluster), manifests, argument("images"))
-    machines = [node.name for node in cluster.nodes]
+    if not timeout.isdecimal() or not int(timeout):
+        raise BakeError(f"cannot use timeout={timeout}: it is not a number above 0", remedy="use whole seconds")
+    seeds = _read(filter(None, [argument("seed")]), site.cluster)
+    tests = _read(manifests, site.cluster)
+    archives = background.archives(Path(images).absolute()) if (images := argument("images")) else []
+    origin = earlier.find(site, argument("from"))
     with redirect_stdout(sys.stderr), _temporary_lab(site.host.build / "lab/runs") as (disks, namespaces):
         devices.restrict(disks.name)
-        print(f"Rehearsing on {', '.join(machines)}, with throwaway keys.\n{CAUTION}")
-        build = site.throwaway(cluster, disks / ".site")
-        _run_tasks(build)
-        stage = Stage(build.paths.folder, cluster, system_image(build), disks, namespaces)
+        old_site = earlier.load(site, origin, disks / ".earlier") if origin else site.cluster
+        shrink = partial(_lab_cluster, site.cluster, _without_jobs(seeds | tests, disks), archives)
+        first = site.throwaway(shrink(old_site), disks / ".site", lock_file.beside(old_site.file))
+        if origin:
+            first.debian = "locked"  # os=current is for the update
+        machines = [node.name for node in first.cluster.nodes]
+        subject = f"the update from {origin.title}" if origin else "the installation"
+        print(f"Rehearsing {subject} on {', '.join(machines)}, with throwaway keys.\n{CAUTION}")
+        with earlier.blaming(origin):
+            old = _build(first, old_site, "node", "admin")
+        system = system_image(first)
+        stage = Stage(first.paths.folder, first.cluster, system, disks, namespaces)
+        omission = "Git does not have the base generation. Name the earlier state with from="
+        if origin:  # the machines boot in the meantime
+            second = site.throwaway(shrink(site.cluster), disks / ".site")
+            new = _build(second, site.cluster, "update")
+            is_same = history.generation(second).number == 1
+            omission = f"the lab's machines get the same files from {origin.title}" if is_same else ""
         stage.wait_for_nodes(site.paths.folder / "lab/failed")
-        return describe(machines, stage.watch(site.cluster, _images(build), int(timeout)))
+        steps = Steps(stage, _jobs(seeds), _jobs(tests), int(timeout))
+        results = {Step.INSTALL: _timed(Step.INSTALL, partial(steps.install, old))}
+        if any(results[Step.INSTALL][title_of(job)].status is not Status.READY for job in steps.seeds):
+            omission = omission or "a seed Job has not completed"
+        if not omission:
+            results |= _update_and_roll_back(steps, second, old, new)
+            results[Step.UPDATE] |= _limits(old_site, site.cluster, has_new_system=system != system_image(second))
+        return describe(machines, results, omission)
+
+
+def _update_and_roll_back(steps: Steps, build: Build, old: SiteState, new: SiteState) -> dict[Step, Rows]:
+    _, bundle = build.paths.update(history.generation(build).number, is_complete=False)
+    losses = [f"--accept-loss={name.removeprefix(_LOSS)}" for name in build.host.accepted if name.startswith(_LOSS)]
+    updated = _timed(Step.UPDATE, partial(steps.roll_out, new, [steps.stage.carry(bundle), *losses]))
+    before, after = (versions_of(state.cluster) for state in (old, new))
+    is_minor = any(distance(before[name], after[name]) for name in ("kubernetes", "etcd"))
+    if updated.keys() == {ROLLOUT}:
+        obstacle = "the update has not started, or has made the cluster unreachable"
+    elif updated[ROLLOUT].status is Status.READY and is_minor:
+        obstacle = "a minor upgrade of Kubernetes or etcd cannot be rolled back once it has finished"
+    else:
+        return {Step.UPDATE: updated, Step.ROLLBACK: _timed(Step.ROLLBACK, partial(steps.roll_out, old, ["rollback"]))}
+    return {Step.UPDATE: updated, Step.ROLLBACK: {ROLLOUT: Verdict(Status.UNTESTABLE, obstacle)}}
+
+
+def _timed(step: Step, run: Callable[[], Rows]) -> Rows:
+    """Run a step. A rollout that breaks the lab is a result, and must not discard the rows of earlier steps."""
+    print(f"The step {step} begins.", flush=True)
+    started = time.monotonic()
+    try:
+        rows = run()
+    except host.LabError as error:
+        if step is Step.INSTALL:
+            raise
+        rows = {ROLLOUT: Verdict(Status.FAILED, error.problem)}
+    print(f"The step {step} took {time.monotonic() - started:.0f} s.", flush=True)
+    return rows
+
+
+def _limits(old: Cluster, new: Cluster, *, has_new_system: bool) -> Rows:
+    """Return a row for each change that the real update has, and that of the lab lacks."""
+    changes = miniature.lost_changes(old, new)
+    if has_new_system:
+        changes.append("the operating system and its kernel")
+    signed = history_file.read(ownership.beside(old.file, ".history"))
+    if signed and built_with(signed.history.facts) not in ("", NODEBAKE_VERSION):
+        changes.append("Nodebake and its default versions")
+    return {f"Change: {name}": Verdict(Status.UNTESTABLE, "the lab cannot rehearse this change") for name in changes}
 
 
 @contextmanager
@@ -68,52 +141,86 @@ def _temporary_lab(folder: Path) -> Iterator[tuple[Path, Namespaces]]:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
-def _with_additions(cluster: Cluster, manifests: Sequence[str], images: str | None) -> Cluster:
+def _read(names: Iterable[str], cluster: Cluster) -> dict[Path, list[Json]]:
+    """Return file -> objects for the manifests in these files and directories."""
     paths = []
-    for path in map(Path, manifests):
+    for path in map(Path, names):
         try:
             if not os.path.exists(path):  # noqa: PTH110 - never raises
                 raise Malformed("there is no such file", "Specify a manifest, or a directory with manifests.")
             paths += manifests_in(path, cluster.file) if path.is_dir() else [path]
         except Malformed as error:
             raise BakeError(f"cannot add manifests: {error.problem}", where=path, remedy=error.remedy) from error
-    files = [ManifestFile(path.absolute(), ignored_images=("*",)) for path in paths]  # the result names missing images
-    archives = map(str, background.archives(Path(images).absolute()) if images else ())
-    return replace(cluster, extra_objects=(*cluster.extra_objects, *files), images=(*cluster.images, *archives))
+    if shipped := sorted({path.resolve() for path in paths} & {file.path.resolve() for file in cluster.extra_objects}):
+        raise BakeError(
+            "cannot add manifests: extraObjects has this file too, so the real site would get its objects",
+            where=shipped[0],
+            remedy="move the file to a directory that the cluster file does not name",
+        )
+    return {path.absolute(): operator_objects.load([ManifestFile(path)]) for path in paths}
 
 
-def _run_tasks(build: Build) -> None:
-    """Build the machines. The warnings are about the small cluster, so they stay unprinted."""
+def _is_job(item: Json) -> bool:
+    return bool(item["apiVersion"] == "batch/v1" and item["kind"] == "Job")
+
+
+def _jobs(files: Mapping[Path, Sequence[Json]]) -> list[Json]:
+    jobs = (item for objects in files.values() for item in objects if _is_job(item))
+    return [{**job, "metadata": {"namespace": "default", **job["metadata"]}} for job in jobs]
+
+
+def _without_jobs(files: Mapping[Path, Sequence[Json]], folder: Path) -> list[Path]:
+    """Return manifests with the other objects. A file that also has Jobs is replaced by a copy in `folder`."""
+    paths = []
+    for index, (path, objects) in enumerate(files.items()):
+        others = [json.dumps(item) for item in objects if not _is_job(item)]
+        if len(others) == len(objects):
+            paths.append(path)
+        elif others:
+            paths.append(folder / f".{index}-{path.stem}.yaml")
+            paths[-1].write_text("\n---\n".join(others))
+    return paths
+
+
+def _lab_cluster(later: Cluster, manifests: Sequence[Path], archives: Sequence[Path], site: Cluster) -> Cluster:
+    cluster = miniature.derive(site, later)
+    files = [ManifestFile(path, ignored_images=("*",)) for path in manifests]  # the result names missing images
+    images = (*cluster.images, *map(str, archives))
+    return replace(cluster, extra_objects=(*cluster.extra_objects, *files), images=images)
+
+
+def _build(build: Build, site: Cluster, *names: str) -> SiteState:
+    """Run tasks for one state of the site. The warnings are about the small cluster, so they stay unprinted."""
     build.host.progress.warning_log.is_deferred = True
     command_line.build = build
-    command_line.tasks = ["node", "admin"]
+    command_line.tasks = names
     tasks = runner.create_tasks(graph.load(PROJECT / "dodo.py"))
-    outcome = runner.run(tasks, command_line.tasks, build.paths.folder, always=False, keep_going=False)
+    outcome = runner.run(tasks, names, build.paths.folder, always=False, keep_going=False)
     if outcome.exit_code:
         raise BakeErrors([BakeError(message) for message in outcome.errors])
-
-
-def _images(build: Build) -> Images:
     warnings = [warning.name.partition(":") for warning in build.host.progress.warning_log.entries]
     foreign = {image for kind, _, image in warnings if kind == "image-architecture"}
-    return Images(named_images.provided_by(read_images(build.record("images", "amd64"))), foreign)
+    return SiteState(site, named_images.provided_by(read_images(build.record("images", "amd64"))), foreign)
 
 
-def describe(machines: Sequence[str], rows: Mapping[str, Verdict]) -> Result:
-    """Return the table with its log lines, and the same for pipelines."""
-    cells = [(row.status, title, row.reason) for title, row in rows.items()]
-    lines, *body = lay_out([("RESULT", "WORKLOAD", "REASON"), *cells])
-    for row, row_lines in zip(rows.values(), body, strict=True):
-        lines += [*row_lines, *(f"    | {line.expandtabs()}" for line in row.log)]
-    counts = Counter(row.status for row in rows.values())
-    lines += ["", ", ".join(f"{count} {status}" for status, count in counts.items())]
-    missing = sorted({image for row in rows.values() for image in row.missing_images})
-    if missing:
-        lines += ["", "Add these images to the cluster file, unless only your tests need them:", "", "images:"]
-        lines += [f"  - {image}" for image in missing]
+def describe(machines: Sequence[str], results: table.Results, omission: str) -> Result:
+    """Return the table with its log lines, and the same for pipelines. `omission` says why no upgrade was tested."""
     workloads = [
-        {"name": title, "status": row.status, "reason": printable(row.reason), "log": list(map(printable, row.log))}
-        for title, row in rows.items()
+        {
+            "step": step,
+            "name": title,
+            "status": row.status,
+            "reason": printable(row.reason),
+            "log": list(map(printable, row.log)),
+        }
+        for step, rows in results.items()
+        for title, row in sorted(rows.items())
     ]
-    document = {"machines": machines, "workloads": workloads, "missing_images": missing}
-    return Result(printable("\n".join(lines)), document, has_failures=Status.FAILED in counts)
+    document = {
+        "machines": machines,
+        "upgrade_tested": not omission,
+        "workloads": workloads,
+        "missing_images": table.missing_images(results),
+    }
+    text = printable("\n".join(table.lines(results, omission)))
+    return Result(text, document, has_failures=table.has_failures(results))

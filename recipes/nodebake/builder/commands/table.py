@@ -120,13 +120,16 @@ _ROWS: Sequence[Command] = (
     Command(
         "rehearse",
         with_build(rehearse.rehearse),
-        "run the workloads offline in a small temporary lab, and report failures and missing images (root)",
-        f"Each MANIFEST is a file or directory with objects for the rehearsal only. {rehearse.CAUTION}",
+        "run the installation, the update and its rollback offline in a small temporary lab (root)",
+        "Each MANIFEST is a file or directory with objects for the rehearsal only. Its Jobs run after each step. "
+        + rehearse.CAUTION,
         operands={"MANIFEST": "*"},
         options=[
             _JSON,
-            Option("timeout", "SECONDS", f"the longest wait for the workloads. Default: {rehearse.TIMEOUT_S}"),
-            *_arguments("images", "cluster", "source", "mirror", "os", "accept"),
+            Option("from", "REVISION-or-DIR", "the earlier state of the site. Default: the base generation in Git"),
+            Option("seed", "MANIFEST", "a file or directory with Jobs that create data before the update"),
+            Option("timeout", "SECONDS", f"the limit of each wait. Default: {rehearse.TIMEOUT_S}"),
+            *_arguments("images", "cluster", "source", "mirror", "os", "since", "accept"),
         ],
     ),
     Command(

@@ -115,11 +115,16 @@ class Build:
         other.secrets = secrets
         return other
 
-    def throwaway(self, cluster: Cluster, folder: Path) -> Build:
-        """Return the first build of a new cluster with the same locked versions. Its files are in `folder`."""
+    def throwaway(self, cluster: Cluster, folder: Path, lock: StateFile | None = None) -> Build:
+        """Return the next build of the temporary cluster in `folder`, with this build's locked versions.
+
+        Args:
+            lock: Another lock file, whose entries take precedence.
+        """
         host = replace(self.host, choices=StateFile(folder / self.host.choices.path.name))
-        host.choices.update(self.host.choices.read())
-        return Build(cluster, host, folder / ".secrets", self.now, debian=self.debian, scratch=folder)
+        for choices in filter(None, (self.host.choices, lock)):
+            host.choices.update(choices.read())
+        return Build(cluster, host, folder / ".secrets", self.now, debian=self.debian or "locked", scratch=folder)
 
     def _create(self) -> None:
         if self.scratch:

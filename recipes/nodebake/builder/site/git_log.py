@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shlex
 import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from nodebake.builder.util.errors import BakeError
+
+# A repository's configuration can name commands, and a rehearsal runs as root. With these settings, only object_id()
+# may run such a command: a filter.
+_GIT = ("env", "GIT_ALLOW_PROTOCOL=none", "git", "-c", "core.fsmonitor=false")
+_LINK = b"120000"  # the mode of a symbolic link
+
 
 def reverted_version(file: Path) -> str | None:
     """Return the object ID of a file's newest version on this branch, if the file is back at an earlier version."""
-    versions = list(dict.fromkeys(_versions([file], "HEAD").values()))
-    return versions[-1] if len(versions) > 1 and object_id(file, file.parent) in versions[:-1] else None
+    blobs = list(dict.fromkeys(versions([file], "HEAD").values()))
+    return blobs[-1] if len(blobs) > 1 and object_id(file, file.parent) in blobs[:-1] else None
 
 
 def content(version: str, repository: Path) -> bytes:
@@ -29,7 +38,7 @@ def restore_command(files: Sequence[Path], version: str) -> str | None:
     """Return the command that takes files from a commit or stash in which the first file has this object ID."""
     folder = files[0].parent
     tracked = [file for file in files if file == files[0] or _git(folder, "ls-files", str(file.absolute()))]
-    for commit, blob in reversed(_versions(tracked, "--all", "--reflog", "--full-history").items()):
+    for commit, blob in reversed(versions(tracked, "--all", "--reflog", "--full-history").items()):
         if blob == version:
             names = [str(file.absolute()).removeprefix(f"{folder.absolute()}/") for file in tracked]
             # Without --overlay, git would delete the files that the commit lacks.
@@ -37,7 +46,41 @@ def restore_command(files: Sequence[Path], version: str) -> str | None:
     return None
 
 
-def _versions(files: Sequence[Path], *revisions: str) -> dict[str, str]:
+def resolve(revision: str, folder: Path) -> str:
+    """Return the ID of a revision's commit, or ""."""
+    return "".join(_git(folder, "rev-parse", "--verify", "--quiet", "--end-of-options", f"{revision}^{{commit}}"))
+
+
+def export(commit: str, folder: Path, target: Path) -> Path:
+    """Write the files of a commit to a new directory, without submodules. Return the counterpart of `folder` there.
+
+    Unlike `git archive` and `git checkout`, this runs no filter and no hook.
+
+    Raises:
+        BakeError: The repository is incomplete, or the commit has a path that could leave the directory.
+    """
+    try:
+        listing = subprocess.check_output([*_GIT, "ls-tree", "-rz", "--full-tree", commit], cwd=folder)
+        entries = re.findall(rb"(\d+) blob (\w+)\t([^\0]+)\0", listing)
+        files = [(mode, blob.decode(), target / os.fsdecode(name)) for mode, blob, name in entries]
+        for _, _, path in files:  # all directories come first, so that no link can take the place of one
+            if ".." in path.relative_to(target).parts:
+                raise ValueError(f"{path} leaves the directory")
+            path.parent.mkdir(parents=True, exist_ok=True)
+        for mode, blob, path in files:
+            with path.open("xb") as file:
+                subprocess.check_call([*_GIT, "cat-file", "blob", blob], cwd=folder, stdout=file)
+            path.chmod(int(mode, 8) & 0o755 or 0o644)
+            if mode == _LINK:
+                destination = os.fsdecode(path.read_bytes())
+                path.unlink()
+                path.symlink_to(destination)
+    except (OSError, ValueError, subprocess.CalledProcessError) as error:
+        raise BakeError(f"cannot read the commit {commit[:12]}: {error}", where=folder) from error
+    return target / "".join(_git(folder, "rev-parse", "--show-prefix"))
+
+
+def versions(files: Sequence[Path], *revisions: str) -> dict[str, str]:
     """Return commit -> object ID of the first file, for the commits that changed any of the files, oldest first."""
     folder = files[0].parent
     paths = [str(file.absolute()) for file in files]
@@ -50,5 +93,5 @@ def _versions(files: Sequence[Path], *revisions: str) -> dict[str, str]:
 def _git(folder: Path, *words: str, stdin: str = "") -> list[str]:
     if not shutil.which("git"):
         return []
-    result = subprocess.run(["git", *words], cwd=folder, input=stdin, capture_output=True, text=True, check=False)
+    result = subprocess.run([*_GIT, *words], cwd=folder, input=stdin, capture_output=True, text=True, check=False)
     return result.stdout.splitlines()

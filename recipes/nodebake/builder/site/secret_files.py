@@ -16,6 +16,8 @@ _NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodul
 
 def warnings(build: Build) -> list[BakeWarning]:
     """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
+    if build.scratch:  # a rehearsal is root, and `git check-ignore` runs commands from the repository's configuration
+        return []
     files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
     files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
     if target := build.cluster.backup_target:

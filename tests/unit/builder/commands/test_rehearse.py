@@ -9,6 +9,7 @@ import pytest
 from nodebake.builder.commands import cli, rehearse
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.lab.rehearsal import miniature
+from nodebake.builder.lab.rehearsal.table import Step
 from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict
 from nodebake.builder.site import lock_file
 from nodebake.builder.site.context import Build
@@ -43,22 +44,68 @@ def test_a_clone_without_the_store_gets_throwaway_keys(site: Build, tmp_path: Pa
     [
         ("none.yaml", {}, "no such file"),
         (".", {}, "contains the cluster file"),
-        ("c.yaml", {"timeout": "5m"}, "not a number"),
-        ("c.yaml", {"images": "none"}, "does not exist"),
+        ("", {"timeout": "5m"}, "not a number"),
+        ("", {"images": "none"}, "does not exist"),
+        ("", {"seed": "none.yaml"}, "no such file"),
+        ("", {"from": "--help"}, "neither a directory"),
     ],
 )
 def test_bad_arguments_start_nothing(site: Build, manifest: str, options: dict[str, str], problem: str) -> None:
     command_line.options |= options
     with pytest.raises(BakeError, match=problem):
-        rehearse.rehearse(site, [str(site.cluster.file.parent / manifest)])
+        rehearse.rehearse(site, [str(site.cluster.file.parent / manifest)] if manifest else [])
     assert not site.host.build.exists()
+
+
+def test_jobs_that_the_site_would_get_are_refused(site: Build, tmp_path: Path) -> None:
+    (tmp_path / "seed.yaml").write_text("{apiVersion: batch/v1, kind: Job, metadata: {name: seed}}")
+    site.cluster = load(tmp_path, SMALL + "extraObjects: [seed.yaml]")
+    command_line.options["seed"] = str(tmp_path / "seed.yaml")
+    with pytest.raises(BakeError, match="the real site would get"):
+        rehearse.rehearse(site, [])
 
 
 def test_only_failures_fail_and_missing_images_can_be_pasted(site: Build, tmp_path: Path) -> None:
     rows = {"Pod a": Verdict(Status.READY), "Pod gpu": Verdict(Status.UNTESTABLE)}
-    assert cli._report(rehearse.describe([], rows), as_json=True) == 0
+    assert cli._report(rehearse.describe([], {Step.INSTALL: rows}, "no reason"), as_json=True) == 0
     rows["Pod db"] = Verdict(Status.FAILED, "missing", ["quay.io/team/db:1"], log=["\x1b[2Jpanic"])
-    result = rehearse.describe([], rows)
+    result = rehearse.describe([], {Step.INSTALL: rows}, "no reason")
     assert cli._report(result, as_json=False) == 1
-    assert "| \\x1b[2Jpanic" in result.text and "1 ready, 1 not testable, 1 failed" in result.text
-    assert load(tmp_path, SMALL + result.text.rpartition("\n\n")[2]).images == ("quay.io/team/db:1",)
+    *_, images, summary = result.text.split("\n\n")
+    assert "| \\x1b[2Jpanic" in result.text and not result.document["upgrade_tested"]
+    assert summary == "1 ready, 1 failed, 1 of 3 not tested. No upgrade was tested: no reason."
+    assert load(tmp_path, SMALL + images).images == ("quay.io/team/db:1",)
+
+
+def test_one_table_has_all_steps() -> None:
+    ready = Verdict(Status.READY)
+    crash = Verdict(Status.FAILED, "exited", log=["unknown schema"])
+    results = {
+        Step.INSTALL: {"Pod app": ready},
+        Step.UPDATE: {"Pod app": crash, "Pod new": ready},
+        Step.ROLLBACK: {"Pod app": crash},
+    }
+    assert rehearse.describe([], results, "").text.splitlines() == [
+        "INSTALL  UPDATE  ROLLBACK  WORKLOAD",
+        "-        ready   -         Pod new",
+        "ready    failed  failed    Pod app",
+        "    update, rollback: exited",
+        "    | unknown schema",
+        "",
+        "2 ready, 2 failed, 0 of 4 not tested.",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "fails"),
+    [
+        ("ready ready ready", False),
+        ("ready failed ready", True),
+        ("ready ready failed", True),
+        ("failed failed failed", True),
+        ("failed ready failed", False),
+    ],
+)
+def test_a_failure_counts_unless_the_update_repairs_it(statuses: str, fails: bool) -> None:
+    results = {step: {"Pod a": Verdict(Status(word))} for step, word in zip(Step, statuses.split(), strict=True)}
+    assert rehearse.describe([], results, "").has_failures == fails

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.lab.rehearsal.miniature import derive
+from nodebake.builder.lab.rehearsal.miniature import derive, lost_changes
 from nodebake.builder.model.cluster import BackupTarget, Endpoint, PublicCertificate, Registry, User
 from nodebake.builder.render import network, overlays
 from nodebake.builder.util.installation import RECIPES
@@ -46,6 +46,15 @@ def test_hardware_is_left_out(tmp_path: Path) -> None:
     assert worker.kubelet_config == '{"serializeImagePulls": false}'
     assert worker.system and worker.system.sysctls and not worker.system.disks
     assert small.architectures_of(()) == ("amd64", "arm64"), "images for arm64 alone must not fail the build"
+
+
+def test_both_states_have_the_same_machines_and_the_lost_changes_are_named(tmp_path: Path) -> None:
+    earlier = load(tmp_path, cluster("kubelet: {maxPods: 90}", planes=1, workers=0))
+    later = load(tmp_path, cluster("operatingSystem: {kernelArgs: [iommu=pt]}", planes=1, workers=1))
+    small = derive(earlier, later)
+    assert [machine.name for machine in small.nodes] == ["p1", "w1"] and small.max_pods == 90
+    assert lost_changes(earlier, later) == ["kernel arguments", "added or removed machines"]
+    assert lost_changes(later, later) == []
 
 
 def test_workers_bypass_an_external_load_balancer() -> None:

@@ -13,8 +13,8 @@ import pytest
 from nodebake.agent.controller import inventory_configmap
 from nodebake.agent.controller.charts import ledger
 from nodebake.builder.lab.rehearsal.settling import Settling
-from nodebake.builder.lab.rehearsal.verdicts import Images, Snapshot, Status, Verdict
-from nodebake.builder.model.cluster import HelmChart, Registry
+from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict, job_of
+from nodebake.builder.model.cluster import HelmChart, LocalVolume, Registry
 from nodebake.builder.util.errors import Location
 from nodebake.protocol.types import Json
 from tests.support import samples
@@ -23,13 +23,16 @@ from tests.support.cluster_files import NOW
 READY, UNTESTABLE, WAITING, FAILED = Status
 SITE = samples.ha(
     nodes=(
-        samples.node("db", "worker", 21, labels=(("tier", "db"),)),
+        samples.node("db", "worker", 21, labels=(("tier", "db"),), volumes=(LocalVolume("a", "/a", "5Gi", "ssd"),)),
         samples.node("gpu", "worker", 22, labels=(("tier", "gpu"),), taints=("gpu=:NoSchedule",)),
     ),
+    storage_classes=("ssd",),
+    local_storage="/srv",
     registries=(Registry("site.example", pull_all=True), Registry("docker.io")),
     helm_charts=(HelmChart("shop", "shop", "shop", Location(Path()), ignored_images=("*/optional:*",)),),
 )
-IMAGES = Images({"docker.io/library/app:1"}, {"docker.io/library/arm:1"})
+STATE = SiteState(SITE, {"docker.io/library/app:1"}, {"docker.io/library/arm:1"})
+NODE_READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 PULLING = {"waiting": {"reason": "ImagePullBackOff"}}
 CREATING = {"waiting": {"reason": "ContainerCreating"}}
 
@@ -78,17 +81,47 @@ def event(kind: str, reason: str) -> Json:
     )
 
 
+def claim(storage_class: str, mode: str = "ReadWriteOnce", size: str = "1Gi", **spec: Any) -> Json:
+    spec |= {"storageClassName": storage_class, "accessModes": [mode], "resources": {"requests": {"storage": size}}}
+    return item("PersistentVolumeClaim", "data", spec=spec)
+
+
+def daemons(**selector: str) -> Json:
+    template = {"metadata": {"labels": {"app": "a"}}, "spec": {"nodeSelector": selector}}
+    return item("DaemonSet", spec={"template": template}, status={"observedGeneration": 1})
+
+
+def service(app: str, port: str | int = 80, metadata: Json = {}) -> Json:  # noqa: B006
+    return item("Service", "a", metadata, spec={"selector": {"app": app}, "ports": [{"port": 80, "targetPort": port}]})
+
+
+def ingress(name: str, port: int) -> Json:
+    path = {"backend": {"service": {"name": name, "port": {"number": port}}}}
+    return item("Ingress", spec={"rules": [{"http": {"paths": [path]}}]})
+
+
+def serving(**container: Any) -> Json:
+    """Return a pod with the label app=a that has run for ten seconds."""
+    result = pod(RUNNING)
+    result["metadata"]["labels"] = {"app": "a"}
+    result["spec"]["containers"][0] |= container
+    return result
+
+
 def judge(*objects: Json) -> dict[str, Verdict]:
-    return Snapshot(SITE, IMAGES, objects, NOW).verdicts()
+    return Snapshot(STATE, [*objects, item("Node", "db", status=NODE_READY)], NOW).verdicts()
 
 
 RUNNING = {"running": {"startedAt": ago(10)}}
 WITH_CLAIM = pending(volumes=[{"persistentVolumeClaim": {"claimName": "data"}}])
-CLAIM = item("PersistentVolumeClaim", "data", spec={"storageClassName": "ceph"})
+CLAIM = claim("ceph")
 FAILED_ATTEMPT = attempt("a-1", pod(CRASH, phase="Failed"))
 COMPLETE = {"conditions": [{"type": "Complete", "status": "True"}]}
 WRONG_TERM = {"matchExpressions": [{"key": "tier", "operator": "In", "values": ["bd"]}]}
 WRONG_AFFINITY = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [WRONG_TERM]}}
+HOSTNAME = "kubernetes.io/hostname"
+ROLE = "node-role.kubernetes.io/"
+KILLING = event("Pod", "Killing") | {"message": "Container main failed liveness probe", "lastTimestamp": ago(1)}
 CASES = {
     "ready": ([pod(RUNNING)], READY, ""),
     "starting": ([pod(CREATING)], WAITING, "ContainerCreating"),
@@ -105,20 +138,37 @@ CASES = {
     "GPU": ([pending("optional:1")], UNTESTABLE, "Insufficient gpu"),
     "GPU without image": ([pending("cuda:1")], FAILED, "missing image"),
     "no pod network": ([pending(), item("Node")], WAITING, ""),
-    "absent machine": ([pending(nodeSelector={"tier": "db"})], UNTESTABLE, ""),
-    "wrong label": ([pending(nodeSelector={"tier": "bd"})], FAILED, "labels or taints"),
-    "wrong affinity": ([pending(affinity={"nodeAffinity": WRONG_AFFINITY})], FAILED, "labels or taints"),
-    "no toleration": ([pending(nodeSelector={"tier": "gpu"})], FAILED, "labels or taints"),
-    "toleration": ([pending(nodeSelector={"tier": "gpu"}, tolerations=[{"key": "gpu"}])], UNTESTABLE, ""),
+    "busy machine": ([pending(nodeSelector={HOSTNAME: "db", f"{ROLE}worker": ""})], UNTESTABLE, "Insufficient"),
+    "wrong hostname": ([pending(nodeSelector={HOSTNAME: "bd"})], FAILED, "no machine"),
+    "wrong nodeName": ([pending(nodeName="bd")], FAILED, "no machine"),
+    "wrong role": ([pending(nodeSelector={f"{ROLE}master": ""})], FAILED, "no machine"),
+    "wrong storage": ([pending(nodeSelector={"node-restriction.kubernetes.io/storage": "a"})], FAILED, "no machine"),
+    "wrong label": ([pending(nodeSelector={"tier": "bd"})], FAILED, "no machine"),
+    "wrong affinity": ([pending(affinity={"nodeAffinity": WRONG_AFFINITY})], FAILED, "no machine"),
+    "no toleration": ([pending(nodeSelector={"tier": "gpu"})], FAILED, "no machine"),
+    "toleration": ([pending(nodeSelector={"tier": "gpu"}, tolerations=[{"key": "gpu"}])], UNTESTABLE, "such as gpu"),
     "unknown label": ([pending(nodeSelector={"level": "db"})], UNTESTABLE, "lack level"),
     "no claim": ([WITH_CLAIM], FAILED, "does not exist"),
     "wrong class": ([WITH_CLAIM, CLAIM], FAILED, "unknown StorageClass"),
     "no disks": ([WITH_CLAIM, CLAIM, item("StorageClass", "ceph")], UNTESTABLE, "ceph"),
+    "shared claim": ([WITH_CLAIM, claim("local-path", "ReadWriteMany")], FAILED, "ReadWriteMany"),
+    "block device": ([WITH_CLAIM, claim("local-path", volumeMode="Block")], FAILED, "Block"),
+    "large claim": ([WITH_CLAIM, claim("ssd", size="6Gi")], FAILED, "6Gi"),
+    "fitting claim": ([WITH_CLAIM, claim("ssd", size="5Gi")], UNTESTABLE, "Insufficient"),
+    "probe ends the container": ([serving(), KILLING], FAILED, "liveness probe"),
+    "wrong selector": ([service("b"), serving()], FAILED, "app=b matches no pod"),
+    "wrong port": ([service("a", "web"), serving(ports=[{"name": "http"}])], FAILED, "named web"),
+    "Service of an idle workload": ([service("a"), daemons(level="db")], UNTESTABLE, "DaemonSet shop/a"),
+    "Service of a controller": ([service("a", metadata={"ownerReferences": [{}]})], UNTESTABLE, "controller"),
+    "wrong backend": ([ingress("b", 80), service("a")], FAILED, "b:80"),
+    "wrong port of a backend": ([ingress("a", 81), service("a")], FAILED, "a:81"),
     "failing Job": ([item("Job"), FAILED_ATTEMPT], FAILED, "code 7"),
     "Job's next attempt": ([item("Job"), FAILED_ATTEMPT, attempt("a-2", pod(RUNNING))], WAITING, "not complete"),
     "complete Job": ([item("Job", status=COMPLETE), FAILED_ATTEMPT], READY, "completed"),
     "forbidden pods": ([item("StatefulSet"), event("StatefulSet", "FailedCreate")], FAILED, "the cause"),
-    "idle DaemonSet": ([item("DaemonSet", status={"observedGeneration": 1})], UNTESTABLE, "no pod"),
+    "idle DaemonSet": ([daemons(level="db")], UNTESTABLE, "lack the labels level"),
+    "misplaced DaemonSet": ([daemons(tier="bd")], FAILED, "no machine"),
+    "no replicas": ([item("Deployment", spec={"replicas": 0})], UNTESTABLE, "scaled to zero"),
     "CronJob without image": ([item("CronJob", spec={"jobTemplate": pending("dump:1")})], FAILED, "dump:1"),
 }
 
@@ -130,6 +180,33 @@ def test_the_verdict_on_a_workload(case: str) -> None:
     verdict = rows[f"{objects[0]['kind']} shop/a"]
     assert verdict.status is status and reason in verdict.reason
     assert "Pod shop/a-1" not in rows
+
+
+def test_names_that_lead_somewhere_have_no_row() -> None:
+    objects = [serving(ports=[{"name": "web"}]), service("a", "web"), ingress("a", 80), claim("local-path")]
+    assert [title for title in judge(*objects) if "shop/" in title] == ["Pod shop/a", "Helm release shop/shop"]
+    assert judge(claim("local-path", "ReadWriteMany"))["PersistentVolumeClaim shop/data"].status is FAILED
+
+
+def test_a_cron_job_has_the_result_of_the_rehearsals_run() -> None:
+    cron_job = item("CronJob", spec={"jobTemplate": {"spec": {}}})
+    name = job_of(cron_job)["metadata"]["name"]
+    failure = {"conditions": [{"type": "Failed", "status": "True"}]}
+    rows = judge(cron_job, item("Job", name, status=COMPLETE), item("Job", "a-29981234", status=failure))
+    assert rows["CronJob shop/a"].status is READY and not any(title.startswith("Job ") for title in rows)
+    assert judge(cron_job, item("Job", name, status=failure))["CronJob shop/a"].status is FAILED
+
+
+def test_a_liveness_probe_gets_its_chance() -> None:
+    probe = {"initialDelaySeconds": 60, "periodSeconds": 10, "failureThreshold": 3, "timeoutSeconds": 1}
+    row = judge(serving(livenessProbe=probe))["Pod shop/a"]
+    assert (row.status, row.probe_wait) == (READY, 84)
+    settling = Settling(lambda _: ())
+    settling.observe({"app": row, "broken": Verdict(WAITING)}, 0)
+    settling.expect_only_checks()
+    assert not settling.is_settled(50) and settling.result(())["app"].status is UNTESTABLE
+    settling.observe({"app": Verdict(READY), "broken": Verdict(WAITING)}, 84)
+    assert settling.is_settled(84) and settling.result(())["app"].status is READY
 
 
 def test_the_controllers_records_are_understood() -> None:
@@ -172,6 +249,10 @@ def test_a_crash_is_retried_after_a_slow_dependency_has_started() -> None:
     assert end_of(lambda now: {"db": ready_at(71, now), "app": ready_at(155, now, FAILED)}) == 170
 
 
+def test_a_final_failure_gets_no_retry() -> None:
+    assert end_of(lambda now: {"db": ready_at(100, now), "Service": Verdict(FAILED, is_final=True)}) == 115
+
+
 def test_a_crash_loop_is_no_progress() -> None:
     assert end_of(lambda now: {"app": Verdict(WAITING if now % 7 == 6 else FAILED)}) == 30
 
@@ -193,7 +274,7 @@ def test_deleted_failures_are_kept_and_waiting_rows_fail() -> None:
 
 
 def test_a_sidecar_is_found_for_a_pod_that_is_older_than_its_injector() -> None:
-    snapshot = Snapshot(SITE, IMAGES, [pod(RUNNING)], NOW)
+    snapshot = Snapshot(STATE, [pod(RUNNING)], NOW)
     settling = Settling(lambda _: ())
     settling.observe(snapshot.verdicts(), 0)
     assert settling.result(snapshot.injections(lambda same: same))["Pod shop/a"].status is READY

@@ -1,1 +1,1 @@
-"""A rehearsal: the workloads of a site, running offline in a small temporary lab."""
+"""A rehearsal: the installation, update and rollback of a site, running offline in a small temporary lab."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import replace
 from datetime import timedelta
 
@@ -14,21 +14,38 @@ from nodebake.protocol.netplan import AUTOMATIC_CARD
 _MAX_WORKERS = 3
 # Prefixes of the kubelet's fields that describe the site's hardware. With them, the kubelet may not start on this host.
 _HARDWARE = ("cpuManager", "memoryManager", "topologyManager", "reserved", "kubeReserved", "systemReserved")
+# The settings that derive() replaces, and that an update can change
+_OF_SITES = {"access.machineUsers": "users", "controlPlaneEndpoint": "control_plane_endpoint"}
+_OF_MACHINES: dict[str, Callable[[Node], object]] = {
+    "machine networks": lambda node: (node.network, node.extra_networks),
+    "kernel arguments": lambda node: node.kernel_args,
+    "data disks": lambda node: node.system.disks if node.system else (),
+    "the kubelet's hardware settings": lambda node: {
+        name: value for name, value in json.loads(node.kubelet_config or "{}").items() if name.startswith(_HARDWARE)
+    },
+}
 
 
-def derive(site: Cluster) -> Cluster:
+def derive(site: Cluster, later: Cluster | None = None) -> Cluster:
     """Return the cluster of a rehearsal, without the site's logins and keys.
 
     Each role keeps the settings that select Debian packages, so that the locked versions suffice.
+
+    Args:
+        later: The site after the update. Its machines are chosen, because no machine joins a running lab.
     """
-    plane = site.control_planes[0]
-    nodes = (plane, *site.with_role("load-balancer")[:1], *_workers(site))
+    later = later or site
+    balancers = later.with_role("load-balancer") or site.with_role("load-balancer")
+    by_name = {node.name: node for node in site.nodes}
+    nodes = [by_name.get(node.name, node) for node in (later.control_planes[0], *balancers[:1], *_workers(later))]
+    plane = nodes[0]
     endpoint = Endpoint(str(plane.address)) if site.load_balancer == "external" else site.control_plane_endpoint
     absent = tuple(arch for arch in site.node_architectures if arch != "amd64")
     # The lab lacks the images that exist only for arm64. That must not stop the build.
     files = (replace(file, ignored_images=("*",)) if absent else file for file in site.extra_objects)
     return replace(
         site,
+        name=later.name,
         nodes=tuple(_as_container(node, site) for node in nodes),
         absent_architectures=absent,
         extra_objects=tuple(files),
@@ -37,6 +54,7 @@ def derive(site: Cluster) -> Cluster:
         control_plane_endpoint=endpoint,
         install_by=timedelta(days=1),
         payload_server=None,
+        max_file_size=None,
         disk_encryption=False,
         iso_passphrase=False,
         users=(),
@@ -45,6 +63,19 @@ def derive(site: Cluster) -> Cluster:
         backup_target=site.backup_target and BackupTarget("/mnt/backups"),
         registries=tuple(replace(registry, username=None, password_file=None) for registry in site.registries),
     )
+
+
+def lost_changes(earlier: Cluster, later: Cluster) -> list[str]:
+    """Return the differences between two states of a site that the lab's update does not have."""
+    old = {node.name: node for node in earlier.nodes}
+    pairs = [(old[node.name], node) for node in later.nodes if node.name in old]
+    changes = [
+        name for name, read in _OF_MACHINES.items() if any(read(before) != read(after) for before, after in pairs)
+    ]
+    changes += [key for key, field in _OF_SITES.items() if getattr(earlier, field) != getattr(later, field)]
+    if old.keys() != {node.name for node in later.nodes}:
+        changes.append("added or removed machines")
+    return changes
 
 
 def _workers(site: Cluster) -> list[Node]:

@@ -1,6 +1,7 @@
 """Check whether a pod that fits no machine of the lab may fit a machine of the site.
 
-Only labels of the cluster file can rule out a machine. Kubelets and controllers add others, for example for a GPU.
+Only a machine's name, the labels of the cluster file and those that only Nodebake sets can rule out a machine. Kubelets
+and controllers add others, for example for a GPU.
 """
 
 from __future__ import annotations
@@ -8,35 +9,48 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from nodebake.builder.model.cluster import Node
+from nodebake.builder.model.cluster import ROLE_LABEL, Node
 from nodebake.protocol.types import Json
 
+_STORAGE = "node-restriction.kubernetes.io/storage"
+_OWN_LABELS = (ROLE_LABEL, _STORAGE, "kubernetes.io/hostname", "kubernetes.io/arch")  # prefixes
 
-def may_fit(spec: Json, nodes: Sequence[Node]) -> bool:
-    """Return False if labels and taints keep the pod with this spec off all these machines."""
-    keys = {key for node in nodes for key, _ in node.labels}
-    return any(
-        all(dict(labels).get(key) in values for key, values in term if key in keys)
-        for labels, taints in {(node.labels, node.taints) for node in nodes}
-        if all(_tolerates(spec, taint) for taint in taints)
-        for term in _terms(spec)
-    )
+
+def fitting(spec: Json, nodes: Sequence[Node]) -> list[str]:
+    """Return the names of the machines that neither labels nor taints rule out for the pod with this spec."""
+    if name := spec.get("nodeName"):
+        return [node.name for node in nodes if node.name == name]
+    unknown = unknown_labels(spec, nodes)
+    terms = [[(key, values) for key, values in term if key not in unknown] for term in _terms(spec)]
+    return [
+        node.name
+        for node in nodes
+        if all(_tolerates(spec, taint) for taint in node.taints) and any(_matches(node, term) for term in terms)
+    ]
 
 
 def unknown_labels(spec: Json, nodes: Sequence[Node]) -> list[str]:
-    """Return the labels that a pod selects, and that neither the cluster file nor Kubernetes sets."""
-    selected = {key for term in _terms(spec) for key, _ in term if not key.startswith("kubernetes.io/")}
-    return sorted(selected - {key for node in nodes for key, _ in node.labels})
+    """Return the labels that a pod selects, and that only a controller could set."""
+    selected = {key for term in _terms(spec) for key, _ in term if not key.startswith(_OWN_LABELS)}
+    return sorted(selected - {"kubernetes.io/os", *(key for node in nodes for key, _ in node.labels)})
+
+
+def _matches(node: Node, term: Sequence[tuple[str, Sequence[str]]]) -> bool:
+    labels = {"kubernetes.io/hostname": node.name, "kubernetes.io/arch": node.arch, "kubernetes.io/os": "linux"}
+    labels |= {**dict(node.labels), f"{ROLE_LABEL}{node.role}": ""}
+    if node.storage is not None:
+        labels[_STORAGE] = node.storage
+    return all(key in labels and (labels[key] in values or not values) for key, values in term)
 
 
 def _terms(spec: Json) -> list[list[tuple[str, list[str]]]]:
-    """Return the pod's alternatives. Each lists labels with their permitted values."""
+    """Return the pod's alternatives. Each lists labels with their permitted values. No values permit any value."""
     selector = [(key, [value]) for key, value in spec.get("nodeSelector", {}).items()]
     affinity = spec.get("affinity", {}).get("nodeAffinity", {})
     terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [{}])
     alternatives = [term.get("matchExpressions", ()) for term in terms]
     return [
-        [*selector, *((rule["key"], rule["values"]) for rule in rules if rule["operator"] == "In")]
+        [*selector, *((rule["key"], rule.get("values", [])) for rule in rules if rule["operator"] in ("In", "Exists"))]
         for rules in alternatives
     ]
 

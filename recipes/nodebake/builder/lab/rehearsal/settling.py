@@ -26,6 +26,21 @@ class Settling:
         self._seen: set[tuple[str, Status]] = set()
         self._progressed = 0.0  # when a row last reached a state that it never had. A crash loop is no progress
         self._changed = 0.0
+        self._given_up: set[str] | None = None  # once the checks have begun: the rows that were not ready by then
+
+    def expect_only_checks(self) -> None:
+        """Stop waiting for the rows that are not ready by now, and for late changes. Wait for Jobs and probes."""
+        self._given_up = {title for title, row in self.rows.items() if row.status in (Status.WAITING, Status.FAILED)}
+
+    @property
+    def awaited(self) -> dict[str, Verdict]:
+        """The rows that are starting or failing, and during the checks those whose probes may still fail."""
+        return {
+            title: row
+            for title, row in self.rows.items()
+            if title not in (self._given_up or ())
+            if row.status in (Status.WAITING, Status.FAILED) or (row.probe_wait and self._given_up is not None)
+        }
 
     def observe(self, rows: Mapping[str, Verdict], now: float) -> None:
         """Take the current verdicts. Read logs at once, because Jobs and Helm delete failed pods."""
@@ -46,10 +61,11 @@ class Settling:
 
     def is_settled(self, now: float) -> bool:
         """Return whether nothing is starting, and every failure was retried after all else had started."""
-        failed = [title for title, row in self.rows.items() if row.status is Status.FAILED]
-        is_starting = any(row.status is Status.WAITING for row in self.rows.values())
+        awaited = self.awaited
+        failed = [title for title, row in awaited.items() if row.status is Status.FAILED and not row.is_final]
+        is_starting = any(row.status is not Status.FAILED for row in awaited.values())
         if not failed:
-            return not is_starting and now - self._changed >= _STABLE_S
+            return not is_starting and (self._given_up is not None or now - self._changed >= _STABLE_S)
         retried = [self._first_failures[title] for title in failed if not self.rows[title].missing_images]
         # Kubelets, Jobs and the controller double their pauses, so a pause is about as long as all earlier ones.
         next_retry = 2 * self._progressed - min(retried, default=self._progressed)
@@ -66,10 +82,13 @@ class Settling:
                 reason = f"not ready in time: {row.reason}" if row.status is Status.WAITING else row.reason
                 log = self._log(row) or self._failures.get(title, row).log
                 rows[title] = row._replace(status=Status.FAILED, reason=reason, log=log)
+            elif row.probe_wait:
+                reason = f"a liveness probe can fail only after {row.probe_wait} s more. Raise timeout="
+                rows[title] = Verdict(Status.UNTESTABLE, reason)
         for title, injected in injections:
             row = rows[title] if rows[title].status is Status.FAILED else injected
             rows[title] = row._replace(missing_images=sorted({*row.missing_images, *injected.missing_images}))
-        return dict(sorted(rows.items(), key=lambda entry: (entry[1].severity, entry[0])))
+        return rows
 
     def _log(self, row: Verdict) -> Sequence[str]:
         return self._read_log(row.log_path) if row.log_path else ()

@@ -5,24 +5,28 @@ from __future__ import annotations
 import base64
 import gzip
 import json
+import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
 from fnmatch import fnmatchcase
+from math import ceil
 from typing import NamedTuple
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
 from nodebake.builder.checks.named_images import references
-from nodebake.builder.lab.rehearsal import placement
+from nodebake.builder.lab.rehearsal import dead_ends, placement
 from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.protocol import workloads
 from nodebake.protocol.image_names import containerd_name, is_valid, parse
-from nodebake.protocol.rollout import PROBE
+from nodebake.protocol.rollout import CONFIG_MAP, PROBE, Rollout
 from nodebake.protocol.types import Json
-from nodebake.protocol.workloads import condition
+from nodebake.protocol.workloads import condition, container_statuses, seconds
 
 _STARTING = (None, "ContainerCreating", "PodInitializing")
+_EVENT_DELAY_S = 3
 _JOB_FAILURES = ("BackoffLimitExceeded", "DeadlineExceeded", "PodFailurePolicy", "FailedIndexes")  # reasons of Events
 
 
@@ -42,6 +46,8 @@ class Verdict(NamedTuple):
         missing_images: Full references of the images that the build lacks.
         log_path: The API's URL path for the log of the container at fault.
         log: The last lines of that log.
+        is_final: No retry is pending that could end the failure.
+        probe_wait: Seconds until the liveness probes of a ready workload have had the chance to fail.
     """
 
     status: Status
@@ -49,45 +55,79 @@ class Verdict(NamedTuple):
     missing_images: Sequence[str] = ()
     log_path: str = ""
     log: Sequence[str] = ()
+    is_final: bool = False
+    probe_wait: int = 0
 
     @property
     def severity(self) -> int:
         return list(Status).index(self.status)
 
 
-class Images(NamedTuple):
-    """containerd's names of the images that the lab has, and of those that the site has only for arm64."""
+class SiteState(NamedTuple):
+    """The earlier or the current state of a site.
 
-    provided: Collection[str]
-    foreign: Collection[str] = ()
+    Attributes:
+        cluster: The real cluster, with all machines.
+        images: containerd's names of the images that the lab has.
+        foreign_images: Those that the site has only for arm64.
+    """
+
+    cluster: Cluster
+    images: Collection[str]
+    foreign_images: Collection[str] = ()
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The objects that the lab's API server had at the time `now`. `site` is the real cluster, with all machines."""
+    """The objects that the lab's API server had at the time `now`."""
 
-    site: Cluster
-    images: Images
+    state: SiteState
     objects: Sequence[Json]
     now: datetime
 
+    @property
+    def site(self) -> Cluster:
+        return self.state.cluster
+
+    @property
+    def rollout(self) -> Rollout | None:
+        """The last update or rollback."""
+        text = self._config_map(CONFIG_MAP).get("data", {}).get("rollout")
+        return Rollout.parse(json.loads(text)) if text else None
+
     def verdicts(self) -> dict[str, Verdict]:
-        """Return title -> verdict. Nodes and applied objects appear only if something is wrong with them."""
-        rows = dict([*self._unapplied_objects(), *self._ended_jobs()])
+        """Return title -> verdict. Objects other than workloads and releases appear only if something is wrong."""
+        rows = dict([*self._unapplied_objects(), *self._ended_jobs(), *self._dead_ends()])
         for node in self._unready_nodes():
-            rows[_title(node)] = Verdict(Status.WAITING, condition(node, "Ready", "False").get("message", "not Ready"))
+            rows[title_of(node)] = Verdict(
+                Status.WAITING, condition(node, "Ready", "False").get("message", "not Ready")
+            )
         hooks = []
         for item, pods in self._workloads():
-            rows[_title(item)] = self._with_images(self._workload(item, pods), item, pods)
+            verdict = self._with_images(self._workload(item, pods), item, pods)
+            if verdict.status is Status.READY and ADDON_LABEL not in item["metadata"].get("labels", {}):
+                verdict = verdict._replace(probe_wait=max(map(self._probe_wait, pods), default=0))
+            has_ended = bool(condition(item, "Failed")) or item["status"].get("phase") == "Failed"
+            rows[title_of(item)] = verdict._replace(is_final=verdict.is_final or has_ended)
             if "helm.sh/hook" in item["metadata"].get("annotations", {}):
                 hooks.append(item)
         outcomes = json.loads(self._config_map("nodebake-charts").get("data", {}).get("releases", "{}"))
         for chart in self.site.helm_charts:
-            titles = [_title(hook) for hook in hooks if hook["metadata"]["namespace"] == chart.namespace]
+            titles = [title_of(hook) for hook in hooks if hook["metadata"]["namespace"] == chart.namespace]
             own_hooks = {title: rows[title] for title in titles}
             rows[f"Helm release {chart.title}"] = _release(outcomes.get(chart.title), own_hooks)
+        for item in self.all("CronJob"):
+            rows[title_of(item)] = rows.pop(title_of(job_of(item)), rows[title_of(item)])
+            scheduled = (
+                re.escape(title_of({**item, "kind": "Job"})) + r"-\d{8,}"
+            )  # these may run in the middle of a step
+            rows = {title: row for title, row in rows.items() if not re.fullmatch(scheduled, title)}
         rows.pop(f"DaemonSet kube-system/{PROBE}", None)  # it has pods only during an update
         return rows
+
+    def absent_images(self, objects: Sequence[Json]) -> list[str]:
+        """Return the images of these objects that the lab lacks."""
+        return self._absent({image for image, _, is_in_pod in references(list(objects)) if is_in_pod})
 
     def injections(self, admit: Callable[[Json], Json]) -> Iterator[tuple[str, Verdict]]:
         """Yield the workloads whose next pod would lack an image. Their pods may be older than a sidecar's injector.
@@ -95,37 +135,39 @@ class Snapshot:
         Args:
             admit: Returns a pod as the API server would create it now.
         """
+        titles = self.verdicts().keys()
         for item, pods in self._workloads():
-            for pod in pods[:1]:
+            for pod in pods[:1] if title_of(item) in titles else ():
                 added = _images(admit(pod)) - _images(pod)
                 if missing := [name for name in self._absent(added) if not self._excuse(name)]:
                     reason = f"new pods get the missing image {', '.join(missing)}"
-                    yield _title(item), Verdict(Status.FAILED, reason, missing)
+                    yield title_of(item), Verdict(Status.FAILED, reason, missing)
 
-    def _all(self, *kinds: str, beside: Json | None = None) -> list[Json]:
+    def all(self, *kinds: str, beside: Json | None = None) -> list[Json]:
+        """Return the objects of these kinds: all, or those in the namespace of another object."""
         namespace = beside and beside["metadata"]["namespace"]
         items = (item for item in self.objects if item["kind"] in kinds)
         return [item for item in items if not namespace or item["metadata"]["namespace"] == namespace]
 
     def _events(self, field: str, value: str) -> list[Json]:
         """Return the Events about the objects with this kind or uid, oldest first."""
-        events = (event for event in self._all("Event") if event["involvedObject"].get(field) == value)
+        events = (event for event in self.all("Event") if event["involvedObject"].get(field) == value)
         return sorted(events, key=lambda event: event.get("lastTimestamp") or "")
 
     def _ended_jobs(self) -> Iterator[tuple[str, Verdict]]:
         """Read Events, because Helm and ttlSecondsAfterFinished delete Jobs as soon as they end."""
         for event in self._events("kind", "Job"):
-            title = _title({"kind": "Job", "metadata": event["involvedObject"]})
+            title = title_of({"kind": "Job", "metadata": event["involvedObject"]})
             if event.get("reason") == "Completed":
                 yield title, Verdict(Status.READY, "completed")
             elif event.get("reason") in _JOB_FAILURES:
-                yield title, Verdict(Status.FAILED, f"{event['reason']}: {event.get('message')}")
+                yield title, _mistake(f"{event['reason']}: {event.get('message')}")
 
     def _config_map(self, name: str) -> Json:
-        return next((item for item in self._all("ConfigMap") if item["metadata"]["name"] == name), {})
+        return next((item for item in self.all("ConfigMap") if item["metadata"]["name"] == name), {})
 
     def _unready_nodes(self) -> list[Json]:
-        return [node for node in self._all("Node") if not condition(node, "Ready")]
+        return [node for node in self.all("Node") if not condition(node, "Ready")]
 
     def _unapplied_objects(self) -> Iterator[tuple[str, Verdict]]:
         """Read the record of agent/controller/inventory_configmap.py."""
@@ -140,20 +182,20 @@ class Snapshot:
     def _workloads(self) -> Iterator[tuple[Json, list[Json]]]:
         """Yield each workload with its pods. A pod that a custom controller or nobody owns is a workload itself."""
         owned = set()
-        for item in self._all(*workloads.API_VERSIONS, "CronJob"):
+        for item in self.all(*workloads.API_VERSIONS, "CronJob"):
             # Without its status, a finished pod belongs to its workload too.
-            pods = [pod for pod in self._all("Pod", beside=item) if workloads.owns(item, {**pod, "status": {}})]
-            owned |= set(map(_title, pods))
+            pods = [pod for pod in self.all("Pod", beside=item) if workloads.owns(item, {**pod, "status": {}})]
+            owned |= set(map(title_of, pods))
             yield item, [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
-        for pod in self._all("Pod"):
-            if _title(pod) not in owned and "deletionTimestamp" not in pod["metadata"]:
+        for pod in self.all("Pod"):
+            if title_of(pod) not in owned and "deletionTimestamp" not in pod["metadata"]:
                 yield pod, [pod]
 
     def _workload(self, item: Json, pods: Sequence[Json]) -> Verdict:
         if condition(item, "Complete") or item["status"].get("phase") == "Succeeded":
             return Verdict(Status.READY, "completed")
         if item["kind"] == "CronJob":
-            return Verdict(Status.UNTESTABLE, "runs on a schedule")
+            return Verdict(Status.UNTESTABLE, "is suspended" if item["spec"].get("suspend") else "has not run")
         is_pod = item["kind"] == "Pod"
         count = workloads.PodCount(1, 1) if is_pod else workloads.count_pods(item)
         current = [pod for pod in pods if is_pod or workloads.owns(item, pod)]
@@ -170,20 +212,27 @@ class Snapshot:
         if count.missing:
             return worst._replace(status=Status.WAITING, reason=workloads.explain(item, current))
         if not count.wanted:
-            return Verdict(Status.UNTESTABLE, "wants no pod on the lab's machines")
+            return self._idle(item)
         return Verdict(Status.READY)
 
     def _pod(self, pod: Json) -> Verdict:
         if not pod["spec"].get("nodeName"):
             return self._unscheduled(pod)
+        if not container_statuses(pod) and (
+            misplaced := self._misplaced(pod["spec"])
+        ):  # nodeName bypasses the scheduler
+            return misplaced
         log = "/api/v1/namespaces/{namespace}/pods/{name}/log?container=".format_map(pod["metadata"])
-        containers = _containers(pod)
+        containers = container_statuses(pod)
         for container in containers:
             name = container["name"]
+            probe = self._failed_probe(pod, container)
             if crash := self._crash(container):
-                reason = f"container {name} exited with code {crash['exitCode']} ({crash.get('reason')})"
+                reason = probe or f"container {name} exited with code {crash['exitCode']} ({crash.get('reason')})"
                 previous = "&previous=true" if "running" in container["state"] else ""
                 return Verdict(Status.FAILED, reason, log_path=f"{log}{name}{previous}")
+            if probe:
+                return Verdict(Status.FAILED, probe, log_path=f"{log}{name}")
             waiting = container["state"].get("waiting", {})
             if waiting.get("reason") not in _STARTING:
                 return Verdict(Status.FAILED, f"container {name}: {waiting['reason']}: {waiting.get('message', '')}")
@@ -208,23 +257,95 @@ class Snapshot:
         age = self.now - datetime.fromisoformat(state["running"]["startedAt"])
         return last if age < lifetime + timedelta(seconds=5) else {}
 
+    def _probe_wait(self, pod: Json) -> int:
+        """Return the seconds until each liveness probe of a ready pod has had the chance to restart its container."""
+        specs = {spec["name"]: spec for key in ("initContainers", "containers") for spec in pod["spec"].get(key, ())}
+        ends = [0.0]
+        for container in container_statuses(pod):
+            spec = specs[container["name"]]
+            if (probe := spec.get("livenessProbe")) and "running" in container["state"]:
+                start = seconds(container["state"]["running"]["startedAt"]) + probe.get("initialDelaySeconds", 0)
+                if "startupProbe" in spec:  # it has succeeded, at the latest when the pod became ready
+                    start = max(start, seconds(condition(pod, "Ready").get("lastTransitionTime")))
+                period = max(probe["periodSeconds"], probe["timeoutSeconds"])
+                ends.append(start + probe["failureThreshold"] * period + probe["timeoutSeconds"] + _EVENT_DELAY_S)
+        return max(0, ceil(max(ends) - self.now.timestamp()))
+
+    def _failed_probe(self, pod: Json, container: Json) -> str:
+        """Return the Event of a probe that is ending a container. The kubelet first waits for the grace period."""
+        started = container["state"].get("running", {}).get("startedAt", "")
+        for event in self._events("uid", pod["metadata"]["uid"]):
+            is_killing = event.get("reason") == "Killing" and f" {container['name']} failed " in event["message"]
+            if is_killing and (self._crash(container) or event["lastTimestamp"] > started > ""):
+                return str(event["message"])
+        return ""
+
+    def _dead_ends(self) -> Iterator[tuple[str, Verdict]]:
+        for item in self.all("Service"):
+            has_selector = item["spec"].get("selector") and item["spec"].get("type") != "ExternalName"
+            if has_selector and (verdict := self._service(item)):
+                yield title_of(item), verdict
+        for item in self.all("Ingress"):
+            if missing := sorted(set(dead_ends.missing_backends(item, self.all("Service", beside=item)))):
+                yield title_of(item), _mistake(f"no Service has its backend {', '.join(missing)}")
+        for item in self.all("PersistentVolumeClaim"):
+            if problem := dead_ends.claim_problem(item, self.site, self.all("StorageClass", "PersistentVolume")):
+                yield title_of(item), _mistake(f"the claim {problem}")
+
+    def _service(self, service: Json) -> Verdict | None:
+        candidates = self.all("Pod", "CronJob", *workloads.API_VERSIONS, beside=service)
+        selected = [item for item in candidates if dead_ends.selects(service, item)]
+        if pods := [item for item in selected if item["kind"] == "Pod"]:
+            missing = dead_ends.missing_ports(service, pods)
+            return _mistake(f"none of its pods has a port named {', '.join(missing)}") if missing else None
+        if selected:
+            return Verdict(Status.UNTESTABLE, f"{title_of(selected[0])} has no pod for it in the lab")
+        if service["metadata"].get("ownerReferences"):  # such as the Service for the replicas of a single database
+            return Verdict(Status.UNTESTABLE, "its controller has no pod for it in the lab")
+        selector = ",".join(f"{key}={value}" for key, value in service["spec"]["selector"].items())
+        return _mistake(f"its selector {selector} matches no pod")
+
+    def _misplaced(self, spec: Json) -> Verdict | None:
+        """Return a verdict if a pod with this spec fits no machine of the site, or only machines that the lab lacks."""
+        names = placement.fitting(spec, self.site.kubelets)
+        if not names:
+            return _mistake("its hostname, labels or tolerations fit no machine in the cluster file")
+        if {node["metadata"]["name"] for node in self.all("Node")}.isdisjoint(names):
+            return Verdict(Status.UNTESTABLE, f"needs a machine that the lab lacks, such as {names[0]}")
+        return None
+
+    def _idle(self, item: Json) -> Verdict:
+        """Judge a workload that wants no pod."""
+        if item["kind"] != "DaemonSet":
+            return Verdict(Status.UNTESTABLE, "is suspended, paused or scaled to zero")
+        spec = item["spec"]["template"]["spec"]
+        if spec.get("nodeSelector", {}).get("kubernetes.io/os") == "windows":  # many charts have such a DaemonSet
+            return Verdict(Status.UNTESTABLE, "runs only on Windows")
+        labels = ", ".join(placement.unknown_labels(spec, self.site.kubelets)) or "that it selects"
+        return self._misplaced(spec) or Verdict(Status.UNTESTABLE, f"the lab's machines lack the labels {labels}")
+
     def _unscheduled(self, pod: Json) -> Verdict:
         """Tell mistakes from what only the lab lacks: machines, devices, processors and disks."""
-        if not placement.may_fit(pod["spec"], self.site.kubelets):
-            return Verdict(Status.FAILED, "labels or taints keep the pod off all machines in the cluster file")
-        classes = {item["metadata"]["name"]: item for item in self._all("StorageClass")}
-        claims = {item["metadata"]["name"]: item for item in self._all("PersistentVolumeClaim", beside=pod)}
+        misplaced = self._misplaced(pod["spec"])
+        if misplaced and misplaced.status is Status.FAILED:
+            return misplaced
+        claims = {item["metadata"]["name"]: item for item in self.all("PersistentVolumeClaim", beside=pod)}
         sources = filter(None, (volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes", ())))
+        limit = misplaced
         for name in (source["claimName"] for source in sources):
             if name not in claims:
-                return Verdict(Status.FAILED, f"the claim {name} does not exist")
-            storage_class = claims[name]["spec"].get("storageClassName", "")
-            if claims[name]["status"].get("phase") == "Bound":
-                continue
-            if storage_class not in classes:
-                return Verdict(Status.FAILED, f'the claim {name} needs the unknown StorageClass "{storage_class}"')
-            if storage_class != STORAGE_CLASS:
-                return Verdict(Status.UNTESTABLE, f"the StorageClass {storage_class} provides no volume in the lab")
+                return _mistake(f"the claim {name} does not exist")
+            claim = claims[name]
+            if problem := dead_ends.claim_problem(claim, self.site, self.all("StorageClass", "PersistentVolume")):
+                return _mistake(f"the claim {name} {problem}")
+            storage_class = claim["spec"].get("storageClassName", "")
+            is_foreign = storage_class not in (STORAGE_CLASS, *self.site.storage_classes)
+            if is_foreign and claim["status"].get("phase") != "Bound":
+                limit = limit or Verdict(
+                    Status.UNTESTABLE, f"the StorageClass {storage_class} has no volume in the lab"
+                )
+        if limit:
+            return limit
         refusal = condition(pod, "PodScheduled", "False")
         is_final = refusal.get("reason") == "Unschedulable" and not self._unready_nodes()
         message = refusal.get("message", "not scheduled").partition(". ")[0]  # the rest is about preemption
@@ -238,7 +359,7 @@ class Snapshot:
             return verdict
         absent = set()
         for source in pods or [item]:  # webhooks may replace the images of a template
-            started = {container["name"] for container in _containers(source) if container.get("imageID")}
+            started = {container["name"] for container in container_statuses(source) if container.get("imageID")}
             specs = [*source["spec"].get("initContainers", ()), *source["spec"].get("containers", ())]
             named = _images(source) - {spec["image"] for spec in specs if spec["name"] in started}
             absent |= {image for image in named if source["spec"].get("nodeName") or not self._is_ignored(image)}
@@ -250,11 +371,11 @@ class Snapshot:
         return Verdict(Status.UNTESTABLE, self._excuse(names[0])) if names and not has_crashed else verdict
 
     def _absent(self, images: Collection[str]) -> list[str]:
-        return sorted(set(filter(is_valid, map(containerd_name, images))).difference(self.images.provided))
+        return sorted(set(filter(is_valid, map(containerd_name, images))).difference(self.state.images))
 
     def _excuse(self, name: str) -> str:
         """Return why only the lab lacks an image, or ""."""
-        if name in self.images.foreign:
+        if name in self.state.foreign_images:
             return f"{name} needs an arm64 machine"
         return f"{name} needs the site's registry" if parse(name).registry in self.site.pulled_registries else ""
 
@@ -267,6 +388,17 @@ class Snapshot:
         """Return an object's last warning Event, or ""."""
         events = [event for event in self._events("uid", item["metadata"]["uid"]) if event.get("type") == "Warning"]
         return f"{events[-1].get('reason')}: {events[-1].get('message')}" if events else ""
+
+
+def job_of(cron_job: Json) -> Json:
+    """Return the Job that runs a CronJob once. It has no owner, whose history limits could delete the Job."""
+    template = cron_job["spec"]["jobTemplate"]
+    names = {"name": f"rehearsal-{cron_job['metadata']['uid'][:8]}", "namespace": cron_job["metadata"]["namespace"]}
+    return {"apiVersion": "batch/v1", "kind": "Job", **template, "metadata": template.get("metadata", {}) | names}
+
+
+def _mistake(reason: str) -> Verdict:
+    return Verdict(Status.FAILED, reason, is_final=True)
 
 
 def _release(outcome: Json | None, hooks: dict[str, Verdict]) -> Verdict:
@@ -285,10 +417,7 @@ def _images(item: Json) -> set[str]:
     return {image for image, _, is_in_pod in references(item["spec"]) if is_in_pod}
 
 
-def _containers(pod: Json) -> list[Json]:
-    return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
-
-
-def _title(item: Json) -> str:
+def title_of(item: Json) -> str:
+    """Return the title of an object's row."""
     metadata = item["metadata"]
     return f"{item['kind']} {'/'.join(filter(None, (metadata.get('namespace'), metadata['name'])))}"

@@ -1,0 +1,139 @@
+"""The steps of a rehearsal: installation, update and rollback. Each step ends with the same checks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import yaml
+
+from nodebake.builder.lab.background import log
+from nodebake.builder.lab.rehearsal.settling import Settling
+from nodebake.builder.lab.rehearsal.stage import Stage
+from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict, job_of, title_of
+from nodebake.builder.render.kinds import values_at
+from nodebake.protocol.rollout import RolloutState
+from nodebake.protocol.types import Json
+
+Rows = dict[str, Verdict]  # by title
+ROLLOUT = "nodebake update"  # the title of the row for the update and its rollback
+_STUCK_S = 30  # without progress, as long as a rollout waits for a pod to be stable
+_AFTER_FAILURE_S = 60  # for the workloads after a rollout has stopped. Releases behind a failed one may never start
+
+
+@dataclass(frozen=True)
+class Steps:
+    """The steps on a running lab. They raise LabError if the lab itself fails.
+
+    Attributes:
+        seeds: The Jobs that run once, after the installation.
+        tests: The Jobs that run after each step.
+        timeout: Seconds for each wait.
+    """
+
+    stage: Stage
+    seeds: Sequence[Json]
+    tests: Sequence[Json]
+    timeout: int
+
+    def install(self, state: SiteState) -> Rows:
+        """Judge the first boot, and run the seed Jobs one after the other."""
+        settling = Settling(self.stage.log)
+        snapshot = self.stage.watch(state, settling, self.timeout)
+        refused: Rows = {}
+        for job in self.seeds:
+            settling.expect_only_checks()
+            refused |= self.stage.run_jobs([job])
+            snapshot = self.stage.watch(state, settling, self.timeout)
+        return self._check(state, settling, snapshot) | refused
+
+    def roll_out(self, state: SiteState, words: Sequence[str]) -> Rows:
+        """Run `nodebake update WORDS`, and judge the result, even if the rollout does not finish."""
+        before = self.stage.snapshot(state).rollout
+        options = ["--yes", "--canary=1", "--batch=100", f"--timeout={self.timeout}"]
+        command = self.stage.start(["nodebake", "update", *words, *options], answer="restore")
+        settling = Settling(self.stage.log)
+        blockers: Rows = {}
+
+        def is_running(snapshot: Snapshot) -> bool:
+            for line in command.new_lines():
+                log(f"  {line}")
+            blockers.update(_blockers(snapshot, settling))
+            return not blockers and (command.is_running or bool(snapshot.rollout and snapshot.rollout.is_running))
+
+        self.stage.follow(state, settling, is_running, self.timeout)
+        rollout = self.stage.snapshot(state).rollout
+        if not rollout or not rollout.is_started or (before and before.started == rollout.started):
+            return {ROLLOUT: Verdict(Status.FAILED, "the plan was refused", log=command.last_lines())}
+        if blockers:
+            self.stage.start(["nodebake", "update", "pause"]).wait()
+            status = max(blockers.values(), key=lambda row: row.severity).status
+            outcome = Verdict(status, f"cannot finish, because it waits for {', '.join(blockers)}")
+        elif rollout.blocked_drains:
+            outcome = Verdict(Status.UNTESTABLE, f"the lab may have too few machines for a drain: {rollout.message}")
+        else:
+            has_finished = rollout.state == RolloutState.FINISHED and command.wait() != 1
+            outcome = Verdict(Status.READY if has_finished else Status.FAILED, rollout.message)
+        seconds = self.timeout if outcome.status is Status.READY else min(self.timeout, _AFTER_FAILURE_S)
+        snapshot = self.stage.watch(state, settling, seconds)
+        return {ROLLOUT: outcome} | self._check(state, settling, snapshot)
+
+    def _check(self, state: SiteState, settling: Settling, snapshot: Snapshot) -> Rows:
+        """Run the test Jobs, the CronJobs and `helm test`, and wait for the probes. Return the step's rows."""
+        settling.expect_only_checks()
+        cron_jobs = [job_of(item) for item in snapshot.all("CronJob") if not item["spec"].get("suspend")]
+        rows = self.stage.run_jobs([*self.tests, *cron_jobs])
+        for item in snapshot.all("CronJob"):
+            if refusal := rows.pop(title_of(job_of(item)), None):
+                rows[title_of(item)] = refusal
+        rows |= self._test_releases(state, settling, snapshot)
+        snapshot = self.stage.watch(state, settling, self.timeout)
+        rows = settling.result(snapshot.injections(self.stage.admit)) | rows
+        self.stage.forget(snapshot, [*self.seeds, *self.tests, *cron_jobs])
+        return rows
+
+    def _test_releases(self, state: SiteState, settling: Settling, snapshot: Snapshot) -> Rows:
+        """Run `helm test` for each installed release that has tests. The build leaves out the images of tests."""
+        rows = {}
+        commands = {}
+        for chart in state.cluster.helm_charts:
+            title = f"helm test {chart.title}"
+            release = [chart.name, f"--namespace={chart.namespace}"]
+            if settling.rows[f"Helm release {chart.title}"].status is not Status.READY:
+                continue
+            listing = self.stage.start(["helm", "get", "hooks", *release])
+            if listing.wait():
+                rows[title] = Verdict(Status.FAILED, "cannot list the hooks", log=listing.last_lines())
+            elif absent := snapshot.absent_images(hooks := _test_hooks(listing.output)):
+                reason = f"needs {', '.join(absent)}. Add an archive of each image with images=DIR"
+                rows[title] = Verdict(Status.UNTESTABLE, reason)
+            elif hooks:
+                log(f"Running {title}")
+                commands[title] = self.stage.start(["helm", "test", *release, f"--timeout={self.timeout}s"])
+        if commands:
+            self.stage.follow(state, settling, lambda _: any(command.is_running for command in commands.values()))
+        for title, command in commands.items():
+            failure = Verdict(Status.FAILED, "a test has failed", log=command.last_lines()[-1:])
+            rows[title] = failure if command.wait() else Verdict(Status.READY, "passed")
+        return rows
+
+
+def _test_hooks(output: str) -> list[Json]:
+    """Return the tests in the output of `helm get hooks`. Helm's warnings precede the first document."""
+    hooks = yaml.load_all(output.partition("---\n")[2], yaml.BaseLoader)
+    path = ("metadata", "annotations", "helm.sh/hook")
+    return [hook for hook in hooks if any("test" in events.lower() for events in values_at(hook, path))]
+
+
+def _blockers(snapshot: Snapshot, settling: Settling) -> Rows:
+    """Return the settled rows that a rollout waits for in vain. The rollout would pause only after its timeout."""
+    rollout = snapshot.rollout
+    if not (rollout and rollout.state == RolloutState.VERIFYING and rollout.waited >= _STUCK_S):
+        return {}
+    if not settling.is_settled(snapshot.now.timestamp()):
+        return {}
+    names = re.split(r"[\s,;:()]+", rollout.message)
+    rows = settling.rows.items()
+    awaited = {title: row for title, row in rows if title.split()[-1] in names and not title.startswith("Service ")}
+    return {title: row for title, row in awaited.items() if row.status is not Status.READY}

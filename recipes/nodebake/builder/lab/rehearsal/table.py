@@ -1,0 +1,70 @@
+"""Show the rows of all steps of a rehearsal in one table, and decide whether the rehearsal has failed. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+
+from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict
+from nodebake.protocol.tables import lay_out
+
+
+class Step(StrEnum):
+    """A column of the table."""
+
+    INSTALL = "install"
+    UPDATE = "update"
+    ROLLBACK = "rollback"
+
+
+Results = Mapping[Step, Mapping[str, Verdict]]  # step -> title -> verdict
+
+
+def has_failures(results: Results) -> bool:
+    """Return whether a row has failed. A failure of the earlier state does not count if the update repairs it."""
+    failed = {step: {title for title, row in results[step].items() if row.status is Status.FAILED} for step in results}
+    if Step.UPDATE not in failed:
+        return bool(failed[Step.INSTALL])
+    return bool(failed[Step.UPDATE] or failed.get(Step.ROLLBACK, set()) - failed[Step.INSTALL])
+
+
+def missing_images(results: Results) -> list[str]:
+    """Return the images that the current state of the site lacks."""
+    rows = results.get(Step.UPDATE, results[Step.INSTALL])
+    return sorted({image for row in rows.values() for image in row.missing_images})
+
+
+def lines(results: Results, omission: str) -> Iterator[str]:
+    """Yield the table with the worst rows last, and a summary. `omission` says why no upgrade was tested, or is ""."""
+    table: dict[str, dict[Step, Verdict]] = {}
+    for step, rows in results.items():
+        for title, row in rows.items():
+            table.setdefault(title, {})[step] = row
+    titles = sorted(table, key=lambda title: (max(row.severity for row in table[title].values()), title))
+    cells = [
+        [*(table[title][step].status if step in table[title] else "-" for step in results), title] for title in titles
+    ]
+    heading, *body = lay_out([[*map(str.upper, results), "WORKLOAD"], *cells])
+    yield from heading
+    for title, row_lines in zip(titles, body, strict=True):
+        yield from row_lines
+        yield from _reasons(table[title])
+    if missing := missing_images(results):
+        yield from ("", "Add these images to the cluster file, unless only your tests need them:", "", "images:")
+        yield from (f"  - {image}" for image in missing)
+    counts = Counter(row.status for rows in results.values() for row in rows.values())
+    failed = f"{counts[Status.FAILED]} failed"
+    if counts[Status.FAILED] and not has_failures(results):
+        failed += " only in the earlier state"
+    summary = f"{counts[Status.READY]} ready, {failed}, {counts[Status.UNTESTABLE]} of {counts.total()} not tested."
+    yield from ("", f"{summary} No upgrade was tested: {omission}." if omission else summary)
+
+
+def _reasons(rows: Mapping[Step, Verdict]) -> Iterator[str]:
+    """Yield each reason of a row once, with its steps and its last log lines."""
+    unready = {step: row for step, row in rows.items() if row.status is not Status.READY}
+    for reason, row in {row.reason: row for row in unready.values()}.items():
+        steps = ", ".join(step for step in unready if unready[step].reason == reason)
+        yield from lay_out([[f"{steps}: {reason}"]], indent=4)[0]
+        yield from (f"    | {line.expandtabs()}" for line in row.log)

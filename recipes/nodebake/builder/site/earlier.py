@@ -1,0 +1,93 @@
+"""Find the earlier state of a site, from which a rehearsal updates to the current state."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from nodebake.builder.clusterfile import validation
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.site import git_log, history_file
+from nodebake.builder.site.context import Build
+from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
+
+REMEDY = "name a Git revision or a complete copy of the site with from=. To rehearse only the installation, add from=."
+
+
+class Origin(NamedTuple):
+    """The place of the earlier state.
+
+    Attributes:
+        title: Its description for the operator.
+        commit: The ID of a commit, or "" for a copy.
+        file: The cluster file of a copy.
+    """
+
+    title: str
+    commit: str = ""
+    file: Path = Path()
+
+
+def find(site: Build, name: str | None) -> Origin | None:
+    """Return the origin that `from=` names, or else the commit that added the base generation, or else None.
+
+    Raises:
+        BakeError: The name is neither a copy of the site nor a revision, or the history cannot be used.
+    """
+    file = site.cluster.file
+    if name is None:
+        return _base_generation(site)
+    for copy in (Path(name, file.name), Path(name, os.path.relpath(file))):
+        if os.path.isfile(copy):  # noqa: PTH113 - takes any text
+            return Origin(f"the copy in {name}", file=copy.absolute())
+    if commit := git_log.resolve(name, file.parent):
+        return Origin(f"the commit {commit[:12]}", commit)
+    raise BakeError(
+        f"cannot use from={name}: it is neither a directory with {file.name} nor a revision that Git can read",
+        remedy=REMEDY,
+    )
+
+
+def _base_generation(site: Build) -> Origin | None:
+    path = site.ownership.history_path
+    history = site.ownership.history()
+    if site.since and site.since not in {record.generation.number for record in history.records}:
+        raise BakeError(f"cannot use since={site.since}: the history has no such generation", where=path, remedy=REMEDY)
+    base = replace(history, since=site.since or history.since).base.newest
+    for commit, version in git_log.versions([path], "HEAD").items() if history.records else ():
+        text = git_log.content(version, path.parent)
+        if base.digest.encode() in text and history_file.parse(path, text).history.newest == base:
+            return Origin(f"generation {base.number} (commit {commit[:12]})", commit)
+    return None
+
+
+def load(site: Build, origin: Origin, folder: Path) -> Cluster:
+    """Return the earlier cluster. A commit is written to the new `folder`, and the site supplies the files it lacks."""
+    file = site.cluster.file
+    with blaming(origin):
+        if not origin.commit:
+            return validation.load(origin.file, now=site.now)
+        exported = git_log.export(origin.commit, file.parent, folder) / file.name
+        cluster = validation.load(exported, now=site.now, fallback=file.parent)
+    paths: list[str | Path] = [*cluster.images, *(entry.path for entry in cluster.extra_objects)]
+    paths += [path for chart in cluster.helm_charts for path in (chart.file or "", *chart.values_files)]
+    for path in sorted({Path(path) for path in paths}):
+        if path.is_absolute() and not path.is_relative_to(folder):
+            site.host.progress.note(f"The commit lacks {os.path.relpath(path)}, so both states use the current file.")
+    return cluster
+
+
+@contextmanager
+def blaming(origin: Origin | None) -> Iterator[None]:
+    """Add to the block's errors that they concern the earlier state, if there is one."""
+    try:
+        yield
+    except BakeError as error:
+        if origin is None:
+            raise
+        summary = BakeError(f"cannot build the earlier state of the site from {origin.title}", remedy=REMEDY)
+        raise BakeErrors([*single_errors(error), summary]) from error
