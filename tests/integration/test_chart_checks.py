@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import yaml
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
@@ -259,10 +260,27 @@ def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> 
         job("hook", image, "helm.sh/hook: 'pre-install,pre-upgrade'"),
         values="count: 2",
     )
-    site.previous["app/web"] = helm.ChartInputs(archive.read_bytes(), "count: 1")
+    chart = archive.read_bytes()
+    site.previous["app/web"] = {3: helm.ChartInputs(chart, "count: 1"), 7: helm.ChartInputs(chart, "count: 3")}
+    old = package(site.folder / "old.tgz", definition("Widget").replace('"v1"', '"v1beta1"'))
+    site.chart("versions", definition("Widget"))
+    site.previous["app/versions"] = {3: helm.ChartInputs(old.read_bytes(), "")}
+    site.chart("strict", '{{ if .Values.old }}{{ fail "no" }}{{ end }}')
+    site.previous["app/strict"] = {3: helm.ChartInputs((site.folder / "strict.tgz").read_bytes(), "old: true")}
+    site.objects = [claim("shrinks", "1Gi"), claim("grows", "3Gi")]
+    for name in ("shrinks", "grows"):
+        site.previous[f"PersistentVolumeClaim {name}"] = {3: yaml.safe_load(claim(name, "2Gi"))}
     warnings = dict(site.check().warnings)
-    assert set(warnings) == {"rejected-upgrade:Deployment/app/a", "rejected-upgrade:Job/app/stays"}
-    assert all("field is immutable" in text and "hunter" not in text for text in warnings.values()), warnings
+    expected = {
+        "rejected-upgrade:Deployment/app/a": "generation 3: spec.selector: Invalid value: field is immutable",
+        "rejected-upgrade:Job/app/stays": "generation 3: spec.template: Invalid value: field is immutable",
+        "rejected-upgrade:PersistentVolumeClaim/app/grows": "generation 7: spec.resources.requests.storage",
+        "rejected-upgrade:PersistentVolumeClaim/default/shrinks": "own.yaml:1: ",
+        "rejected-upgrade:CustomResourceDefinition/things.widget.test": "status.storedVersions",
+        "unchecked-upgrade:app/strict": "generation 3",
+    }
+    assert warnings.keys() == expected.keys()
+    assert all(expected[name] in text and "hunter" not in text for name, text in warnings.items()), warnings
 
 
 def test_nodebakes_own_objects_pass_and_no_object_reaches_the_disk(binaries: Path, tmp_path: Path) -> None:
@@ -318,7 +336,7 @@ def test_upstream_charts_pass(chart: str, site: Site) -> None:
     archive = upstream.file(f"charts/{chart}.tgz")
     site.entries = [f"{{name: r, namespace: app, chart: {archive}, valuesFile: values, ignoreImages: {ignored}}}"]
     if "podinfo" in chart:
-        site.previous["app/r"] = helm.ChartInputs(upstream.file("charts/podinfo-6.9.1.tgz").read_bytes(), "")
+        site.previous["app/r"] = {1: helm.ChartInputs(upstream.file("charts/podinfo-6.9.1.tgz").read_bytes(), "")}
     result = site.check()
     count, image, warnings = UPSTREAM[chart]
     assert len(result.crds["app/r"]) == {"gpu": 8, "kube": 10, "tigera": 32}.get(chart.partition("-")[0], 0)
@@ -413,6 +431,9 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     output = project.doit(cluster, "diff").stdout
     assert "Helm release default/web" in output and "payload: unknown" in output and "-secret" not in output
     assert "[rejected-upgrade:Job/default/migrate]" in project.doit(cluster, "node", "update").stdout
+    values.write_text("ui: {message: third-secret}")
+    assert "default/migrate cannot be upgraded from generation 1" in project.doit(cluster, "node", "update").stdout
+    assert "rejected-upgrade" not in project.doit(cluster, "update", "since=4").stdout
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
     file.write_text(file.read_text().replace(entry, ""))
     output = project.doit(cluster, "diff").stdout

@@ -86,7 +86,7 @@ def test_only_values_without_any_effect_are_warnings(site: Site) -> None:
     site.chart("second", "# {{ .Values.ofSecond }}")
     site.entries[-1] = site.entries[-1].replace("valuesFile: second", "valuesFile: first")
     podinfo = upstream.file("charts/podinfo-6.9.2.tgz")
-    (site.folder / "web").write_text("podinfo: {replicaCount: 2}\nui: {mesage: a}\nresources: {limits: {cpu: 1}}")
+    (site.folder / "web").write_text("podinfo: {replicaCount: 2}\nui: {messaage: a}\nresources: {limits: {cpu: 1}}")
     site.entries.append(f"{{name: web, chart: {podinfo}, valuesFile: web}}")
 
     warnings = {name: text.removeprefix(f"{site.folder}/") for name, text in site.check().warnings}
@@ -100,7 +100,7 @@ def test_only_values_without_any_effect_are_warnings(site: Site) -> None:
         "unused-value:app/bad/nonsense": ("bad:8:1:", "Remove it, or see `helm show values`"),
         "unused-value:app/first/ofNobody": ("first:3:1:", "Remove it, or see `helm show values`"),
         "unused-value:default/web/podinfo": ("web:1:1:", "Did you mean replicaCount?"),
-        "unused-value:default/web/ui.mesage": ("web:2:6:", "Did you mean ui.message?"),
+        "unused-value:default/web/ui.messaage": ("web:2:6:", "Did you mean ui.message?"),
     }
     assert "hunter2" not in str(warnings)
 

@@ -103,7 +103,7 @@ def test_warnings_omit_what_a_chart_has_looked_up(site: Site) -> None:
         claim("data").replace("accessModes", f"storageClassName: x{STOLEN}, accessModes"),
         values="label: new",
     )
-    site.previous["app/a"] = ChartInputs(archive.read_bytes(), "label: old")
+    site.previous["app/a"] = {1: ChartInputs(archive.read_bytes(), "label: old")}
     site.chart("b", item("ConfigMap", f"X{STOLEN}"))
     warnings = dict(site.check(accept="rejected:ConfigMap/app/...").warnings)
     assert set(warnings) == {

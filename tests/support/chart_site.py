@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodebake.builder.checks import api_server, charts
+from nodebake.builder.checks.notes import Notes
 from nodebake.builder.formats import helm
 from nodebake.builder.tasks.steps.charts import obtain_materials
 from nodebake.builder.util.errors import BakeErrors
@@ -29,7 +30,7 @@ class Site:
         self.folder = folder
         self.entries: list[str] = []
         self.objects: list[str] = []
-        self.previous: dict[str, helm.ChartInputs] = {}
+        self.previous: helm.Forms = {}
         self.programs = {name: binaries / name for name in api_server.PROGRAMS} | {"helm": upstream.helm()}
 
     def chart(self, name: str, *templates: str, values: str = "", files: dict[str, str] | None = None) -> Path:
@@ -38,12 +39,12 @@ class Site:
         self.entries.append(f"{{name: {name}, namespace: app, chart: {archive}, valuesFile: {name}}}")
         return archive
 
-    def check(self, more: str = "", accept: str = "") -> charts.Examination:
+    def check(self, more: str = "", accept: str = "", notes: Notes | None = None) -> charts.Examination:
         host = Host(self.folder)
         host.file("own.yaml", "\n---\n".join(self.objects))
         file = host.file("c.yaml", f"{FILE}helmCharts: [{', '.join(self.entries)}]\nextraObjects: [own.yaml]\n{more}\n")
         build = host.create_build(file, accept=accept)
-        materials = obtain_materials(build, self.programs)._replace(previous=self.previous)
+        materials = obtain_materials(build, self.programs)._replace(previous=self.previous, notes=notes or Notes())
         return charts.check(build.cluster, materials, build.host)
 
     def errors(self, more: str = "") -> list[str]:

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from http import HTTPStatus
@@ -36,7 +36,7 @@ _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _DISCOVERY: Final = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
 _USERS: Final = {"nodebake": "nodebake:apply", "helm": "nodebake:helm"}  # by field manager, as on a control plane
 # The flags that decide whether an object is accepted. Other flags may name files and servers of the cluster.
-_CLUSTER_FLAGS: Final = (
+CLUSTER_FLAGS: Final = (
     "allow-privileged disable-admission-plugins enable-admission-plugins feature-gates kubernetes-service-node-port "
     "runtime-config service-cluster-ip-range service-node-port-range"
 )
@@ -163,6 +163,15 @@ class ApiServer:
                 return response
             time.sleep(0.1)
 
+    def remove(self, items: Sequence[Object]) -> None:
+        """Delete objects despite their finalizers. Namespaces stay, because only a controller can delete them."""
+        for item in items:
+            if (item["apiVersion"], item["kind"]) in self.served and item["kind"] != "Namespace":
+                self.request("DELETE", self.path(item), propagationPolicy="Background", gracePeriodSeconds="0")
+                self.request("PATCH", self.path(item), {"metadata": {"finalizers": None}})
+        if defined := kinds.defined_by(items):
+            _wait(lambda: defined.isdisjoint(self._read_kinds()), _SETTLING_S)
+
     def discover(self) -> list[Object]:
         """Remove the conversion webhooks of all definitions, wait for their kinds, and return the definitions."""
         header = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
@@ -225,7 +234,7 @@ def _configure(cluster: Cluster, folder: Path) -> list[str]:
     flags |= effective_flags(flags, dict(cluster.settings.api_server))
     enabled = set(flags["enable-admission-plugins"].split(",")) - set(_DISABLED.split(","))
     flags["enable-admission-plugins"] = ",".join(enabled)
-    arguments = [f"--{name}={value}" for name, value in flags.items() if name in _CLUSTER_FLAGS.split()]
+    arguments = [f"--{name}={value}" for name, value in flags.items() if name in CLUSTER_FLAGS.split()]
     return [*arguments, f"--disable-admission-plugins={_DISABLED}"]  # a repeated list is added to the first one
 
 

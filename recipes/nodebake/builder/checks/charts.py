@@ -23,12 +23,15 @@ from nodebake.builder.checks import (
     names,
     prerequisites,
     refusals,
+    upgrades,
 )
 from nodebake.builder.checks.api_server import ApiServer
 from nodebake.builder.checks.helm import Release
+from nodebake.builder.checks.notes import Notes
 from nodebake.builder.checks.redactor import Redactor
+from nodebake.builder.checks.selection import Selection
 from nodebake.builder.clusterfile import fields
-from nodebake.builder.formats.helm import ChartInputs
+from nodebake.builder.formats.helm import ChartInputs, Forms
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster, HelmChart
 from nodebake.builder.model.files import NamedImage
@@ -48,13 +51,15 @@ class Materials(NamedTuple):
         programs: Name -> file for the build host's architecture. The files need not be executable.
         definitions: Component of an add-on -> its CustomResourceDefinitions.
         charts: By NAMESPACE/NAME of the release.
-        previous: The charts of the last build, if they are known.
+        previous: The releases and extraObjects of earlier generations, from which to try an upgrade.
+        notes: Must come from a check with the same programs, code and settings of the API server.
     """
 
     programs: Mapping[str, Path]
     definitions: Mapping[str, Sequence[Object]]
     charts: Mapping[str, ChartInputs]
-    previous: Mapping[str, ChartInputs]
+    previous: Forms
+    notes: Notes
 
 
 class Examination(NamedTuple):
@@ -79,7 +84,9 @@ class Examination(NamedTuple):
 
 
 def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examination:
-    """Install all objects and charts into an empty API server. If a release has changed, upgrade it in a second one.
+    """Install the objects and charts into an empty API server, and try the upgrades from their earlier forms.
+
+    The notes stand in for the parts that no change can affect. They get the results of this check.
 
     Raises:
         BakeErrors: One error for each mistake, with its file and line, or its release and template.
@@ -87,29 +94,38 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
     """
     applied, _ = operator_objects.read(cluster.extra_objects)
     own = _own_objects(cluster, materials, applied)
-    manifests = [*own, *applied]
     redactor = Redactor()
+    notes = materials.notes
     with redactor.errors(), host.cache.temporary_folder() as folder, ExitStack() as stack:
         for name, file in materials.programs.items():
             shutil.copyfile(file, folder / name).chmod(0o700)
         server = ApiServer(cluster, folder, stack)
-        releases = [Release(server, chart, materials.charts[chart.title], redactor) for chart in cluster.helm_charts]
+        releases = [
+            Release(server, chart, materials.charts[chart.title], redactor, notes) for chart in cluster.helm_charts
+        ]
         crds = {release.chart.title: definitions.read(release) for release in releases}
-        added = definitions.merge(manifests, crds)
-        applied += added
-        manifests += added
+        applied += definitions.merge([*own, *applied], crds)
+        manifests = operator_objects.last_copies([*own, *applied])
         operator_objects.check_size_of_record(applied)
         for release in releases:
             release.check_values()
         chart_images.render(releases, manifests)
-        outcome = installation.install(server, manifests, releases)
+        selection = Selection(manifests, releases, materials.previous, notes)
+        outcome = installation.install(server, selection.manifests, releases)
+        outcome.upgraded = {release: release.objects_of_upgrade() for release in outcome.rendered}
+        is_foreseen = selection.has_foreseen(outcome)
+        if notes.earlier and not is_foreseen:
+            stack.close()
+            notes.forget()
+            return check(cluster, materials, host)
         examination = _examine(server, cluster, own, applied, outcome, host.accepted, redactor)
-        stack.close()
-        if any(materials.previous.get(title, inputs) != inputs for title, inputs in materials.charts.items()):
-            known = {kinds.title(manifest.content) for manifest, _ in outcome.refusals}
-            problems = _upgrade_problems(ApiServer(cluster, folder, stack), cluster, manifests, materials, redactor)
-            unknown = [problem for problem in problems if kinds.title(problem[0].content) not in known]
-            examination.warnings.extend(effect.as_warnings(cluster, unknown))
+        rendered = list(chain(*outcome.rendered.values()))
+        violation = partial(installation.pod_security_violation, server, cluster)
+        examination.warnings.extend(effect.warnings(cluster, rendered, selection.noting(violation, outcome)))
+        examination.warnings.extend(upgrades.warnings(server, cluster, selection, outcome, redactor))
+        selection.note_passed(outcome)
+        if not is_foreseen:
+            notes.forget()
     return examination._replace(
         warnings=list(map(redactor.warning, examination.warnings)),
         crds={title: operator_objects.contents(items) for title, items in crds.items()},
@@ -144,11 +160,10 @@ def _examine(
 ) -> Examination:
     """Report the outcome of an installation, together with the mistakes that neither the server nor Helm notices."""
     rendered = [manifest for manifests in outcome.rendered.values() for manifest in manifests]
-    upgrades = {release: release.objects_of_upgrade() for release in outcome.rendered}
-    defined = [Manifest(item, Location(cluster.file)) for item in outcome.definitions]
+    defined = [manifest for manifest in (*own, *applied) if kinds.is_definition(manifest.content)]
     everything = [*applied, *rendered]
     errors = [*outcome.errors, *_shared_objects(applied, rendered)]
-    errors += definitions.template_conflicts([*own, *applied], list(chain(rendered, *upgrades.values())))
+    errors += definitions.template_conflicts([*own, *applied], list(chain(rendered, *outcome.upgraded.values())))
     images = {}
     warnings = []
 
@@ -162,10 +177,10 @@ def _examine(
 
     for release, manifests in outcome.rendered.items():
         chart = release.chart
-        upgraded = upgrades[release]
+        upgraded = outcome.upgraded[release]
         titles = {kinds.title(manifest.content) for manifest in manifests}
         added = [manifest for manifest in upgraded if kinds.title(manifest.content) not in titles]
-        outcome.refusals += installation.judge(server, added, keep=False)
+        outcome.refusals += installation.judge(server, [] if release.is_reused else added, keep=False)
         images[chart.title] = chart_images.find(cluster, release)
         errors += chart_images.unlisted(cluster, release, [*manifests, *upgraded])
         errors += _invalid_images(chart, images[chart.title])
@@ -198,10 +213,11 @@ def _examine(
         errors += missing.errors
     if errors:
         raise BakeErrors(list({str(error): error for error in errors}.values()))
-    warnings += effect.warnings(cluster, rendered, partial(installation.pod_security_violation, server, cluster))
     warnings += names.warnings(own, everything)
     warnings += chart_values.unused(list(outcome.rendered))
-    secrets = (chart_values.changing_secrets(item, outcome.rendered[item], upgrades[item]) for item in upgrades)
+    secrets = (
+        chart_values.changing_secrets(item, outcome.rendered[item], outcome.upgraded[item]) for item in outcome.rendered
+    )
     warnings += effect.as_warnings(cluster, chain(*secrets))
     return Examination(images, warnings)
 
@@ -241,29 +257,6 @@ def _release_errors(
             )
             remedy = f"move each {kind} to extraObjects, or to another release"
             yield BakeError(problem, where=chart.where, remedy=remedy)
-
-
-def _upgrade_problems(
-    server: ApiServer, cluster: Cluster, manifests: Sequence[Manifest], materials: Materials, redactor: Redactor
-) -> Iterator[effect.Problem]:
-    """Install the charts of the last build, upgrade those that have changed, and yield the refused objects."""
-    previous = {**materials.charts, **materials.previous}
-    releases = [Release(server, chart, previous[chart.title], redactor) for chart in cluster.helm_charts]
-    for installed in installation.install(server, manifests, releases).rendered.values():
-        for item in (manifest.content for manifest in installed):  # do what the cluster's controllers have done
-            if (item["apiVersion"], item["kind"]) == ("v1", "PersistentVolumeClaim"):  # only a bound claim can grow
-                server.request("PATCH", f"{server.path(item)}/status", {"status": {"phase": "Bound"}})
-            elif item["apiVersion"] == "batch/v1" and list(kinds.values_at(item, ("spec", "ttlSecondsAfterFinished"))):
-                server.request("DELETE", server.path(item), propagationPolicy="Background")
-    upgrades = [
-        Release(server, old.chart, materials.charts[old.chart.title], redactor, revision=1 if old.record is None else 2)
-        for old in releases
-        if previous[old.chart.title] != materials.charts[old.chart.title]
-    ]
-    remedy = "Restore the value, or see recipes/docs/reference/helm-charts.md#rejected-upgrades"
-    for manifest, status in installation.install(server, manifests, upgrades).refusals:
-        if manifest.release and not manifest.is_hook:
-            yield manifest, "rejected-upgrade", f"cannot be upgraded: {refusals.reason(status)}", remedy
 
 
 def _shared_objects(applied: Sequence[Manifest], rendered: Sequence[Manifest]) -> Iterator[BakeError]:

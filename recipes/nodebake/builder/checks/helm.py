@@ -1,24 +1,27 @@
 """Install charts into the temporary API server with the real Helm, and read the objects that Helm has rendered.
 
-The objects may be secret, and they differ from run to run if a chart generates passwords. So they stay in memory.
+The objects may be secret, and they differ from run to run if a chart generates passwords. So they stay in memory,
+and in the encrypted notes.
 """
 
 from __future__ import annotations
 
 import base64
 import gzip
+import hashlib
 import json
 import re
 import subprocess
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Final
 
 import yaml
 
 from nodebake.builder.checks import refusals
 from nodebake.builder.checks.api_server import DIES_WITH_BUILD, TIMEOUT_S, ApiServer, memory_file
+from nodebake.builder.checks.notes import Notes, digest
 from nodebake.builder.checks.redactor import Redactor
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.formats.helm import ChartInputs
@@ -29,6 +32,7 @@ from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import helm_records, kubeyaml
 
+ANY_KIND: Final = ""
 _HOOK: Final = "helm.sh/hook"
 # A call of `lookup`, with its kind unless the template computes it
 _LOOKUP: Final = re.compile(r"""lookup\s+(?:"[^"]*"\s+"(\w+)"|[\\"`$.(])""")
@@ -40,8 +44,12 @@ class Release:
 
     Args:
         redactor: Gets everything that Helm renders.
+        notes: Keeps the renderings for the next build.
 
     Attributes:
+        identity: Digest of the name, the chart and the values.
+        key: Digest of these and of all that the release can see in the server. selection.py sets it.
+        is_reused: Whether the notes have the record under `key`, so that Helm need not install the release.
         failure: Helm's error from the last install(), or "". It may quote secret values.
         record: The manifest and the hooks that Helm has stored. None if Helm has failed before it applied any object.
         has_remote_schema: Whether Helm had to skip values.schema.json, because it refers to a URL or file.
@@ -49,26 +57,33 @@ class Release:
     """
 
     def __init__(
-        self, server: ApiServer, chart: HelmChart, inputs: ChartInputs, redactor: Redactor, revision: int = 1
+        self, server: ApiServer, chart: HelmChart, inputs: ChartInputs, redactor: Redactor, notes: Notes
     ) -> None:
         self.chart = chart
+        self.inputs = inputs
+        self.identity = digest(chart.title, hashlib.sha256(inputs.archive).hexdigest(), inputs.values)
+        self.key = ""
+        self.is_reused = False
         self.failure = ""
         self.record: str | None = None
         self.has_remote_schema = False
         self.isolated_objects: list[Object] = []
         self._server = server
-        self._inputs = inputs
         self._redactor = redactor
-        self._revision = revision
+        self._notes = notes
+        self._revision = 1
+        self._options = ["--no-hooks", helm_records.SKIP_SCHEMA]  # of install()
+        self._parse_yaml = cache(kubeyaml.parse)  # most documents are the same in all renderings
+        self._cluster_scoped: set[tuple[str, str]] = set()  # also of the definitions that the server need not get
         self._schema_failure = ""
-        self._isolated_rendering: tuple[list[str], str] = ([], "")  # arguments and output of the last success
+        self._isolated_rendering: tuple[list[str], str] | None = None  # arguments and output of the last success
         self._printable_failures: set[str] = set()  # those that cannot contain a result of `lookup`
 
     @cached_property
     def skeleton(self) -> ChartSkeleton:
         """The chart without templates. Raises BakeError if the archive is damaged or unsafe."""
         try:
-            skeleton = ChartSkeleton(self._inputs.archive)
+            skeleton = ChartSkeleton(self.inputs.archive)
         except ValueError as error:
             problem = f"cannot install the release {self.chart.title}: {error}"
             remedy = "get a chart that its supplier has packed with `helm package`"
@@ -79,11 +94,16 @@ class Release:
     @cached_property
     def text(self) -> str:
         """The chart's files and the values, which can be templates too."""
-        return f"{self.skeleton.text}\n{self._inputs.values}"
+        return f"{self.skeleton.text}\n{self.inputs.values}"
+
+    @property
+    def needs_server(self) -> bool:
+        """Whether every call of render_in_isolation() has failed."""
+        return self._isolated_rendering is None
 
     @cached_property
     def looked_up_kinds(self) -> set[str]:
-        """The kinds that the templates may read with `lookup`. "" stands for any kind."""
+        """The kinds that the templates may read with `lookup`. ANY_KIND stands for one that they compute."""
         return set(_LOOKUP.findall(self.text))
 
     def check_values(self) -> None:
@@ -106,22 +126,22 @@ class Release:
         defined = kinds.defined_by(others)
         mentioned = [(version, kind) for version, kind in defined if version.partition("/")[0] in self.skeleton.text]
         arguments = [helm_records.SKIP_SCHEMA, *_api_versions([*self._server.served, *mentioned]), *options]
-        output, failure = self._run_in_isolation(self._inputs.archive, *arguments)
+        output, failure = self._run_in_isolation(self.inputs.archive, *arguments)
         self._redactor.allow(output)
         if not failure:
             self._isolated_rendering = (arguments, output)
+        self._cluster_scoped = kinds.cluster_scoped(others)
         with suppress(BakeError):  # objects() reports the mistakes that remain with a server
-            manifests = self._parse(output, kinds.cluster_scoped(others))
-            self.isolated_objects += [manifest.content for manifest in manifests]
+            self.isolated_objects += [manifest.content for manifest in self._parse(output)]
 
     def ignores(self, path: Sequence[str]) -> bool:
         """Return whether the isolated rendering is the same without a value, apart from lines that always differ."""
-        arguments, output = self._isolated_rendering
-        if not output:
+        if self._isolated_rendering is None:
             return False
+        arguments, output = self._isolated_rendering
         removal = "".join(f"{{{json.dumps(key)}: " for key in path) + "null" + "}" * len(path)
         without, again = (
-            self._run_in_isolation(self._inputs.archive, *arguments, more_values=f"\n---\n{text}\n")[0].splitlines()
+            self._run_in_isolation(self.inputs.archive, *arguments, more_values=f"\n---\n{text}\n")[0].splitlines()
             for text in (removal, f"{{}} # {removal}")  # the unchanged values come last, so that they show a new time
         )
         lines = output.splitlines()
@@ -130,9 +150,14 @@ class Release:
         return all(line == without[at] for at, line in enumerate(lines) if line == again[at])
 
     def install(self) -> None:
-        """Run Helm as a control plane does, but without hooks."""
-        command = [*helm_records.install_command(self._revision), "--no-hooks", helm_records.SKIP_SCHEMA]
-        self.failure = self._schema_failure or self._run(self._inputs.archive, *command)[1]
+        """Run Helm as a control plane does, but without hooks. A reused release only gets its namespace."""
+        if self.is_reused:
+            self._server.request("POST", "/api/v1/namespaces", {"metadata": {"name": self.chart.namespace}})
+            self.record = str(self._notes.earlier[self.key])
+            self._redactor.watch(self.record)
+            return
+        command = [*helm_records.install_command(self._revision), *self._options]
+        self.failure = self._schema_failure or self._run(self.inputs.archive, *command)[1]
         name = f"sh.helm.release.v1.{self.chart.name}.v{self._revision}"
         secret = self._server.request("GET", f"/api/v1/namespaces/{self.chart.namespace}/secrets/{name}")
         if secret.ok:
@@ -140,6 +165,18 @@ class Release:
             documents = [f"---\n# Source: {hook['path']}\n{hook['manifest']}\n" for hook in stored.get("hooks", ())]
             self.record = "".join([stored.get("manifest", ""), *documents])
             self._redactor.watch(self.record)
+
+    def remove_records(self) -> None:
+        """Make Helm forget all revisions of the release."""
+        path = f"/api/v1/namespaces/{self.chart.namespace}/secrets"
+        self._server.request("DELETE", path, labelSelector=f"owner=helm,name={self.chart.name}")
+
+    def with_inputs(self, inputs: ChartInputs, revision: int = 1) -> Release:
+        """Return the same release with another chart or other values. It adopts the objects that earlier tries left."""
+        release = Release(self._server, self.chart, inputs, self._redactor, self._notes)
+        release._revision = revision
+        release._options.append("--take-ownership")
+        return release
 
     def objects(self) -> list[Manifest]:
         """Return the objects and hooks after install(), without tests. Raise BakeError if Helm cannot render them."""
@@ -165,7 +202,7 @@ class Release:
         """Return Helm's failure without the values that it quotes."""
         for file in self.chart.values_files if self.failure.startswith("failed to parse -") else ():
             read(file)  # raises the error with the operator's file and line
-        reason = refusals.without_values(self._printable_failure(), self._inputs.values)
+        reason = refusals.without_values(self._printable_failure(), self.inputs.values)
         if re.search("create: failed to create: .*(Too long|too large|larger than max)", self.failure):
             reason = "its record is larger than 1 MiB, the limit for a Secret"
             remedy = "add unneeded files to the chart's .helmignore, or move large objects to extraObjects"
@@ -192,13 +229,15 @@ class Release:
         if self.record is None:  # with a server, Helm renders nothing if it misses a kind
             source = [*_api_versions(self._server.served), self._kube_version()]
         command = ["template", helm_records.SKIP_SCHEMA, *source, *options]
-        output, failure = self._run(self._inputs.archive, *command)
+        output, failure = self._notes.recall(
+            digest(self.identity, self.key, command), lambda: self._run(self.inputs.archive, *command)
+        )
         self._redactor.watch(output)
         if failure:
             raise self.error()
         return self._parse(output)
 
-    def _parse(self, output: str, cluster_scoped: Iterable[tuple[str, str]] = ()) -> list[Manifest]:
+    def _parse(self, output: str) -> list[Manifest]:
         manifests = []
         for document in re.split(r"(?m)^---\n# Source: ", output)[1:]:
             template, _, text = document.partition("\n")
@@ -206,12 +245,12 @@ class Release:
                 continue
             where = f"release {self.chart.title}, {template}"
             try:
-                manifests += [Manifest(item, where, self.chart.title) for _, item in kubeyaml.parse(text).objects]
+                manifests += [Manifest(item, where, self.chart.title) for _, item in self._parse_yaml(text).objects]
             except kubeyaml.Malformed as error:
-                reason = refusals.without_values(error.problem, self._inputs.values)
+                reason = refusals.without_values(error.problem, self.inputs.values)
                 raise BakeError(f"cannot read this YAML: {reason}", where=where, remedy=refusals.CHART_REMEDY) from None
         operator_objects.check_shapes(manifests)
-        unscoped = set(cluster_scoped) | {
+        unscoped = self._cluster_scoped | {
             (version.rpartition("/")[0], kind)
             for (version, kind), entry in self._server.served.items()
             if entry["scope"] == "Cluster"
@@ -224,7 +263,8 @@ class Release:
     def _run_in_isolation(self, chart: bytes, *options: str, more_values: str = "") -> tuple[str, str]:
         """Run `helm template` without access to the server."""
         command = ["template", "--kubeconfig=/dev/null", self._kube_version(), *options]
-        output, failure = self._run(chart, *command, more_values=more_values)
+        name = digest(self.identity, chart is self.inputs.archive, command, more_values)  # or else the skeleton
+        output, failure = self._notes.recall(name, lambda: self._run(chart, *command, more_values=more_values))
         failure = failure.partition("\n\nUse --debug flag")[0].strip()  # `helm install` lacks this hint
         self._printable_failures.add(failure)
         return output, failure
@@ -232,7 +272,7 @@ class Release:
     def _run(self, chart: bytes, *arguments: str, more_values: str = "") -> tuple[str, str]:
         """Return Helm's output, and its error or ""."""
         folder = self._server.folder.absolute()
-        with memory_file(chart) as archive, memory_file((self._inputs.values + more_values).encode()) as values:
+        with memory_file(chart) as archive, memory_file((self.inputs.values + more_values).encode()) as values:
             release = [self.chart.name, f"/proc/self/fd/{archive.fileno()}", f"--namespace={self.chart.namespace}"]
             try:
                 result = subprocess.run(

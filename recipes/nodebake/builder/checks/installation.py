@@ -32,12 +32,12 @@ class Outcome:
     Attributes:
         rendered: The objects and hooks of each release that Helm could render.
         errors: The errors of the other releases.
-        definitions: The CustomResourceDefinitions that Helm could use, including those from the charts' crds/.
+        upgraded: The objects and hooks of a later upgrade of the rendered releases. The caller adds them.
     """
 
     rendered: dict[Release, list[Manifest]] = field(default_factory=dict)
     errors: list[BakeError] = field(default_factory=list)
-    definitions: list[Object] = field(default_factory=list)
+    upgraded: dict[Release, list[Manifest]] = field(default_factory=dict)
     refusals: list[Refusal] = field(default_factory=list)
 
 
@@ -55,7 +55,9 @@ def install(server: ApiServer, manifests: Sequence[Manifest], releases: Sequence
         before = state
         for release in waiting:
             release.install()
-            outcome.definitions = server.discover()
+            if release.is_reused:
+                continue
+            server.discover()
             if re.search(r"(?m)^kind: .*AdmissionPolicy", release.record or ""):
                 time.sleep(_POLICY_DELAY_S)
         waiting = [release for release in waiting if release.record is None]
@@ -63,7 +65,8 @@ def install(server: ApiServer, manifests: Sequence[Manifest], releases: Sequence
         try:
             outcome.rendered[release] = release.objects()
             # Helm's error names no template, and quotes values. So the server judges each object again.
-            pending += [item for item in outcome.rendered[release] if release.failure or item.is_hook]
+            if not release.is_reused:
+                pending += [item for item in outcome.rendered[release] if release.failure or item.is_hook]
         except BakeError as error:
             outcome.errors += single_errors(error)
     outcome.refusals = judge(server, pending)

@@ -12,6 +12,7 @@ from pathlib import Path
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.checks import advisories, named_images
+from nodebake.builder.checks.notes import Notes
 from nodebake.builder.formats import split
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.site import secret_files
@@ -107,7 +108,7 @@ def _downloads(build: Build) -> Iterator[Path]:
     if native := native_arch():
         for name in _CHECKERS:
             files += binaries.obtain(components_of(cluster)[name], native, host)
-    chart_images = obtain_and_check(build, {}).images if needed_programs(cluster) else {}
+    chart_images = obtain_and_check(build, {}, Notes()).images if needed_programs(cluster) else {}
     if cluster.helm_charts:
         yield native_programs(build, [HELM])[HELM]
         yield from (charts.obtain(chart, host) for chart in cluster.helm_charts if not chart.file)

@@ -17,7 +17,8 @@
       serial.seed                      derives serial numbers and the keys of machine certificates (32 bytes, base64)
       tokens.json                      node -> bootstrap token
       ssh-host-keys.json               node -> SSH host key, only with sshHostKeys: baked in the cluster file
-      last-build.json                  the node files of the last build, for `doit diff` (site/last_build.py)
+      last-build.json                  the node files of the last build, for `doit diff` (site/last_build.py), and
+                                       the releases and objects since the base generation (site/earlier_forms.py)
       last-build.id                    the ID of that build's generation
 
 Every change is first written to the file `journal`, completely. From then on the change is certain: the next process

@@ -13,6 +13,7 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.files import File
 from nodebake.builder.util import links
+from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, os_errors
 
 
@@ -21,6 +22,9 @@ class ChartInputs(NamedTuple):
 
     archive: bytes
     values: str
+
+
+Forms = dict[str, dict[int, ChartInputs | Object]]  # title of a release or of an object -> generation -> its form then
 
 
 def values(chart: HelmChart) -> str:

@@ -40,7 +40,7 @@ def recorded(build: Build) -> History:
 
 
 def _with_build(build: Build, history: History) -> History:
-    history = _with_base(build, history)
+    history = with_base(build, history)
     second_parent = build.after if build.after and not history.knows(build.after) else None
     state = inputs.desired_state(build)
     # A generation records the decision. Otherwise every clone would find the revert in git's log again.
@@ -65,7 +65,8 @@ def _with_build(build: Build, history: History) -> History:
     )
 
 
-def _with_base(build: Build, history: History) -> History:
+def with_base(build: Build, history: History) -> History:
+    """Return the history with the base that `since=` names. Raise BakeError if it has no such generation."""
     if build.since is None:
         return history
     if build.since not in {record.generation.number for record in history.records}:
@@ -134,7 +135,7 @@ def check_changes(build: Build) -> Facts | None:
     Raises:
         BakeError: For changes that a running cluster cannot take.
     """
-    history = _with_base(build, build.ownership.history())
+    history = with_base(build, build.ownership.history())
     if history.facts.get(_STATE, {}).get(_DECLARED) == inputs.declared_state(build):
         return None
     current = changes.restricted_values(build.cluster, build.secrets.serial_seed)
@@ -148,7 +149,7 @@ def check_changes_without_secrets(build: Build) -> None:
     Raises:
         BakeError: For changes that a running cluster cannot take.
     """
-    history = _with_base(build, build.ownership.history())
+    history = with_base(build, build.ownership.history())
     changes.check(build.cluster, history, changes.restricted_values(build.cluster, None), build.host.accepted)
 
 
@@ -160,7 +161,7 @@ def replace_revoked(build: Build) -> None:
             Or check_returning() fails.
     """
     credentials = fingerprints.of(build.cluster, build.newest_secrets)
-    history = _with_base(build, build.ownership.history())
+    history = with_base(build, build.ownership.history())
     returning = check_returning(build)
     names = [name for name in history.revoked_among(credentials) if name not in returning]
     if shared := [name for name in names if name in KINDS]:
@@ -178,7 +179,7 @@ def replace_revoked(build: Build) -> None:
 
 def check_returning(build: Build) -> set[str]:
     """Return the removed machines that are back. Raise BakeError until the operator accepts their old credentials."""
-    returning = _returning(build, _with_base(build, build.ownership.history()))
+    returning = _returning(build, with_base(build, build.ownership.history()))
     if returning and _RETURNING not in build.host.accepted:
         machines = sorted(returning, key=natural_order)
         raise BakeError(

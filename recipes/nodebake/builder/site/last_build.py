@@ -22,19 +22,17 @@ from typing import Any
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload
-from nodebake.builder.artifacts.charts import RELEASES
 from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.credentials import store
-from nodebake.builder.formats.helm import ChartInputs
-from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
+from nodebake.builder.model.cluster import Arch, Node, Role
 from nodebake.builder.model.files import File
+from nodebake.builder.site import earlier_forms
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest, stamp
 from nodebake.builder.site.outline import Listing, chart_inputs, outline
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.util.compact_json import Object
 from nodebake.protocol.manifest import Part
-from nodebake.protocol.paths import CHARTS
 from nodebake.protocol.payload import Payload
 
 _NOTES = "last build"  # a section of Build.record_digests
@@ -55,6 +53,7 @@ class LastBuild:
         definitions: Component -> its CustomResourceDefinitions.
         crds: NAMESPACE/NAME of each release -> the objects of its crds/.
         left_out: Architecture -> the kernel modules that the image normally leaves out.
+        forms: The result of earlier_forms.extended().
 
     Settings and own files are gzip members in base64. One after the other, they are the machine's node-files.tar.gz.
     """
@@ -67,6 +66,7 @@ class LastBuild:
     definitions: dict[str, list[Object]] = field(default_factory=dict)
     crds: dict[str, list[Object]] = field(default_factory=dict)
     left_out: dict[str, list[str]] = field(default_factory=dict)
+    forms: Object = field(default_factory=dict)
 
     def left_out_modules(self, build: Build, arch: Arch) -> list[str]:
         """Return the left-out modules of the locked kernel. If the cache lacks it, return those of the last build."""
@@ -79,13 +79,6 @@ class LastBuild:
     def own_files(self, name: str) -> Iterator[File]:
         """Yield the other node files of a machine."""
         return _unpack(self.machines[name]["own"])
-
-    def charts(self, cluster: Cluster) -> dict[str, ChartInputs]:
-        """Return NAMESPACE/NAME -> chart and values, from the first control plane that has been built."""
-        names = [node.name for node in cluster.control_planes if node.name in self.machines]
-        files = {file.path: file.data or b"" for file in self.own_files(names[0])} if names else {}
-        releases = json.loads(files.get(RELEASES, b"{}")).items()
-        return {title: ChartInputs(files[f"{CHARTS}/{item['chart']}.tgz"], item["values"]) for title, item in releases}
 
     def built_payload(self, role: Role, arch: Arch) -> payload.BuiltPayload:
         """Return the newest payload of a kind without its contents. It has no parts if none was built."""
@@ -139,6 +132,7 @@ def _parse(data: bytes) -> LastBuild:
 def _with_machines(build: Build, nodes: Sequence[Node], files_of: FilesOf, data: bytes) -> bytes:
     """Return the store's file with the present files of these machines. The same build gives the same bytes."""
     last = _parse(data)
+    last.forms = earlier_forms.extended(last.forms, build)
     if any(node.role == "control-plane" for node in nodes):
         last.crds = build.chart_crds()
     last.left_out |= {arch: last.left_out_modules(build, arch) for arch in sorted({node.arch for node in nodes})}

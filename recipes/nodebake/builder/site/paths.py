@@ -35,6 +35,11 @@ class Paths:
         """JSON that lists what a step obtained: binaries, packages, images or os."""
         return self.folder / kind / f"{name}.json"
 
+    @property
+    def check_notes(self) -> Path:
+        """The encrypted results of the last check of objects and charts."""
+        return self.folder / "charts" / "notes"
+
     def served_blob(self, digest: str) -> Path:
         """A blob for the operator's payload server."""
         return self.folder / "payloads" / digest
@@ -142,6 +147,7 @@ class Paths:
         folders = (self.folder / kind for kind in ("payloads", "nodes", "seeds", "disks", "replaced", "ca-requests"))
         others = (
             self.folder / RECORD,
+            self.check_notes,
             *self.folder.glob("*.conf"),
             *self.folder.glob("boot-*/*"),
             *self.folder.glob("os/*"),

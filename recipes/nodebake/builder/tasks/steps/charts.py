@@ -11,10 +11,11 @@ from nodebake.builder import addons
 from nodebake.builder.addons import HELM
 from nodebake.builder.checks import api_server, prerequisites
 from nodebake.builder.checks import charts as chart_checks
+from nodebake.builder.checks.notes import Notes
 from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import NamedImage
-from nodebake.builder.site import inputs, last_build
+from nodebake.builder.site import earlier_forms, history, inputs, last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import stamp
 from nodebake.builder.sources import binaries, charts, definitions, records
@@ -44,9 +45,8 @@ class Charts(ClusterStep):
         cluster = self.build.cluster
         images = [stamp(Path(image)) if image.startswith("/") else image for image in cluster.images]
         return {
-            "versions": versions_of(cluster),
-            "API server": [cluster.settings.api_server, cluster.settings.pod_security, cluster.service_cidrs],
-            "overlays": inputs.digest_of_overlays("control-plane"),
+            **self._inputs_of_server(),
+            "base": history.with_base(self.build, self.build.ownership.history()).since,
             "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
             "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
             "acknowledged": cluster.acknowledged_warnings,
@@ -54,6 +54,15 @@ class Charts(ClusterStep):
             "images": images if cluster.helm_charts else [],  # they may include one that a chart looks up
             "charts": inputs.charts(self.build),
             "objects": inputs.extra_objects(self.build),
+        }
+
+    def _inputs_of_server(self) -> Mapping[str, object]:
+        cluster = self.build.cluster
+        flags = [flag for flag in cluster.settings.api_server if flag[0] in api_server.CLUSTER_FLAGS.split()]
+        return {
+            "versions": versions_of(cluster),
+            "API server": [flags, cluster.settings.pod_security, cluster.service_cidrs],
+            "overlays": inputs.digest_of_overlays("control-plane"),
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
@@ -65,8 +74,16 @@ class Charts(ClusterStep):
         return has_archives and all(records.is_intact(path, build.record_digests) for path in self.outputs(key))
 
     def run(self, key: None) -> None:
-        previous = last_build.read(self.build).charts(self.build.cluster) if self.build.cluster.helm_charts else {}
-        examination = obtain_and_check(self.build, previous)
+        build = self.build
+        kept = last_build.read(build).forms
+        generations = history.with_base(build, build.ownership.history())
+        notes = Notes()
+        notes_key = bytes.fromhex(inputs.keyed_digest(build, {"notes": build.code, **self._inputs_of_server()}))
+        notes.read(build.paths.check_notes, notes_key)
+        examination = obtain_and_check(build, earlier_forms.first_and_last(kept, generations), notes)
+        notes.write(build.paths.check_notes, notes_key)
+        for warning in earlier_forms.warnings(kept, generations):
+            build.host.progress.warn(warning)
         for record, content in zip(self.outputs(key), (examination.images, examination.crds), strict=True):
             atomic.write(record, json.dumps(content).encode())
             records.remember(record, self.build.record_digests)
@@ -79,7 +96,7 @@ def needed_programs(cluster: Cluster) -> list[str]:
     return [*api_server.PROGRAMS] if cluster.extra_objects else []
 
 
-def obtain_and_check(build: Build, previous: Mapping[str, helm.ChartInputs]) -> chart_checks.Examination:
+def obtain_and_check(build: Build, previous: helm.Forms, notes: Notes) -> chart_checks.Examination:
     """Obtain the programs, run examine(), and report its warnings."""
     if native_arch() is None and not build.cluster.helm_charts:
         text = "cannot check extraObjects: this host cannot run kube-apiserver"
@@ -87,7 +104,7 @@ def obtain_and_check(build: Build, previous: Mapping[str, helm.ChartInputs]) -> 
         examination.warnings.extend(prerequisites.check(build.cluster))
     else:
         materials = obtain_materials(build, native_programs(build, needed_programs(build.cluster)))
-        examination = examine(build, materials._replace(previous=previous))
+        examination = examine(build, materials._replace(previous=previous, notes=notes))
     for warning in examination.warnings:
         build.host.progress.warn(warning)
     return examination
@@ -104,7 +121,7 @@ def obtain_materials(build: Build, programs: Mapping[str, Path]) -> chart_checks
     components = used_components(cluster)
     released = binaries.source_of(components["kubernetes"], native_arch() or "amd64", host) != "modules"
     files = [definitions.obtain(item, host, released=released) for item in components.values() if item.definitions]
-    return chart_checks.Materials(programs, definitions.read(files), current, previous={})
+    return chart_checks.Materials(programs, definitions.read(files), current, previous={}, notes=Notes())
 
 
 def examine(build: Build, materials: chart_checks.Materials) -> chart_checks.Examination:
