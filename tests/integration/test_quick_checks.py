@@ -156,14 +156,14 @@ def test_an_object_that_only_a_lookup_reveals_makes_the_check_complete(site: Not
     site.compare("maximum storage usage")
 
 
-def test_a_new_release_may_change_the_namespace_of_another_chart(site: NotingSite) -> None:
+def test_a_new_release_keeps_the_labels_of_another_charts_namespace(site: NotingSite) -> None:
     site.chart(
         "labels", item("Namespace", f"team, labels: {{ {ENFORCE}: restricted}}"), deployment("a, namespace: team")
     )
     assert "pod-security:Deployment/team/a" in str(site.findings(is_quick=True)[0])
     site.chart("new")
     site.entries[-1] = site.entries[-1].replace("namespace: app", "namespace: team")
-    site.compare()
+    site.compare("pod-security:Deployment/team/a")
 
 
 def test_a_rejected_upgrade_stays_until_the_base_has_the_change(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -156,7 +156,8 @@ class Release:
             self.record = str(self._notes.earlier[self.key])
             self._redactor.watch(self.record)
             return
-        command = [*helm_records.install_command(self._revision), *self._options]
+        has_namespace = self._server.request("GET", f"/api/v1/namespaces/{self.chart.namespace}").ok
+        command = [*helm_records.install_command(self._revision, has_namespace=has_namespace), *self._options]
         self.failure = self._schema_failure or self._run(self.inputs.archive, *command)[1]
         name = f"sh.helm.release.v1.{self.chart.name}.v{self._revision}"
         secret = self._server.request("GET", f"/api/v1/namespaces/{self.chart.namespace}/secrets/{name}")

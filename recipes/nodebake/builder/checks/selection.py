@@ -111,10 +111,6 @@ class Selection:
         for name, items in objects.items():
             for topic in (topic for item in items for topic in _offers(item)):
                 providers[topic].add(name)
-        releases = {name: part for name, part in self.parts.items() if isinstance(part, Release)}
-        for name, release in releases.items():  # --create-namespace can remove the labels that another chart has set
-            if (owners := providers[f"Namespace {release.chart.namespace}"]) & releases.keys():
-                owners.add(name)
         neighbours = {}
         for name, part in self.parts.items():
             olds = self.earlier[name].values()

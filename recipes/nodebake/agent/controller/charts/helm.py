@@ -24,7 +24,7 @@ from nodebake.protocol.helm_records import SKIP_SCHEMA, install_command
 from nodebake.protocol.types import Json
 
 from ...host.log import printable, short_reason
-from ...kube.client import Api, ApiError
+from ...kube.client import Api, ApiError, get_object
 from ...kube.client_certificates import Authority, issue
 from .. import definitions, inventory_configmap
 from . import kept_data, leftovers
@@ -80,7 +80,8 @@ class Helm:
                 self._check(release, before, is_upgrade=revision > 1)
                 if revision > 1:
                     self._keep_data(StoredRelease(self.api, release.title), "upgrade")
-                self._run(install_command(revision), release)
+                namespace = get_object(self.api, f"/api/v1/namespaces/{records.namespace}")
+                self._run(install_command(revision, has_namespace=bool(namespace)), release)
             except HelmError:
                 self._revoke(release, before)
                 raise
