@@ -44,6 +44,8 @@ from nodebake.protocol.versions import NODEBAKE_VERSION, distance
 TIMEOUT_S = 600
 CAUTION = "Containers are no security boundary, and charts may be privileged: use a disposable host."
 _LOSS = "loss:"  # begins a name in accept= that stands for `nodebake update --accept-loss`
+_CHANGE = "Change: "  # begins the title of a row for a change that the lab's update lacks
+_Files = dict[Path, list[Json]]  # the objects of each manifest
 
 
 def rehearse(site: Build, manifests: Sequence[str]) -> Result:
@@ -51,8 +53,7 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
     timeout = argument("timeout") or str(TIMEOUT_S)
     if not timeout.isdecimal() or not int(timeout):
         raise BakeError(f"cannot use timeout={timeout}: it is not a number above 0", remedy="use whole seconds")
-    seeds = _read(filter(None, [argument("seed")]), site.cluster)
-    tests = _read(manifests, site.cluster)
+    seeds, tests = _seeds_and_tests(manifests, site.cluster)
     archives = background.archives(Path(images).absolute()) if (images := argument("images")) else []
     origin = earlier.find(site, argument("from"))
     with redirect_stdout(sys.stderr), _temporary_lab(site.host.build / "lab/runs") as (disks, namespaces):
@@ -93,7 +94,7 @@ def _update_and_roll_back(steps: Steps, build: Build, old: SiteState, new: SiteS
     before, after = (versions_of(state.cluster) for state in (old, new))
     is_minor = any(distance(before[name], after[name]) for name in ("kubernetes", "etcd"))
     if updated.keys() == {ROLLOUT}:
-        obstacle = "the update has not started, or has made the cluster unreachable"
+        obstacle = "the update has not reached the workloads, or has made the cluster unreachable"
     elif updated[ROLLOUT].status is Status.READY and is_minor:
         obstacle = "a minor upgrade of Kubernetes or etcd cannot be rolled back once it has finished"
     else:
@@ -123,7 +124,7 @@ def _limits(old: Cluster, new: Cluster, *, has_new_system: bool) -> Rows:
     signed = history_file.read(ownership.beside(old.file, ".history"))
     if signed and built_with(signed.history.facts) not in ("", NODEBAKE_VERSION):
         changes.append("Nodebake and its default versions")
-    return {f"Change: {name}": Verdict(Status.UNTESTABLE, "the lab cannot rehearse this change") for name in changes}
+    return {f"{_CHANGE}{name}": Verdict(Status.UNTESTABLE, "the lab cannot rehearse this change") for name in changes}
 
 
 @contextmanager
@@ -141,8 +142,17 @@ def _temporary_lab(folder: Path) -> Iterator[tuple[Path, Namespaces]]:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
-def _read(names: Iterable[str], cluster: Cluster) -> dict[Path, list[Json]]:
-    """Return file -> objects for the manifests in these files and directories."""
+def _seeds_and_tests(manifests: Iterable[str], cluster: Cluster) -> tuple[_Files, _Files]:
+    """Read both kinds of manifests. A seed is never a test: it would replace the data that an update has lost."""
+    name = argument("seed")
+    seeds = _read([name] if name else [], cluster)
+    if name and not _jobs(seeds):
+        raise BakeError(f"cannot use seed={name}: it has no Job", remedy="create the data with a Job of batch/v1")
+    return seeds, {path: objects for path, objects in _read(manifests, cluster).items() if path not in seeds}
+
+
+def _read(names: Iterable[str], cluster: Cluster) -> _Files:
+    """Return the manifests in these files and directories."""
     paths = []
     for path in map(Path, names):
         try:
@@ -157,7 +167,7 @@ def _read(names: Iterable[str], cluster: Cluster) -> dict[Path, list[Json]]:
             where=shipped[0],
             remedy="move the file to a directory that the cluster file does not name",
         )
-    return {path.absolute(): operator_objects.load([ManifestFile(path)]) for path in paths}
+    return {path.resolve(): operator_objects.load([ManifestFile(path)]) for path in paths}
 
 
 def _is_job(item: Json) -> bool:
@@ -166,7 +176,10 @@ def _is_job(item: Json) -> bool:
 
 def _jobs(files: Mapping[Path, Sequence[Json]]) -> list[Json]:
     jobs = (item for objects in files.values() for item in objects if _is_job(item))
-    return [{**job, "metadata": {"namespace": "default", **job["metadata"]}} for job in jobs]
+    return [
+        {**job, "metadata": job["metadata"] | {"namespace": job["metadata"].get("namespace") or "default"}}
+        for job in jobs
+    ]
 
 
 def _without_jobs(files: Mapping[Path, Sequence[Json]], folder: Path) -> list[Path]:
@@ -205,6 +218,8 @@ def _build(build: Build, site: Cluster, *names: str) -> SiteState:
 
 def describe(machines: Sequence[str], results: table.Results, omission: str) -> Result:
     """Return the table with its log lines, and the same for pipelines. `omission` says why no upgrade was tested."""
+    if Step.UPDATE in results and all(title.startswith((ROLLOUT, _CHANGE)) for title in results[Step.UPDATE]):
+        omission = "the update has ended before its workloads could be judged"
     workloads = [
         {
             "step": step,

@@ -61,7 +61,8 @@ def _base_generation(site: Build) -> Origin | None:
     for commit, version in git_log.versions([path], "HEAD").items() if history.records else ():
         text = git_log.content(version, path.parent)
         if base.digest.encode() in text and history_file.parse(path, text).history.newest == base:
-            return Origin(f"generation {base.number} (commit {commit[:12]})", commit)
+            origin = Origin(f"generation {base.number} (commit {commit[:12]})", commit)
+            return None if git_log.is_cut_off(commit, path.parent) else origin
     return None
 
 
@@ -69,16 +70,23 @@ def load(site: Build, origin: Origin, folder: Path) -> Cluster:
     """Return the earlier cluster. A commit is written to the new `folder`, and the site supplies the files it lacks."""
     file = site.cluster.file
     with blaming(origin):
-        if not origin.commit:
-            return validation.load(origin.file, now=site.now)
-        exported = git_log.export(origin.commit, file.parent, folder) / file.name
-        cluster = validation.load(exported, now=site.now, fallback=file.parent)
+        if origin.commit:
+            exported = git_log.export(origin.commit, file.parent, folder) / file.name
+            cluster = validation.load(exported, now=site.now, fallback=file.parent)
+        else:
+            cluster = validation.load(origin.file, now=site.now)
+    for path in () if cluster.file.samefile(file) else sorted(_inputs(cluster) & _inputs(site.cluster)):
+        site.host.progress.note(
+            f"The earlier state has no copy of {os.path.relpath(path)}, so both states use the current file."
+        )
+    return cluster
+
+
+def _inputs(cluster: Cluster) -> set[Path]:
+    """Return the image archives, manifests, charts and values files, with their links resolved."""
     paths: list[str | Path] = [*cluster.images, *(entry.path for entry in cluster.extra_objects)]
     paths += [path for chart in cluster.helm_charts for path in (chart.file or "", *chart.values_files)]
-    for path in sorted({Path(path) for path in paths}):
-        if path.is_absolute() and not path.is_relative_to(folder):
-            site.host.progress.note(f"The commit lacks {os.path.relpath(path)}, so both states use the current file.")
-    return cluster
+    return {path.resolve() for path in map(Path, paths) if path.is_absolute()}
 
 
 @contextmanager

@@ -51,6 +51,11 @@ def resolve(revision: str, folder: Path) -> str:
     return "".join(_git(folder, "rev-parse", "--verify", "--quiet", "--end-of-options", f"{revision}^{{commit}}"))
 
 
+def is_cut_off(commit: str, folder: Path) -> bool:
+    """Return whether a commit begins a shallow clone. Such a commit seems to have added every file."""
+    return _git(folder, "rev-parse", "--is-shallow-repository") == ["true"] and not resolve(f"{commit}^", folder)
+
+
 def export(commit: str, folder: Path, target: Path) -> Path:
     """Write the files of a commit to a new directory, without submodules. Return the counterpart of `folder` there.
 

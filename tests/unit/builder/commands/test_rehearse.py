@@ -10,7 +10,7 @@ from nodebake.builder.commands import cli, rehearse
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.lab.rehearsal import miniature
 from nodebake.builder.lab.rehearsal.table import Step
-from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict
+from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict, title_of
 from nodebake.builder.site import lock_file
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
@@ -63,6 +63,30 @@ def test_jobs_that_the_site_would_get_are_refused(site: Build, tmp_path: Path) -
     command_line.options["seed"] = str(tmp_path / "seed.yaml")
     with pytest.raises(BakeError, match="the real site would get"):
         rehearse.rehearse(site, [])
+
+
+def test_a_seed_file_among_the_tests_is_no_test(site: Build, tmp_path: Path) -> None:
+    folder = tmp_path / "rehearsal"
+    folder.mkdir()
+    for name in ("seed", "test"):
+        job = f"{{apiVersion: batch/v1, kind: Job, metadata: {{name: {name}, namespace: null}}}}"
+        (folder / f"{name}.yaml").write_text(job)
+    command_line.options["seed"] = str(folder / "../rehearsal/seed.yaml")
+    files = rehearse._seeds_and_tests([str(folder)], site.cluster)
+    assert [list(map(title_of, rehearse._jobs(part))) for part in files] == [["Job default/seed"], ["Job default/test"]]
+
+
+def test_seeds_without_a_job_are_refused(site: Build, tmp_path: Path) -> None:
+    (tmp_path / "seed.yaml").write_text("{apiVersion: v1, kind: Pod, metadata: {name: seed}}")
+    command_line.options |= {"seed": str(tmp_path / "seed.yaml"), "from": "absent"}
+    with pytest.raises(BakeError, match="has no Job"):
+        rehearse.rehearse(site, [])
+
+
+def test_an_update_that_has_not_reached_the_workloads_is_no_tested_upgrade() -> None:
+    update = dict.fromkeys(["nodebake update", "Change: data disks"], Verdict(Status.UNTESTABLE))
+    result = rehearse.describe([], {Step.INSTALL: {}, Step.UPDATE: update}, "")
+    assert "No upgrade was tested" in result.text and not result.document["upgrade_tested"]
 
 
 def test_only_failures_fail_and_missing_images_can_be_pasted(site: Build, tmp_path: Path) -> None:

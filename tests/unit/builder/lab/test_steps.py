@@ -1,9 +1,10 @@
-"""A rehearsal leaves a rollout only if the rollout waits in vain."""
+"""A rehearsal leaves a rollout only if the rollout waits in vain, and judges only what a step has reached."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -28,6 +29,8 @@ WAITING = replace(
         (WAITING, "Deployment shop/api", 60, True),
         (WAITING, "Deployment shop/api", 5, False),  # the kubelet has yet to retry
         (WAITING, "Deployment shop/a", 60, False),  # it was down before the update
+        (WAITING, "CronJob shop/api", 60, False),  # charts give one name to objects of several kinds
+        (replace(WAITING, message="waiting for Helm: the Helm release a/b failed"), "Helm release a/b", 60, True),
         (replace(WAITING, waited=5), "Deployment shop/api", 60, False),
         (replace(WAITING, state=RolloutState.UPDATING), "Deployment shop/api", 60, False),
     ],
@@ -41,3 +44,22 @@ def test_a_rollout_is_blocked_by_a_settled_failure(rollout: Rollout, title: str,
     settling = Settling(lambda _: ())
     settling.observe({title: Verdict(Status.FAILED)}, NOW.timestamp() - age)
     assert bool(steps._blockers(Snapshot(SiteState(samples.ha(), ()), [record], NOW), settling)) == is_blocked
+
+
+def test_an_update_that_stops_at_a_drain_has_no_rows_for_the_earlier_workloads() -> None:
+    paused = replace(WAITING, state=RolloutState.PAUSED, blocked_drains=("worker-1",))
+    stage = Mock(**{"snapshot.side_effect": [Mock(rollout=None), Mock(rollout=paused)]})
+    rows = steps.Steps(stage, [], [], 600).roll_out(SiteState(samples.ha(), ()), ["update-2.tar"])
+    assert {title: row.status for title, row in rows.items()} == {steps.ROLLOUT: Status.UNTESTABLE}
+
+
+@pytest.mark.parametrize(("status", "result"), [(Status.READY, Status.READY), (Status.UNTESTABLE, Status.FAILED)])
+def test_a_seed_job_fails_unless_it_completes(status: Status, result: Status) -> None:
+    def watch(state: SiteState, settling: Settling, seconds: int) -> Snapshot:
+        settling.observe({"Job a/seed": Verdict(status), "Pod a/gpu": Verdict(Status.UNTESTABLE)}, 0)
+        return Snapshot(state, [], NOW)
+
+    stage = Mock(watch=watch, **{"run_jobs.return_value": {}})
+    seed = {"kind": "Job", "metadata": {"namespace": "a", "name": "seed"}}
+    rows = steps.Steps(stage, [seed], [], 600).install(SiteState(samples.ha(), ()))
+    assert (rows["Job a/seed"].status, rows["Pod a/gpu"].status) == (result, Status.UNTESTABLE)

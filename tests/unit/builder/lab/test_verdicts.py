@@ -42,6 +42,7 @@ def ago(seconds: int) -> str:
 
 
 CRASH = {"terminated": {"exitCode": 7, "reason": "Error", "startedAt": ago(90), "finishedAt": ago(70)}}
+LATE_CRASH = {"terminated": CRASH["terminated"] | {"startedAt": ago(200)}}
 
 
 def item(kind: str, name: str = "a", metadata: Json = {}, **fields: Any) -> Json:  # noqa: B006
@@ -115,6 +116,7 @@ def judge(*objects: Json) -> dict[str, Verdict]:
 RUNNING = {"running": {"startedAt": ago(10)}}
 WITH_CLAIM = pending(volumes=[{"persistentVolumeClaim": {"claimName": "data"}}])
 CLAIM = claim("ceph")
+FINISHED = serving() | {"status": {"phase": "Succeeded"}}
 FAILED_ATTEMPT = attempt("a-1", pod(CRASH, phase="Failed"))
 COMPLETE = {"conditions": [{"type": "Complete", "status": "True"}]}
 WRONG_TERM = {"matchExpressions": [{"key": "tier", "operator": "In", "values": ["bd"]}]}
@@ -127,6 +129,9 @@ CASES = {
     "starting": ([pod(CREATING)], WAITING, "ContainerCreating"),
     "crashed": ([pod(CRASH)], FAILED, "code 7"),
     "ready between crashes": ([pod(RUNNING, lastState=CRASH)], FAILED, "code 7"),
+    "restarted after a long run": ([pod(RUNNING, lastState=LATE_CRASH)], WAITING, "code 7"),
+    "down after a long run": ([pod({"waiting": {}}, lastState=LATE_CRASH)], FAILED, "code 7"),
+    "restarted by a probe": ([pod(RUNNING, lastState=LATE_CRASH), KILLING], FAILED, "liveness probe"),
     "recovered": ([pod({"running": {"startedAt": ago(30)}}, lastState=CRASH)], READY, ""),
     "no Secret": ([pod(CREATING), event("Pod", "FailedMount")], FAILED, "the cause"),
     "no image": ([pod(PULLING, "team/db")], FAILED, "missing image docker.io/team/db:latest"),
@@ -141,6 +146,7 @@ CASES = {
     "busy machine": ([pending(nodeSelector={HOSTNAME: "db", f"{ROLE}worker": ""})], UNTESTABLE, "Insufficient"),
     "wrong hostname": ([pending(nodeSelector={HOSTNAME: "bd"})], FAILED, "no machine"),
     "wrong nodeName": ([pending(nodeName="bd")], FAILED, "no machine"),
+    "machine that the update adds": ([pending(nodeName="new"), item("Node", "new")], WAITING, ""),
     "wrong role": ([pending(nodeSelector={f"{ROLE}master": ""})], FAILED, "no machine"),
     "wrong storage": ([pending(nodeSelector={"node-restriction.kubernetes.io/storage": "a"})], FAILED, "no machine"),
     "wrong label": ([pending(nodeSelector={"tier": "bd"})], FAILED, "no machine"),
@@ -159,6 +165,7 @@ CASES = {
     "wrong selector": ([service("b"), serving()], FAILED, "app=b matches no pod"),
     "wrong port": ([service("a", "web"), serving(ports=[{"name": "http"}])], FAILED, "named web"),
     "Service of an idle workload": ([service("a"), daemons(level="db")], UNTESTABLE, "DaemonSet shop/a"),
+    "Service of a finished hook": ([service("a", "web"), daemons(level="db"), FINISHED], UNTESTABLE, "DaemonSet"),
     "Service of a controller": ([service("a", metadata={"ownerReferences": [{}]})], UNTESTABLE, "controller"),
     "wrong backend": ([ingress("b", 80), service("a")], FAILED, "b:80"),
     "wrong port of a backend": ([ingress("a", 81), service("a")], FAILED, "a:81"),

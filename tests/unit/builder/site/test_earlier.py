@@ -59,6 +59,33 @@ def test_the_default_is_the_commit_that_added_the_base_generation(site: Build) -
         earlier.find(replace(site, since=4), None)
 
 
+def test_the_first_commit_of_a_shallow_clone_is_not_the_base_generation(site: Build, tmp_path: Path) -> None:
+    site.ownership.change_history(lambda history: history.extended({"topic": {"first": ""}}), site.secrets)
+    first = commit(site.cluster.file.parent)
+    site.cluster.file.write_text(SMALL + "kubelet: {maxPods: 90}")
+    commit(site.cluster.file.parent)
+    git(tmp_path, "clone", "--depth=1", (tmp_path / "repository").as_uri(), "clone")
+    clone = replace(site, cluster=replace(site.cluster, file=tmp_path / "clone/fra1/c.yaml"))
+    assert earlier.find(clone, None) is None
+    git(tmp_path / "clone", "fetch", "--unshallow")
+    assert earlier.find(clone, None) == earlier.Origin(f"generation 1 (commit {first[:12]})", first)
+
+
+@pytest.mark.parametrize("name", ["HEAD", "copy"])
+def test_files_that_both_states_share_are_named(site: Build, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = site.cluster.file.parent
+    outside = folder.parent.with_name("outside.yaml")
+    outside.write_text(OBJECT)
+    (folder / "link.yaml").symlink_to(outside)
+    site.cluster = load(folder, SMALL + "extraObjects: [link.yaml]")
+    commit(folder)
+    copy = shutil.copytree(folder, folder.with_name("copy"), symlinks=True)
+    load_earlier(site, str(folder))
+    assert not capsys.readouterr().err
+    load_earlier(site, str(copy) if name == "copy" else name)
+    assert "outside.yaml, so both states use the current file" in capsys.readouterr().err
+
+
 def test_the_site_supplies_only_the_paths_that_a_commit_lacks(site: Build, capsys: pytest.CaptureFixture[str]) -> None:
     folder = site.cluster.file.parent
     (folder.parent / "shared").mkdir()
@@ -66,7 +93,7 @@ def test_the_site_supplies_only_the_paths_that_a_commit_lacks(site: Build, capsy
         (folder / name).write_text(OBJECT)
     (folder / ".gitignore").write_text("ignored.yaml\n")
     (folder / "link").symlink_to("../shared")
-    site.cluster.file.write_text(SMALL + "extraObjects: [../shared, ignored.yaml, ../../outside.yaml]")
+    site.cluster = load(folder, SMALL + "extraObjects: [../shared, ignored.yaml, ../../outside.yaml]")
     commit(site.cluster.file.parent)
     for name in ("old.yaml", "new.yaml"):
         (folder.parent / "shared" / name).write_text("changed")

@@ -38,7 +38,7 @@ class Steps:
     timeout: int
 
     def install(self, state: SiteState) -> Rows:
-        """Judge the first boot, and run the seed Jobs one after the other."""
+        """Judge the first boot, and run the seed Jobs one after the other. A seed Job fails unless it completes."""
         settling = Settling(self.stage.log)
         snapshot = self.stage.watch(state, settling, self.timeout)
         refused: Rows = {}
@@ -46,7 +46,11 @@ class Steps:
             settling.expect_only_checks()
             refused |= self.stage.run_jobs([job])
             snapshot = self.stage.watch(state, settling, self.timeout)
-        return self._check(state, settling, snapshot) | refused
+        rows = self._check(state, settling, snapshot) | refused
+        for title in map(title_of, self.seeds):
+            if rows[title].status is Status.UNTESTABLE:  # the rehearsal ends before it has tried the current state
+                rows[title] = rows[title]._replace(status=Status.FAILED)
+        return rows
 
     def roll_out(self, state: SiteState, words: Sequence[str]) -> Rows:
         """Run `nodebake update WORDS`, and judge the result, even if the rollout does not finish."""
@@ -66,12 +70,13 @@ class Steps:
         rollout = self.stage.snapshot(state).rollout
         if not rollout or not rollout.is_started or (before and before.started == rollout.started):
             return {ROLLOUT: Verdict(Status.FAILED, "the plan was refused", log=command.last_lines())}
+        if rollout.blocked_drains:  # the workloads may still be those of the previous step
+            reason = f"the lab may have too few machines for a drain: {rollout.message}"
+            return {ROLLOUT: Verdict(Status.UNTESTABLE, reason)}
         if blockers:
             self.stage.start(["nodebake", "update", "pause"]).wait()
             status = max(blockers.values(), key=lambda row: row.severity).status
             outcome = Verdict(status, f"cannot finish, because it waits for {', '.join(blockers)}")
-        elif rollout.blocked_drains:
-            outcome = Verdict(Status.UNTESTABLE, f"the lab may have too few machines for a drain: {rollout.message}")
         else:
             has_finished = rollout.state == RolloutState.FINISHED and command.wait() != 1
             outcome = Verdict(Status.READY if has_finished else Status.FAILED, rollout.message)
@@ -133,7 +138,7 @@ def _blockers(snapshot: Snapshot, settling: Settling) -> Rows:
         return {}
     if not settling.is_settled(snapshot.now.timestamp()):
         return {}
-    names = re.split(r"[\s,;:()]+", rollout.message)
-    rows = settling.rows.items()
-    awaited = {title: row for title, row in rows if title.split()[-1] in names and not title.startswith("Service ")}
+    words = set(re.split(r"[\s,;:()]+", rollout.message))
+    words |= {word.partition(".")[0] for word in words if "/" not in word}  # kinds without their API groups
+    awaited = {title: row for title, row in settling.rows.items() if {title.split()[0], title.split()[-1]} <= words}
     return {title: row for title, row in awaited.items() if row.status is not Status.READY}

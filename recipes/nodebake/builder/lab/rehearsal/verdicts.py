@@ -27,6 +27,7 @@ from nodebake.protocol.workloads import condition, container_statuses, seconds
 
 _STARTING = (None, "ContainerCreating", "PodInitializing")
 _EVENT_DELAY_S = 3
+_LONG_RUN_S = 25  # after a shorter run, a restarted container recovers within the retry that Settling waits for
 _JOB_FAILURES = ("BackoffLimitExceeded", "DeadlineExceeded", "PodFailurePolicy", "FailedIndexes")  # reasons of Events
 
 
@@ -218,9 +219,9 @@ class Snapshot:
     def _pod(self, pod: Json) -> Verdict:
         if not pod["spec"].get("nodeName"):
             return self._unscheduled(pod)
-        if not container_statuses(pod) and (
-            misplaced := self._misplaced(pod["spec"])
-        ):  # nodeName bypasses the scheduler
+        lab = {node["metadata"]["name"] for node in self.all("Node")}
+        is_stranded = pod["spec"]["nodeName"] not in lab and not container_statuses(pod)  # it bypassed the scheduler
+        if is_stranded and (misplaced := self._misplaced(pod["spec"])):
             return misplaced
         log = "/api/v1/namespaces/{namespace}/pods/{name}/log?container=".format_map(pod["metadata"])
         containers = container_statuses(pod)
@@ -230,7 +231,10 @@ class Snapshot:
             if crash := self._crash(container):
                 reason = probe or f"container {name} exited with code {crash['exitCode']} ({crash.get('reason')})"
                 previous = "&previous=true" if "running" in container["state"] else ""
-                return Verdict(Status.FAILED, reason, log_path=f"{log}{name}{previous}")
+                # Controllers exit while an update restarts the lab's only API server.
+                lifetime = seconds(crash.get("finishedAt")) - seconds(crash.get("startedAt"))
+                status = Status.WAITING if previous and not probe and lifetime > _LONG_RUN_S else Status.FAILED
+                return Verdict(status, reason, log_path=f"{log}{name}{previous}")
             if probe:
                 return Verdict(Status.FAILED, probe, log_path=f"{log}{name}")
             waiting = container["state"].get("waiting", {})
@@ -294,7 +298,8 @@ class Snapshot:
 
     def _service(self, service: Json) -> Verdict | None:
         candidates = self.all("Pod", "CronJob", *workloads.API_VERSIONS, beside=service)
-        selected = [item for item in candidates if dead_ends.selects(service, item)]
+        unfinished = (item for item in candidates if item["status"].get("phase") not in ("Succeeded", "Failed"))
+        selected = [item for item in unfinished if dead_ends.selects(service, item)]
         if pods := [item for item in selected if item["kind"] == "Pod"]:
             missing = dead_ends.missing_ports(service, pods)
             return _mistake(f"none of its pods has a port named {', '.join(missing)}") if missing else None
