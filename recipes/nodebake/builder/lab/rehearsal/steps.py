@@ -62,7 +62,8 @@ class Steps:
 
         def is_running(snapshot: Snapshot) -> bool:
             for line in command.new_lines():
-                log(f"  {line}")
+                if "since=" not in line:  # the lab's generation numbers are not those of the site
+                    log(f"  {line}")
             blockers.update(_blockers(snapshot, settling))
             return not blockers and (command.is_running or bool(snapshot.rollout and snapshot.rollout.is_running))
 
