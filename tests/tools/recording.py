@@ -19,7 +19,7 @@ TRANSCRIPT = Path(__file__).parents[2] / ".github/recording.json"
 PICTURE = TRANSCRIPT.with_suffix(".svg")
 # Part of a command -> the beginnings of the lines to show. The picture counts the other lines.
 SHOWN = {
-    "doit rehearse": r"Rehearsing|RESULT|ready|failed|not testable|\d+ ready",
+    "doit rehearse": r"Rehearsing|INSTALL|-  |ready|failed|not testable|\d+ ready",
     "doit update": r"Wrote|Its secrets",
     "kubectl nodebake": r"(?!(kubectl )?nodebake: |verifying|copying|waiting for machines|etcd is|The rollout cont)",
 }
