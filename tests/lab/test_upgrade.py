@@ -3,15 +3,29 @@
 from __future__ import annotations
 
 import json
+import re
+import subprocess
+from pathlib import Path
 
 from nodebake.builder.model.resources import resource
+from tests.conftest import copy_project
 from tests.lab import checks, updates, workload
 from tests.lab.checks import items
-from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
+from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at, imitate_previous_patch
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, switched_on
+from tests.support.cluster_files import edit
+from tests.support.doit_runs import add_cluster
+from tests.support.git import commit, git
 
 OLD_MINOR = OLD.split(".")[1]
+SINGLE = """\
+apiVersion: nodebake/v1
+name: site
+machineNetwork: {subnet: 172.30.0.0/16, interface: eno1}
+pools: [{name: control, role: control-plane, count: 1, firstAddress: 172.30.0.11}]
+addons: {metricsServer: false, networkPolicy: false}
+"""
 
 
 def test_the_oldest_minor_version_runs_and_is_updated_without_emulation(bake: Baker) -> None:
@@ -37,6 +51,20 @@ def test_a_minor_update_emulates_the_old_version_and_drains_within_a_budget(bake
 
 def test_the_update_to_the_default_version_also_upgrades_etcd(bake: Baker) -> None:
     check_emulated_update(bake, OLD, CURRENT)
+
+
+def test_a_rehearsal_installs_and_rolls_back_a_patch_version(tmp_path: Path, warm_cache: None) -> None:
+    site = add_cluster(copy_project(tmp_path / "project"), "site", SINGLE)
+    previous = imitate_previous_patch(site.project)
+    edit(site.file, f"kubernetes: {{version: {previous}}}")
+    git(site.file.parent, "init")
+    commit(site.file.parent)
+    edit(site.file, f"kubernetes: {{version: {CURRENT}}}")
+    command = site.project.command("rehearse", "from=HEAD", f"cluster={site.file}")
+    done = subprocess.run(command, cwd=site.project.root, capture_output=True, text=True)
+    print(done.stderr, done.stdout)
+    assert done.returncode == 0 and f"{previous} -> {CURRENT}" in done.stderr
+    assert re.search("- +ready +ready +nodebake update", done.stdout)
 
 
 def check_emulated_update(bake: Baker, old: str, new: str) -> None:

@@ -24,9 +24,9 @@ from nodebake.builder.lab import background, devices, host, runs
 from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.lab.rehearsal import miniature, table
 from nodebake.builder.lab.rehearsal.stage import Stage
-from nodebake.builder.lab.rehearsal.steps import ROLLOUT, Rows, Steps
+from nodebake.builder.lab.rehearsal.steps import Rows, Steps
 from nodebake.builder.lab.rehearsal.table import Step
-from nodebake.builder.lab.rehearsal.verdicts import SiteState, Status, Verdict, title_of
+from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, SiteState, Status, Verdict, title_of
 from nodebake.builder.model.cluster import Cluster, ManifestFile
 from nodebake.builder.render import operator_objects
 from nodebake.builder.site import earlier, history, history_file, lock_file, ownership
@@ -44,7 +44,6 @@ from nodebake.protocol.versions import NODEBAKE_VERSION, distance
 TIMEOUT_S = 600
 CAUTION = "Containers are no security boundary, and charts may be privileged: use a disposable host."
 _LOSS = "loss:"  # begins a name in accept= that stands for `nodebake update --accept-loss`
-_CHANGE = "Change: "  # begins the title of a row for a change that the lab's update lacks
 _Files = dict[Path, list[Json]]  # the objects of each manifest
 
 
@@ -66,7 +65,7 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
         machines = [node.name for node in first.cluster.nodes]
         subject = f"the update from {origin.title}" if origin else "the installation"
         print(f"Rehearsing {subject} on {', '.join(machines)}, with throwaway keys.\n{CAUTION}")
-        with earlier.blaming(origin):
+        with earlier.blaming(origin, disks / ".earlier"):
             old = _build(first, old_site, "node", "admin")
         system = system_image(first)
         stage = Stage(first.paths.folder, first.cluster, system, disks, namespaces)
@@ -83,8 +82,8 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
             omission = omission or "a seed Job has not completed"
         if not omission:
             results |= _update_and_roll_back(steps, second, old, new)
-            results[Step.UPDATE] |= _limits(old_site, site.cluster, has_new_system=system != system_image(second))
-        return describe(machines, results, omission)
+        changes = _limits(old_site, site.cluster, has_new_system=system != system_image(second)) if origin else []
+        return describe(machines, results, omission, changes)
 
 
 def _update_and_roll_back(steps: Steps, build: Build, old: SiteState, new: SiteState) -> dict[Step, Rows]:
@@ -95,8 +94,8 @@ def _update_and_roll_back(steps: Steps, build: Build, old: SiteState, new: SiteS
     is_minor = any(distance(before[name], after[name]) for name in ("kubernetes", "etcd"))
     if updated.keys() == {ROLLOUT}:
         obstacle = "the update has not reached the workloads, or has made the cluster unreachable"
-    elif updated[ROLLOUT].status is Status.READY and is_minor:
-        obstacle = "a minor upgrade of Kubernetes or etcd cannot be rolled back once it has finished"
+    elif updated[ROLLOUT].status is not Status.FAILED and is_minor:
+        obstacle = "a minor upgrade of Kubernetes or etcd cannot be rolled back once all machines have it"
     else:
         return {Step.UPDATE: updated, Step.ROLLBACK: _timed(Step.ROLLBACK, partial(steps.roll_out, old, ["rollback"]))}
     return {Step.UPDATE: updated, Step.ROLLBACK: {ROLLOUT: Verdict(Status.UNTESTABLE, obstacle)}}
@@ -116,15 +115,15 @@ def _timed(step: Step, run: Callable[[], Rows]) -> Rows:
     return rows
 
 
-def _limits(old: Cluster, new: Cluster, *, has_new_system: bool) -> Rows:
-    """Return a row for each change that the real update has, and that of the lab lacks."""
+def _limits(old: Cluster, new: Cluster, *, has_new_system: bool) -> list[str]:
+    """Return the changes that the real update has, and that of the lab lacks."""
     changes = miniature.lost_changes(old, new)
     if has_new_system:
         changes.append("the operating system and its kernel")
     signed = history_file.read(ownership.beside(old.file, ".history"))
     if signed and built_with(signed.history.facts) not in ("", NODEBAKE_VERSION):
         changes.append("Nodebake and its default versions")
-    return {f"{_CHANGE}{name}": Verdict(Status.UNTESTABLE, "the lab cannot rehearse this change") for name in changes}
+    return changes
 
 
 @contextmanager
@@ -211,15 +210,26 @@ def _build(build: Build, site: Cluster, *names: str) -> SiteState:
     outcome = runner.run(tasks, names, build.paths.folder, always=False, keep_going=False)
     if outcome.exit_code:
         raise BakeErrors([BakeError(message) for message in outcome.errors])
+    build.remember_lock()  # the next build starts from the site's lock file, and must notice what that lacks
     warnings = [warning.name.partition(":") for warning in build.host.progress.warning_log.entries]
     foreign = {image for kind, _, image in warnings if kind == "image-architecture"}
     return SiteState(site, named_images.provided_by(read_images(build.record("images", "amd64"))), foreign)
 
 
-def describe(machines: Sequence[str], results: table.Results, omission: str) -> Result:
-    """Return the table with its log lines, and the same for pipelines. `omission` says why no upgrade was tested."""
-    if Step.UPDATE in results and all(title.startswith((ROLLOUT, _CHANGE)) for title in results[Step.UPDATE]):
+def describe(machines: Sequence[str], results: table.Results, omission: str, changes: Sequence[str] = ()) -> Result:
+    """Return the table with its log lines, and the same for pipelines.
+
+    Args:
+        omission: Why no upgrade was tested, or "".
+        changes: The changes that the lab cannot rehearse.
+    """
+    update = results.get(Step.UPDATE, {})
+    if update.keys() == {ROLLOUT}:
         omission = "the update has ended before its workloads could be judged"
+    is_cut_short = ROLLOUT in update and update[ROLLOUT].status is Status.UNTESTABLE
+    limits = {f"Change: {name}": Verdict(Status.UNTESTABLE, "the lab cannot rehearse this change") for name in changes}
+    column = Step.UPDATE if update else Step.INSTALL
+    results = {**results, column: {**results[column], **limits}}
     workloads = [
         {
             "step": step,
@@ -233,7 +243,7 @@ def describe(machines: Sequence[str], results: table.Results, omission: str) -> 
     ]
     document = {
         "machines": machines,
-        "upgrade_tested": not omission,
+        "upgrade_tested": not (omission or is_cut_short),
         "workloads": workloads,
         "missing_images": table.missing_images(results),
     }

@@ -122,6 +122,7 @@ class Build:
             lock: Another lock file, whose entries take precedence.
         """
         host = replace(self.host, choices=StateFile(folder / self.host.choices.path.name))
+        host.choices.path.unlink(missing_ok=True)  # the previous build's entries may be deleted in this lock file
         for choices in filter(None, (self.host.choices, lock)):
             host.choices.update(choices.read())
         return Build(cluster, host, folder / ".secrets", self.now, debian=self.debian or "locked", scratch=folder)

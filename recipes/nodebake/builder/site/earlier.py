@@ -36,7 +36,7 @@ def find(site: Build, name: str | None) -> Origin | None:
     """Return the origin that `from=` names, or else the commit that added the base generation, or else None.
 
     Raises:
-        BakeError: The name is neither a copy of the site nor a revision, or the history cannot be used.
+        BakeError: The name is neither a copy of the site nor a revision, or the history or repository is unusable.
     """
     file = site.cluster.file
     if name is None:
@@ -44,6 +44,7 @@ def find(site: Build, name: str | None) -> Origin | None:
     for copy in (Path(name, file.name), Path(name, os.path.relpath(file))):
         if os.path.isfile(copy):  # noqa: PTH113 - takes any text
             return Origin(f"the copy in {name}", file=copy.absolute())
+    _require_repository(file.parent)
     if commit := git_log.resolve(name, file.parent):
         return Origin(f"the commit {commit[:12]}", commit)
     raise BakeError(
@@ -52,13 +53,22 @@ def find(site: Build, name: str | None) -> Origin | None:
     )
 
 
+def _require_repository(folder: Path) -> None:
+    if reason := git_log.refusal(folder):
+        remedy = "correct the repository, or name a complete copy of the earlier state with from=DIR"
+        raise BakeError(f"cannot read the Git repository: {reason}", where=folder, remedy=remedy)
+
+
 def _base_generation(site: Build) -> Origin | None:
     path = site.ownership.history_path
     history = site.ownership.history()
     if site.since and site.since not in {record.generation.number for record in history.records}:
         raise BakeError(f"cannot use since={site.since}: the history has no such generation", where=path, remedy=REMEDY)
+    if not history.records:
+        return None
+    _require_repository(path.parent)
     base = replace(history, since=site.since or history.since).base.newest
-    for commit, version in git_log.versions([path], "HEAD").items() if history.records else ():
+    for commit, version in git_log.versions([path], "HEAD").items():
         text = git_log.content(version, path.parent)
         if base.digest.encode() in text and history_file.parse(path, text).history.newest == base:
             origin = Origin(f"generation {base.number} (commit {commit[:12]})", commit)
@@ -69,7 +79,7 @@ def _base_generation(site: Build) -> Origin | None:
 def load(site: Build, origin: Origin, folder: Path) -> Cluster:
     """Return the earlier cluster. A commit is written to the new `folder`, and the site supplies the files it lacks."""
     file = site.cluster.file
-    with blaming(origin):
+    with blaming(origin, folder):
         if origin.commit:
             exported = git_log.export(origin.commit, file.parent, folder) / file.name
             cluster = validation.load(exported, now=site.now, fallback=file.parent)
@@ -90,12 +100,13 @@ def _inputs(cluster: Cluster) -> set[Path]:
 
 
 @contextmanager
-def blaming(origin: Origin | None) -> Iterator[None]:
-    """Add to the block's errors that they concern the earlier state, if there is one."""
+def blaming(origin: Origin | None, folder: Path) -> Iterator[None]:
+    """Add to the block's errors that they concern the earlier state, and name the files in `folder` as COMMIT:FILE."""
     try:
         yield
     except BakeError as error:
         if origin is None:
             raise
         summary = BakeError(f"cannot build the earlier state of the site from {origin.title}", remedy=REMEDY)
-        raise BakeErrors([*single_errors(error), summary]) from error
+        texts = [str(single).replace(f"{folder}/", f"{origin.commit[:12]}:") for single in single_errors(error)]
+        raise BakeErrors([*map(BakeError, texts), summary]) from error

@@ -15,6 +15,7 @@ from nodebake.builder.util.errors import BakeError
 # A repository's configuration can name commands, and a rehearsal runs as root. With these settings, only object_id()
 # may run such a command: a filter.
 _GIT = ("env", "GIT_ALLOW_PROTOCOL=none", "git", "-c", "core.fsmonitor=false")
+_FATAL = 128  # git's exit code
 _LINK = b"120000"  # the mode of a symbolic link
 
 
@@ -49,6 +50,14 @@ def restore_command(files: Sequence[Path], version: str) -> str | None:
 def resolve(revision: str, folder: Path) -> str:
     """Return the ID of a revision's commit, or ""."""
     return "".join(_git(folder, "rev-parse", "--verify", "--quiet", "--end-of-options", f"{revision}^{{commit}}"))
+
+
+def refusal(folder: Path) -> str:
+    """Return why git refuses the repository of a directory, such as its owner. Return "" if there is no repository."""
+    command = ["env", "LC_ALL=C", *_GIT, "rev-parse", "--git-dir"]
+    result = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    is_refused = result.returncode == _FATAL and "not a git repository (or any" not in result.stderr
+    return " ".join(result.stderr.removeprefix("fatal: ").split()) if is_refused else ""
 
 
 def is_cut_off(commit: str, folder: Path) -> bool:

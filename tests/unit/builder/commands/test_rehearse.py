@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +11,7 @@ from nodebake.builder.commands import cli, rehearse
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.lab.rehearsal import miniature
 from nodebake.builder.lab.rehearsal.table import Step
-from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict, title_of
+from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, SiteState, Status, Verdict, title_of
 from nodebake.builder.site import lock_file
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
@@ -84,9 +85,28 @@ def test_seeds_without_a_job_are_refused(site: Build, tmp_path: Path) -> None:
 
 
 def test_an_update_that_has_not_reached_the_workloads_is_no_tested_upgrade() -> None:
-    update = dict.fromkeys(["nodebake update", "Change: data disks"], Verdict(Status.UNTESTABLE))
-    result = rehearse.describe([], {Step.INSTALL: {}, Step.UPDATE: update}, "")
+    update = {"nodebake update": Verdict(Status.UNTESTABLE)}
+    result = rehearse.describe([], {Step.INSTALL: {}, Step.UPDATE: update}, "", ["data disks"])
     assert "No upgrade was tested" in result.text and not result.document["upgrade_tested"]
+
+
+def test_the_last_line_names_a_rollout_that_waits_for_an_untestable_workload() -> None:
+    update = dict.fromkeys(["Pod gpu", "nodebake update"], Verdict(Status.UNTESTABLE))
+    result = rehearse.describe([], {Step.INSTALL: {}, Step.UPDATE: update, Step.ROLLBACK: update}, "")
+    assert result.text.endswith("4 of 4 not tested: a complete update, a complete rollback, Pod gpu.")
+    assert not result.document["upgrade_tested"]
+
+
+def test_changes_that_the_lab_lacks_have_rows_without_an_update() -> None:
+    result = rehearse.describe([], {Step.INSTALL: {"Pod a": Verdict(Status.FAILED)}}, "same files", ["data disks"])
+    assert "not testable  Change: data disks" in result.text and result.has_failures
+
+
+def test_the_update_resolves_an_entry_that_the_current_lock_file_lacks(site: Build, tmp_path: Path) -> None:
+    earlier_lock = lock_file.beside(tmp_path / "earlier.yaml")
+    earlier_lock.remember("tags", "app:1", "earlier")
+    assert site.throwaway(site.cluster, tmp_path / "scratch", earlier_lock).host.choices.get("tags", "app:1")
+    assert not site.throwaway(site.cluster, tmp_path / "scratch").host.choices.get("tags", "app:1")
 
 
 def test_only_failures_fail_and_missing_images_can_be_pasted(site: Build, tmp_path: Path) -> None:
@@ -97,7 +117,7 @@ def test_only_failures_fail_and_missing_images_can_be_pasted(site: Build, tmp_pa
     assert cli._report(result, as_json=False) == 1
     *_, images, summary = result.text.split("\n\n")
     assert "| \\x1b[2Jpanic" in result.text and not result.document["upgrade_tested"]
-    assert summary == "1 ready, 1 failed, 1 of 3 not tested. No upgrade was tested: no reason."
+    assert summary == "1 ready, 1 failed, 1 of 3 not tested: Pod gpu. No upgrade was tested: no reason."
     assert load(tmp_path, SMALL + images).images == ("quay.io/team/db:1",)
 
 
@@ -133,3 +153,34 @@ def test_one_table_has_all_steps() -> None:
 def test_a_failure_counts_unless_the_update_repairs_it(statuses: str, fails: bool) -> None:
     results = {step: {"Pod a": Verdict(Status(word))} for step, word in zip(Step, statuses.split(), strict=True)}
     assert rehearse.describe([], results, "").has_failures == fails
+
+
+@pytest.mark.parametrize(
+    ("reason", "line", "fails"),
+    [("code 1", "10:07 no host", False), ("code 3", "09:58 no host", True), ("code 1", "10:07 unknown schema", True)],
+)
+def test_a_rollback_may_only_repeat_the_earlier_failure(reason: str, line: str, fails: bool) -> None:
+    results = {
+        Step.INSTALL: {"Pod a": Verdict(Status.FAILED, "code 1", log=["09:58 no host"])},
+        Step.UPDATE: {"Pod a": Verdict(Status.READY)},
+        Step.ROLLBACK: {"Pod a": Verdict(Status.FAILED, reason, log=[line])},
+    }
+    assert rehearse.describe([], results, "").has_failures == fails
+
+
+@pytest.mark.parametrize(
+    ("version", "status", "rollouts"),
+    [("v1.36.9", Status.READY, 2), ("v1.37.3", Status.READY, 1), ("v1.37.3", Status.UNTESTABLE, 1)],
+)
+def test_only_a_patch_of_kubernetes_is_rolled_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, status: Status, rollouts: int
+) -> None:
+    monkeypatch.setattr("nodebake.builder.site.history.generation", Mock())
+    old, new = (
+        SiteState(load(tmp_path, f"{SMALL}kubernetes: {{version: {name}}}"), ()) for name in ("v1.36.8", version)
+    )
+    steps = Mock(**{"roll_out.return_value": dict.fromkeys([ROLLOUT, "Pod a"], Verdict(status))})
+    build = Mock(**{"paths.update.return_value": (None, None), "host.accepted": ()})
+    results = rehearse._update_and_roll_back(steps, build, old, new)
+    assert steps.roll_out.call_count == rollouts
+    assert ("minor upgrade" in results[Step.ROLLBACK][ROLLOUT].reason) == (rollouts == 1)

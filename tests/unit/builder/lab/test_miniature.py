@@ -10,6 +10,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab.rehearsal.miniature import derive, lost_changes
 from nodebake.builder.model.cluster import BackupTarget, Endpoint, PublicCertificate, Registry, User
 from nodebake.builder.render import network, overlays
+from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.installation import RECIPES
 from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, load, node
@@ -55,6 +56,14 @@ def test_both_states_have_the_same_machines_and_the_lost_changes_are_named(tmp_p
     assert [machine.name for machine in small.nodes] == ["p1", "w1"] and small.max_pods == 90
     assert lost_changes(earlier, later) == ["kernel arguments", "added or removed machines"]
     assert lost_changes(later, later) == []
+
+
+@pytest.mark.parametrize("version", ["v1.36.9", "v1.37.3"])
+def test_each_state_keeps_its_kubernetes_version(tmp_path: Path, version: str) -> None:
+    earlier, later = (load(tmp_path, cluster(f"kubernetes: {{version: {name}}}")) for name in ("v1.36.8", version))
+    before, after = (versions_of(derive(state, later)) for state in (earlier, later))
+    assert (before["kubernetes"], after["kubernetes"]) == ("v1.36.8", version)
+    assert (before, after) == (versions_of(earlier), versions_of(later))
 
 
 def test_workers_bypass_an_external_load_balancer() -> None:

@@ -46,11 +46,25 @@ def test_a_rollout_is_blocked_by_a_settled_failure(rollout: Rollout, title: str,
     assert bool(steps._blockers(Snapshot(SiteState(samples.ha(), ()), [record], NOW), settling)) == is_blocked
 
 
-def test_an_update_that_stops_at_a_drain_has_no_rows_for_the_earlier_workloads() -> None:
+@pytest.mark.parametrize(("budgets", "status"), [([], Status.UNTESTABLE), (["PodDisruptionBudget a"], Status.FAILED)])
+def test_an_update_that_stops_at_a_drain_has_no_rows_for_the_earlier_workloads(
+    budgets: list[str], status: Status
+) -> None:
     paused = replace(WAITING, state=RolloutState.PAUSED, blocked_drains=("worker-1",))
-    stage = Mock(**{"snapshot.side_effect": [Mock(rollout=None), Mock(rollout=paused)]})
+    snapshot = Mock(rollout=paused, **{"strict_budgets.return_value": budgets})
+    stage = Mock(**{"snapshot.side_effect": [Mock(rollout=None), snapshot]})
     rows = steps.Steps(stage, [], [], 600).roll_out(SiteState(samples.ha(), ()), ["update-2.tar"])
-    assert {title: row.status for title, row in rows.items()} == {steps.ROLLOUT: Status.UNTESTABLE}
+    assert {title: row.status for title, row in rows.items()} == {"nodebake update": status}
+
+
+def test_the_probes_are_awaited_from_the_end_of_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.time", lambda: 1234)
+    finished = replace(WAITING, state=RolloutState.FINISHED)
+    stage = Mock(**{"snapshot.side_effect": [Mock(rollout=None), Mock(rollout=finished)], "run_jobs.return_value": {}})
+    state = SiteState(samples.ha(), ())
+    stage.watch.return_value = Snapshot(state, [], NOW)
+    steps.Steps(stage, [], [], 600).roll_out(state, ["update-2.tar"])
+    assert stage.watch.call_args.args[0].changed_at == 1234
 
 
 @pytest.mark.parametrize(("status", "result"), [(Status.READY, Status.READY), (Status.UNTESTABLE, Status.FAILED)])

@@ -124,7 +124,17 @@ WRONG_AFFINITY = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelect
 HOSTNAME = "kubernetes.io/hostname"
 ROLE = "node-role.kubernetes.io/"
 KILLING = event("Pod", "Killing") | {"message": "Container main failed liveness probe", "lastTimestamp": ago(1)}
+WINDOWS = {"matchExpressions": [{"key": "kubernetes.io/os", "operator": "In", "values": ["windows"]}]}
+ON_WINDOWS = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [WINDOWS]}}}
+DRIVER = {"containers": [{"volumeMounts": [{"mountPropagation": "Bidirectional"}]}]}
 CASES = {
+    "class of a driver": (
+        [WITH_CLAIM, CLAIM, daemons() | {"spec": {"template": {"spec": DRIVER}}}],
+        UNTESTABLE,
+        "ceph",
+    ),
+    "absent architecture": ([daemons(**{"kubernetes.io/arch": "s390x"})], UNTESTABLE, "architecture"),
+    "Windows": ([daemons() | {"spec": {"template": {"spec": {"affinity": ON_WINDOWS}}}}], UNTESTABLE, "system"),
     "ready": ([pod(RUNNING)], READY, ""),
     "starting": ([pod(CREATING)], WAITING, "ContainerCreating"),
     "crashed": ([pod(CRASH)], FAILED, "code 7"),
@@ -214,6 +224,45 @@ def test_a_liveness_probe_gets_its_chance() -> None:
     assert not settling.is_settled(50) and settling.result(())["app"].status is UNTESTABLE
     settling.observe({"app": Verdict(READY), "broken": Verdict(WAITING)}, 84)
     assert settling.is_settled(84) and settling.result(())["app"].status is READY
+
+
+def test_a_liveness_probe_gets_another_chance_after_each_step() -> None:
+    probe = {"initialDelaySeconds": 60, "periodSeconds": 10, "failureThreshold": 3, "timeoutSeconds": 1}
+    old = serving(livenessProbe=probe)
+    old["status"]["containerStatuses"][0]["state"] = {"running": {"startedAt": ago(500)}}
+    assert judge(old)["Pod shop/a"].probe_wait == 0
+    state = STATE._replace(changed_at=NOW.timestamp() - 4)
+    assert Snapshot(state, [old], NOW).verdicts()["Pod shop/a"].probe_wait == 30
+
+
+@pytest.mark.parametrize(("restarts", "status"), [(1, UNTESTABLE), (2, FAILED)])
+def test_one_restart_after_a_run_longer_than_the_timeout_is_no_failure(restarts: int, status: Status) -> None:
+    settling = Settling(lambda _: ())
+    settling.observe(judge(pod(RUNNING, lastState=LATE_CRASH, restartCount=restarts)), 0)
+    assert settling.result(())["Pod shop/a"].status is status
+
+
+@pytest.mark.parametrize(
+    ("selector", "replicas", "node", "owners", "is_strict"),
+    [
+        ({"matchLabels": {"app": "a"}}, 2, "db", [], True),
+        ({"matchExpressions": [{"key": "app", "operator": "In", "values": ["a"]}]}, 2, "db", [], True),
+        ({"matchExpressions": [{"key": "app", "operator": "DoesNotExist"}]}, 2, "db", [], False),
+        ({"matchLabels": {"app": "b"}}, 2, "db", [], False),
+        ({}, 3, "db", [], False),  # the third pod waits for the second, which has no machine in the lab
+        ({}, 2, "gpu", [], False),
+        ({}, 2, "db", [{}], False),  # an operator moves its primary if there is a machine for it
+    ],
+)
+def test_a_budget_is_strict_if_all_replicas_do_not_satisfy_it(
+    selector: Json, replicas: int, node: str, owners: list[Json], is_strict: bool
+) -> None:
+    member = serving()
+    member["metadata"]["ownerReferences"] = [{"kind": "StatefulSet", "name": "a", "controller": True}]
+    status = {"desiredHealthy": 2, "expectedPods": 2}
+    budget = item("PodDisruptionBudget", "a", {"ownerReferences": owners}, spec={"selector": selector}, status=status)
+    snapshot = Snapshot(STATE, [budget, member, item("StatefulSet", spec={"replicas": replicas})], NOW)
+    assert snapshot.strict_budgets([node]) == ["PodDisruptionBudget shop/a"] * is_strict
 
 
 def test_the_controllers_records_are_understood() -> None:

@@ -140,3 +140,21 @@ def test_a_forged_commit_writes_nothing_outside_its_directory(site: Build, name:
     with pytest.raises(BakeError, match="cannot read the commit"):
         load_earlier(site, git(site.cluster.file.parent, "commit-tree", tree, "-m", "Forged"))
     assert not (site.host.build / "escaped").exists()
+
+
+def test_an_error_in_a_commit_names_the_revision_and_the_line(site: Build) -> None:
+    site.cluster.file.write_text("typo: 1\n" + SMALL)
+    revision = commit(site.cluster.file.parent)[:12]
+    with pytest.raises(BakeError, match=f"^{revision}:fra1/c.yaml:1:") as raised:
+        load_earlier(site, "HEAD")
+    assert str(site.host.build) not in str(raised.value)
+
+
+@pytest.mark.parametrize("name", [None, "HEAD"])
+def test_a_repository_that_git_refuses_is_an_error(site: Build, name: str | None, tmp_path: Path) -> None:
+    site.ownership.change_history(lambda history: history.extended({"topic": {"first": ""}}), site.secrets)
+    git(site.cluster.file.parent, "config", "core.repositoryFormatVersion", "99")
+    with pytest.raises(BakeError, match=r"cannot read the Git repository: .*99"):
+        earlier.find(site, name)
+    shutil.rmtree(tmp_path / "repository/.git")
+    assert earlier.find(site, None) is None

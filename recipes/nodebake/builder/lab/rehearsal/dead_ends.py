@@ -10,6 +10,8 @@ from nodebake.builder.render.kinds import values_at
 from nodebake.protocol.quantities import to_bytes
 from nodebake.protocol.types import Json
 
+STORAGE_KINDS = ("StorageClass", "PersistentVolume", "DaemonSet")
+_PROPAGATION = ("spec", "template", "spec", "containers", "volumeMounts", "mountPropagation")
 _POD_LABELS = ("statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index")  # no template has them
 
 
@@ -19,6 +21,19 @@ def selects(service: Json, item: Json) -> bool:
     labels = spec.get("template", item).get("metadata", {}).get("labels", {})
     ignored = () if item["kind"] == "Pod" else _POD_LABELS
     return all(labels.get(key) == value for key, value in service["spec"]["selector"].items() if key not in ignored)
+
+
+def covers(budget: Json, pod: Json) -> bool:
+    """Return whether a PodDisruptionBudget selects a pod of its namespace."""
+    selector = budget["spec"].get("selector")
+    labels = pod["metadata"].get("labels", {})
+    if selector is None or not selector.get("matchLabels", {}).items() <= labels.items():
+        return False
+    return all(
+        (labels.get(rule["key"]) in rule["values"] if rule.get("values") else rule["key"] in labels)
+        == (rule["operator"] in ("In", "Exists"))
+        for rule in selector.get("matchExpressions", ())
+    )
 
 
 def missing_ports(service: Json, pods: Sequence[Json]) -> list[str]:
@@ -43,7 +58,7 @@ def missing_backends(ingress: Json, services: Sequence[Json]) -> Iterator[str]:
 
 
 def claim_problem(claim: Json, site: Cluster, storage: Sequence[Json]) -> str:
-    """Return why the site can never bind a claim, or "". `storage` has the lab's StorageClasses and volumes."""
+    """Return why the site can never bind a claim, or "". `storage` has the lab's objects of STORAGE_KINDS."""
     if claim["status"].get("phase") == "Bound":
         return ""
     spec = claim["spec"]
@@ -66,4 +81,6 @@ def claim_problem(claim: Json, site: Cluster, storage: Sequence[Json]) -> str:
         wanted = ", ".join([size, *spec["accessModes"], spec.get("volumeMode", "Filesystem")])
         return f"needs a volume ({wanted}) that the StorageClass {name} cannot provide"
     classes = {item["metadata"]["name"] for item in storage if item["kind"] == "StorageClass"}
-    return "" if name in classes else f'needs the unknown StorageClass "{name}"'
+    # A storage driver passes its mounts to the host. Some create their StorageClass only once they run.
+    has_driver = any("Bidirectional" in values_at(item, _PROPAGATION) for item in storage)
+    return "" if name in classes or has_driver else f'needs the unknown StorageClass "{name}"'

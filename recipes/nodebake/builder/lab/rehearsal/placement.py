@@ -13,6 +13,7 @@ from nodebake.builder.model.cluster import ROLE_LABEL, Node
 from nodebake.protocol.types import Json
 
 _STORAGE = "node-restriction.kubernetes.io/storage"
+_PLATFORM = ("kubernetes.io/os", "kubernetes.io/arch")
 _OWN_LABELS = (ROLE_LABEL, _STORAGE, "kubernetes.io/hostname", "kubernetes.io/arch")  # prefixes
 
 
@@ -33,6 +34,12 @@ def unknown_labels(spec: Json, nodes: Sequence[Node]) -> list[str]:
     """Return the labels that a pod selects, and that only a controller could set."""
     selected = {key for term in _terms(spec) for key, _ in term if not key.startswith(_OWN_LABELS)}
     return sorted(selected - {"kubernetes.io/os", *(key for node in nodes for key, _ in node.labels)})
+
+
+def has_platform(spec: Json, nodes: Sequence[Node]) -> bool:
+    """Return whether any machine has an operating system and an architecture that a pod selects."""
+    terms = [[(key, values) for key, values in term if key in _PLATFORM] for term in _terms(spec)]
+    return any(_matches(node, term) for node in nodes for term in terms)
 
 
 def _matches(node: Node, term: Sequence[tuple[str, Sequence[str]]]) -> bool:

@@ -78,7 +78,10 @@ class Settling:
         # A controller may have deleted a pod that could not start.
         rows = {title: row for title, row in self._failures.items() if row.missing_images} | self.rows
         for title, row in self.rows.items():
-            if row.status in (Status.WAITING, Status.FAILED):
+            if row.is_recovering and row.status is Status.WAITING:
+                reason = f"{row.reason} once, and has not run for as long again. Raise timeout="
+                rows[title] = Verdict(Status.UNTESTABLE, reason, log=self._log(row))
+            elif row.status in (Status.WAITING, Status.FAILED):
                 reason = f"not ready in time: {row.reason}" if row.status is Status.WAITING else row.reason
                 log = self._log(row) or self._failures.get(title, row).log
                 rows[title] = row._replace(status=Status.FAILED, reason=reason, log=log)

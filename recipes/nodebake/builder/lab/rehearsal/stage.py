@@ -32,7 +32,7 @@ _POLL_S = 3
 _QUERIES = (
     f"configmaps {CONFIG_MAP} nodebake-inventory nodebake-charts --namespace=kube-system --ignore-not-found",
     "deployments.apps,statefulsets.apps,daemonsets.apps,cronjobs.batch,jobs.batch,pods,"
-    "services,ingresses.networking.k8s.io,pvc,pv,sc,nodes,events -A",
+    "services,ingresses.networking.k8s.io,pdb,pvc,pv,sc,nodes,events -A",
 )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -11,13 +12,12 @@ import yaml
 from nodebake.builder.lab.background import log
 from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.stage import Stage
-from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict, job_of, title_of
+from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, SiteState, Snapshot, Status, Verdict, job_of, title_of
 from nodebake.builder.render.kinds import values_at
 from nodebake.protocol.rollout import RolloutState
 from nodebake.protocol.types import Json
 
 Rows = dict[str, Verdict]  # by title
-ROLLOUT = "nodebake update"  # the title of the row for the update and its rollback
 _STUCK_S = 30  # without progress, as long as a rollout waits for a pod to be stable
 _AFTER_FAILURE_S = 60  # for the workloads after a rollout has stopped. Releases behind a failed one may never start
 
@@ -46,6 +46,7 @@ class Steps:
             settling.expect_only_checks()
             refused |= self.stage.run_jobs([job])
             snapshot = self.stage.watch(state, settling, self.timeout)
+            state = state._replace(changed_at=time.time())
         rows = self._check(state, settling, snapshot) | refused
         for title in map(title_of, self.seeds):
             if rows[title].status is Status.UNTESTABLE:  # the rehearsal ends before it has tried the current state
@@ -68,10 +69,15 @@ class Steps:
             return not blockers and (command.is_running or bool(snapshot.rollout and snapshot.rollout.is_running))
 
         self.stage.follow(state, settling, is_running, self.timeout)
-        rollout = self.stage.snapshot(state).rollout
+        state = state._replace(changed_at=time.time())
+        snapshot = self.stage.snapshot(state)
+        rollout = snapshot.rollout
         if not rollout or not rollout.is_started or (before and before.started == rollout.started):
             return {ROLLOUT: Verdict(Status.FAILED, "the plan was refused", log=command.last_lines())}
         if rollout.blocked_drains:  # the workloads may still be those of the previous step
+            if budgets := snapshot.strict_budgets(rollout.blocked_drains):
+                reason = f"{', '.join(budgets)} allows no eviction, even if all replicas are ready"
+                return {ROLLOUT: Verdict(Status.FAILED, reason)}
             reason = f"the lab may have too few machines for a drain: {rollout.message}"
             return {ROLLOUT: Verdict(Status.UNTESTABLE, reason)}
         if blockers:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 
-from nodebake.builder.lab.rehearsal.verdicts import Status, Verdict
+from nodebake.builder.lab.rehearsal.verdicts import ROLLOUT, Status, Verdict
+from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.tables import lay_out
 
 
@@ -23,10 +25,16 @@ Results = Mapping[Step, Mapping[str, Verdict]]  # step -> title -> verdict
 
 def has_failures(results: Results) -> bool:
     """Return whether a row has failed. A failure of the earlier state does not count if the update repairs it."""
-    failed = {step: {title for title, row in results[step].items() if row.status is Status.FAILED} for step in results}
+    failed = {step: _failures(rows) for step, rows in results.items()}
     if Step.UPDATE not in failed:
         return bool(failed[Step.INSTALL])
     return bool(failed[Step.UPDATE] or failed.get(Step.ROLLBACK, set()) - failed[Step.INSTALL])
+
+
+def _failures(rows: Mapping[str, Verdict]) -> set[tuple[str, str, str]]:
+    """Return the title, the reason and the last log line of each failure. The line has no digits, such as a time."""
+    failed = {title: row for title, row in rows.items() if row.status is Status.FAILED}
+    return {(title, row.reason, re.sub(r"\d", "", "".join(row.log[-1:]))) for title, row in failed.items()}
 
 
 def missing_images(results: Results) -> list[str]:
@@ -57,7 +65,14 @@ def lines(results: Results, omission: str) -> Iterator[str]:
     failed = f"{counts[Status.FAILED]} failed"
     if counts[Status.FAILED] and not has_failures(results):
         failed += " only in the earlier state"
-    summary = f"{counts[Status.READY]} ready, {failed}, {counts[Status.UNTESTABLE]} of {counts.total()} not tested."
+    summary = f"{counts[Status.READY]} ready, {failed}, {counts[Status.UNTESTABLE]} of {counts.total()} not tested"
+    untested = [f"a complete {step}" for step, row in table.get(ROLLOUT, {}).items() if row.status is Status.UNTESTABLE]
+    untested += [
+        title
+        for title in titles
+        if title != ROLLOUT and Status.UNTESTABLE in (row.status for row in table[title].values())
+    ]
+    summary += f": {abbreviate(untested)}." if untested else "."
     yield from ("", f"{summary} No upgrade was tested: {omission}." if omission else summary)
 
 

@@ -25,6 +25,7 @@ from nodebake.protocol.rollout import CONFIG_MAP, PROBE, Rollout
 from nodebake.protocol.types import Json
 from nodebake.protocol.workloads import condition, container_statuses, seconds
 
+ROLLOUT = "nodebake update"  # the title of the row for the update and its rollback
 _STARTING = (None, "ContainerCreating", "PodInitializing")
 _EVENT_DELAY_S = 3
 _LONG_RUN_S = 25  # after a shorter run, a restarted container recovers within the retry that Settling waits for
@@ -49,6 +50,7 @@ class Verdict(NamedTuple):
         log: The last lines of that log.
         is_final: No retry is pending that could end the failure.
         probe_wait: Seconds until the liveness probes of a ready workload have had the chance to fail.
+        is_recovering: The workload is ready, and waits only for a container to outlast the run before its one restart.
     """
 
     status: Status
@@ -58,6 +60,7 @@ class Verdict(NamedTuple):
     log: Sequence[str] = ()
     is_final: bool = False
     probe_wait: int = 0
+    is_recovering: bool = False
 
     @property
     def severity(self) -> int:
@@ -71,11 +74,13 @@ class SiteState(NamedTuple):
         cluster: The real cluster, with all machines.
         images: containerd's names of the images that the lab has.
         foreign_images: Those that the site has only for arm64.
+        changed_at: When the last rollout or seed Job ended, in seconds since 1970. Either may break a running pod.
     """
 
     cluster: Cluster
     images: Collection[str]
     foreign_images: Collection[str] = ()
+    changed_at: float = 0
 
 
 @dataclass(frozen=True)
@@ -144,6 +149,20 @@ class Snapshot:
                     reason = f"new pods get the missing image {', '.join(missing)}"
                     yield title_of(item), Verdict(Status.FAILED, reason, missing)
 
+    def strict_budgets(self, nodes: Collection[str]) -> list[str]:
+        """Return the PodDisruptionBudgets that would hold a pod on these machines even if all replicas were ready."""
+        titles = set()
+        for item, pods in self._workloads():
+            held = [pod for pod in pods if pod["spec"].get("nodeName") in nodes and item["kind"] != "DaemonSet"]
+            for budget in self.all("PodDisruptionBudget", beside=item):
+                # A StatefulSet creates no further pod while one is pending, so the budget may expect too few.
+                replicas = max(budget["status"]["expectedPods"], item["spec"].get("replicas", 1))
+                is_strict = budget["status"]["desiredHealthy"] >= replicas
+                is_managed = budget["metadata"].get("ownerReferences")  # with more machines, its operator may give way
+                if is_strict and not is_managed and any(dead_ends.covers(budget, pod) for pod in held):
+                    titles.add(title_of(budget))
+        return sorted(titles)
+
     def all(self, *kinds: str, beside: Json | None = None) -> list[Json]:
         """Return the objects of these kinds: all, or those in the namespace of another object."""
         namespace = beside and beside["metadata"]["namespace"]
@@ -205,7 +224,7 @@ class Snapshot:
         current = active or last_attempt
         worst = max(map(self._pod, current), key=lambda verdict: verdict.severity, default=Verdict(Status.READY))
         if worst.status is not Status.READY:
-            return worst
+            return worst._replace(is_recovering=worst.is_recovering and not count.missing)
         if failure := condition(item, "ReplicaFailure") or condition(item, "Failed"):
             return Verdict(Status.FAILED, f"{failure.get('reason')}: {failure.get('message')}")
         if count.missing and not current and (warning := self._warning(item)):
@@ -234,7 +253,8 @@ class Snapshot:
                 # Controllers exit while an update restarts the lab's only API server.
                 lifetime = seconds(crash.get("finishedAt")) - seconds(crash.get("startedAt"))
                 status = Status.WAITING if previous and not probe and lifetime > _LONG_RUN_S else Status.FAILED
-                return Verdict(status, reason, log_path=f"{log}{name}{previous}")
+                is_recovering = container.get("restartCount") == 1 and workloads.is_serving(pod)
+                return Verdict(status, reason, log_path=f"{log}{name}{previous}", is_recovering=is_recovering)
             if probe:
                 return Verdict(Status.FAILED, probe, log_path=f"{log}{name}")
             waiting = container["state"].get("waiting", {})
@@ -271,6 +291,7 @@ class Snapshot:
                 start = seconds(container["state"]["running"]["startedAt"]) + probe.get("initialDelaySeconds", 0)
                 if "startupProbe" in spec:  # it has succeeded, at the latest when the pod became ready
                     start = max(start, seconds(condition(pod, "Ready").get("lastTransitionTime")))
+                start = max(start, self.state.changed_at)
                 period = max(probe["periodSeconds"], probe["timeoutSeconds"])
                 ends.append(start + probe["failureThreshold"] * period + probe["timeoutSeconds"] + _EVENT_DELAY_S)
         return max(0, ceil(max(ends) - self.now.timestamp()))
@@ -293,7 +314,7 @@ class Snapshot:
             if missing := sorted(set(dead_ends.missing_backends(item, self.all("Service", beside=item)))):
                 yield title_of(item), _mistake(f"no Service has its backend {', '.join(missing)}")
         for item in self.all("PersistentVolumeClaim"):
-            if problem := dead_ends.claim_problem(item, self.site, self.all("StorageClass", "PersistentVolume")):
+            if problem := dead_ends.claim_problem(item, self.site, self.all(*dead_ends.STORAGE_KINDS)):
                 yield title_of(item), _mistake(f"the claim {problem}")
 
     def _service(self, service: Json) -> Verdict | None:
@@ -324,8 +345,8 @@ class Snapshot:
         if item["kind"] != "DaemonSet":
             return Verdict(Status.UNTESTABLE, "is suspended, paused or scaled to zero")
         spec = item["spec"]["template"]["spec"]
-        if spec.get("nodeSelector", {}).get("kubernetes.io/os") == "windows":  # many charts have such a DaemonSet
-            return Verdict(Status.UNTESTABLE, "runs only on Windows")
+        if not placement.has_platform(spec, self.site.kubelets):  # many charts have a DaemonSet for each platform
+            return Verdict(Status.UNTESTABLE, "no machine of the site has its operating system and architecture")
         labels = ", ".join(placement.unknown_labels(spec, self.site.kubelets)) or "that it selects"
         return self._misplaced(spec) or Verdict(Status.UNTESTABLE, f"the lab's machines lack the labels {labels}")
 
@@ -341,7 +362,7 @@ class Snapshot:
             if name not in claims:
                 return _mistake(f"the claim {name} does not exist")
             claim = claims[name]
-            if problem := dead_ends.claim_problem(claim, self.site, self.all("StorageClass", "PersistentVolume")):
+            if problem := dead_ends.claim_problem(claim, self.site, self.all(*dead_ends.STORAGE_KINDS)):
                 return _mistake(f"the claim {name} {problem}")
             storage_class = claim["spec"].get("storageClassName", "")
             is_foreign = storage_class not in (STORAGE_CLASS, *self.site.storage_classes)
