@@ -29,8 +29,8 @@ def between(live: Json, wanted: Json) -> list[str]:
     losses = [f"the stored version {name}" for name in stored if name not in new]
     if storage and losses and not has_webhook(live):
         pairs += [(name, migration_version(live, wanted)) for name in stored]
-    for source, target in pairs:
-        paths = _lost_fields(_root(live, source), _root(wanted, target), "")
+    for source, destination in pairs:
+        paths = _lost_fields(_root(live, source), _root(wanted, destination), "")
         losses += [f"the field {path} of {source}" for path in paths]
     return list(dict.fromkeys(losses))
 
