@@ -13,7 +13,7 @@ from statistics import median
 
 from nodebake.builder.lab import host
 from tests.bench import table
-from tests.bench.comparison import RESULTS
+from tests.bench.comparison import LIMIT, RESULTS
 from tests.bench.measure import Goal, sync_pending
 from tests.conftest import Project
 from tests.lab import checks, previous_release
@@ -24,7 +24,6 @@ from tests.support.doit_runs import last_bundle
 
 CLUSTER = "ha"
 MAX_BYTES = 2_000_000
-LIMITS = {"boot": 1.05, "a changed object": 0.6, "a new worker": 0.66}
 OBJECTS = "extraObjects: [objects.yaml]"
 NEW_WORKER = 'pools: [{name: new, role: worker, count: 1, firstAddress: 192.168.10.31, macs: ["52:54:00:00:10:1f"]}]'
 
@@ -43,8 +42,8 @@ def main(build_host: str, rounds: int = 3) -> None:
         pairs = [(run_round(current, restarted), run_round(previous, set())) for _ in range(rounds)]
     release = f"release {previous_release.VERSION}"
     goals = [
-        Goal(name, median(new[name] for new, _ in pairs), median(old[name] for _, old in pairs), limit, release)
-        for name, limit in LIMITS.items()
+        Goal(name, median(new[name] for new, _ in pairs), median(old[name] for _, old in pairs), LIMIT, release)
+        for name in pairs[0][0]
     ]
     text = "\n".join([*table.rows(goals), "", f"Restarted: {sorted(restarted) or 'nothing'}", build_host, ""])
     (RESULTS / "updates.md").write_text(text)
@@ -73,7 +72,7 @@ def build_site(bake: Baker) -> None:
 
 
 def run_round(bake: Baker, restarted: set[tuple[str, str]]) -> dict[str, float]:
-    """Return the seconds for each key of LIMITS, on new machines. Add to the restarted daemons."""
+    """Return the seconds of the boot and of each update, on new machines. Add to the restarted daemons."""
     root = bake.project.root
     with switched_on(bake, CLUSTER) as lab:
         sync_pending()
