@@ -44,7 +44,7 @@ _REFERENCES: Final = {
 }
 _PART: Final = re.compile(r"(items\.)?key|port(\.name|\.number)?")  # the fields beside a name that select a key or port
 _PROBE_PORT: Final = re.compile(r"Probe\.(httpGet|tcpSocket)\.port$")
-_SIZE: Final = re.compile(r"\.(limits|requests)\.(memory|storage|ephemeral-storage)$")
+_SIZE: Final = re.compile(r"\.(limits(\.\w+)?|requests)\.(memory|storage|ephemeral-storage)$|\.emptyDir\.sizeLimit$")
 _TINY: Final = re.compile(r"([1-9]\d{0,4}(\.\d+)?)m?")  # Kubernetes itself writes 1.2Gi as 1288490188800m
 # Common custom kinds whose controllers create nothing that other objects name, except what _declared() knows
 _PASSIVE: Final = re.compile(
@@ -52,6 +52,8 @@ _PASSIVE: Final = re.compile(
     r"|.*(AuthorizationPolicy|Autoscaler|Issuer|Monitor|NetworkPolicy|Route|Rule)"
 )
 _COPIED: Final = re.compile(r"reflection-auto-enabled|replicate-to|kubed\.appscode\.com/sync")  # into other namespaces
+# The labels and annotations of a pod or a namespace that ask a webhook for a sidecar
+_INJECTION: Final = re.compile(r"inject|sidecar|istio\.io/rev|dapr\.io/enabled")
 # The labels that Kubernetes adds to the pods of a workload
 _ADDED_LABEL: Final = re.compile(r"(apps|batch|statefulset)\.kubernetes\.io/.*|job-name|.*-(revision|template)-hash")
 
@@ -67,7 +69,7 @@ def warnings(own: Sequence[Manifest], manifests: Sequence[Manifest]) -> list[Bak
     site = _Site([manifest.content for manifest in operator_objects.last_copies([*own, *manifests])])
     by_name: dict[str, BakeWarning] = {}
     for manifest in manifests:
-        for path, name, problem in _findings(site, manifest.content):
+        for path, name, problem in _findings(site, manifest):
             if name not in by_name:
                 text = f"{kubeyaml.locate(manifest, path)}: {effect.title(manifest.content)} {problem}"
                 by_name[name] = BakeWarning(name, text)
@@ -79,10 +81,12 @@ class _Site:
 
     Attributes:
         templates: Namespace -> its pods, and the pod templates of its workloads.
+        namespaces: Name -> the Namespace.
     """
 
     def __init__(self, objects: Sequence[Object]) -> None:
         self.templates: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
+        self.namespaces = {item["metadata"]["name"]: item for item in objects if item["kind"] == "Namespace"}
         self._objects: dict[tuple[str, str], dict[str, set[str]]] = defaultdict(dict)
         self._custom: list[tuple[Object, str, set[str]]] = []  # each with its namespace and the values in its spec
         for kind, namespace, name in _IMPLICIT:
@@ -167,7 +171,8 @@ def _namespaces_of_writers(objects: Sequence[Object], kind: str) -> set[str]:
     }
 
 
-def _findings(site: _Site, item: Object) -> Iterator[_Finding]:
+def _findings(site: _Site, manifest: Manifest) -> Iterator[_Finding]:
+    item = manifest.content
     fields = dict(leaves(item))
     subject = effect.title(item).replace(" ", "/")
     group, kind = kinds.group_kind(item)
@@ -187,7 +192,7 @@ def _findings(site: _Site, item: Object) -> Iterator[_Finding]:
                     problem = f"probes the port {value}, which its container lacks. {_hint(value, ports, 0)}"
                     yield path, f"missing-port:{subject}/{value}", f"{problem}Correct the probe, or name the port"
     if (group, kind) == ("", "Service"):
-        yield from _service(site, item, subject)
+        yield from _service(site, manifest, subject)
 
 
 def _reference(site: _Site, item: Object, fields: Mapping[Loc, Any], path: Loc, kind: str) -> Iterator[_Finding]:
@@ -210,6 +215,9 @@ def _reference(site: _Site, item: Object, fields: Mapping[Loc, Any], path: Loc, 
         hint = _hint(name, objects)
         if others := site.namespaces_with(kind, name):
             hint += f"The namespace {others[0]} has a {kind} of that name. "
+        elif kind in ("ConfigMap", "Secret"):
+            twin = "Secret" if kind == "ConfigMap" else "ConfigMap"
+            hint += f"There is a {twin} of that name. " if name in site.objects(twin, namespace) else ""
         remedy = "Correct the name or add the object. If it is created in the cluster, acknowledge this warning"
         yield path, f"missing-object:{subject}", f"needs the {target}, which is not in the build. {hint}{remedy}"
     parts = objects.get(name)
@@ -220,39 +228,60 @@ def _reference(site: _Site, item: Object, fields: Mapping[Loc, Any], path: Loc, 
             problem = f"needs the port {value} of the {target}, which has only {', '.join(sorted(parts))}"
             yield key, f"missing-port:{subject}/{value}", f"{problem}. Correct the port"
         elif site.lacks(kind, namespace, value, parts):
-            problem = f"needs the key {value}, which the {target} lacks. {_hint(value, parts)}"
+            problem = f"needs the key {value}, which the {target} lacks. {_hint(value, parts, 0.75)}"
             yield key, f"missing-key:{subject}/{value}", f"{problem}Correct or add the key"
 
 
-def _service(site: _Site, item: Object, subject: str) -> Iterator[_Finding]:
+def _service(site: _Site, manifest: Manifest, subject: str) -> Iterator[_Finding]:
     """Check the selector and the named target ports of a Service."""
-    namespace = kinds.namespace(item)
-    spec = item.get("spec") or {}
+    namespace = kinds.namespace(manifest.content)
+    spec = manifest.content.get("spec") or {}
     keys = [key for key in spec.get("selector") or () if not _ADDED_LABEL.fullmatch(key)]
     # Monitoring charts have such Services for the static pods of other distributions.
     is_for_static_pods = namespace == "kube-system" and spec.get("clusterIP") == "None"
     if not keys or is_for_static_pods or spec.get("type") == "ExternalName":
         return
     selector = _selector(spec["selector"], keys)
-    pods = defaultdict(list)  # the nearest selector that matches a pod -> the specs of these pods
-    for template in site.templates[namespace]:
-        labels: Mapping[str, str] = next(kinds.values_at(template, ("metadata", "labels")), {})
-        pods[_selector(labels, keys) or _selector(labels, labels)].append(template.get("spec"))
+    pods = _by_selector(site.templates[namespace], keys)
     if site.lacks("Pod", namespace, selector, pods):
-        problem = f"selects {selector}, but no pod of the build has these labels in this namespace"
+        problem = f"selects {selector}, but no pod of the build has these labels in the namespace {namespace}"
+        others = [name for name, templates in site.templates.items() if selector in _by_selector(templates, keys)]
+        hint = f"The namespace {min(others)} has such pods. " if others else _hint(selector, pods)
         remedy = "Correct the selector. If a controller creates the pods, acknowledge this warning"
-        yield ("spec", "selector"), f"unmatched-selector:{subject}", f"{problem}. {_hint(selector, pods)}{remedy}"
-    if selector not in pods:
-        return
+        yield ("spec", "selector"), f"unmatched-selector:{subject}", f"{problem}. {hint}{remedy}"
+    if selector in pods:
+        yield from _target_ports(site, manifest, pods[selector], subject)
+
+
+def _target_ports(
+    site: _Site, service: Manifest, templates: Sequence[Mapping[str, Any]], subject: str
+) -> Iterator[_Finding]:
+    """Check the named target ports of a Service against the pod templates that it selects."""
     ports = {
         name
         for key in ("containers", "initContainers")
-        for name in kinds.texts_at(pods[selector], key, "ports", "name")
+        for name in kinds.texts_at(templates, "spec", key, "ports", "name")
     }
-    for path, port in leaves(spec.get("ports"), ("spec", "ports")):
-        if path[-1] == "targetPort" and port and isinstance(port, str) and port not in ports:
+    entries = service.content["spec"].get("ports") or ()
+    targets = {at: entry.get("targetPort") for at, entry in enumerate(entries) if entry}
+    unknown = {at: port for at, port in targets.items() if port and isinstance(port, str) and port not in ports}
+    metadata = list(kinds.values_at([site.namespaces.get(kinds.namespace(service.content)), *templates], ["metadata"]))
+    gets_sidecar = any(_INJECTION.search(str(path[-1])) for path, _ in leaves(metadata))
+    has_spare_ports = service.release and len(unknown) < len(targets)  # charts keep the ports of disabled features
+    for at, port in unknown.items():
+        if not (gets_sidecar or has_spare_ports) or _is_mistyped(port, ports):
             problem = f"has the targetPort {port}, but its pods have no port of that name. {_hint(port, ports, 0)}"
-            yield path, f"missing-port:{subject}/{port}", f"{problem}Correct the name, or use the port's number"
+            remedy = "Correct the name, or use the port's number"
+            yield ("spec", "ports", at, "targetPort"), f"missing-port:{subject}/{port}", f"{problem}{remedy}"
+
+
+def _by_selector(templates: Sequence[Mapping[str, Any]], keys: Collection[str]) -> dict[str, list[Mapping[str, Any]]]:
+    """Group pod templates by the nearest selector with these keys that matches them."""
+    groups = defaultdict(list)
+    for template in templates:
+        labels: Mapping[str, str] = next(kinds.values_at(template, ("metadata", "labels")), {})
+        groups[_selector(labels, keys) or _selector(labels, labels)].append(template)
+    return groups
 
 
 def _selector(labels: Mapping[str, str], keys: Collection[str]) -> str:
@@ -261,8 +290,9 @@ def _selector(labels: Mapping[str, str], keys: Collection[str]) -> str:
 
 def _hint(name: str, present: Collection[str], similarity: float = 0.6) -> str:
     """Return a question with the nearest name, or "" if no name has this similarity, which is between 0 and 1."""
-    nearest = difflib.get_close_matches(name, present, n=1, cutoff=similarity)
-    return f"Did you mean {nearest[0]}? " if nearest else ""
+    spellings = {other.lower(): other for other in sorted(present)}
+    nearest = difflib.get_close_matches(name.lower(), spellings, n=1, cutoff=similarity)
+    return f"Did you mean {spellings[nearest[0]]}? " if nearest else ""
 
 
 def _is_mistyped(name: str, present: Collection[str]) -> bool:

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from nodebake.builder.checks import names
 from nodebake.builder.formats import kubeyaml
@@ -38,6 +39,7 @@ spec:
         - {name: a, persistentVolumeClaim: {claimName: shop-data}}
         - {name: b, secret: {secretName: shop-tls}}
         - {name: c, projected: {sources: [{configMap: {name: shop-settings, items: [{key: colour, path: a}]}}]}}
+        - {name: d, emptyDir: {sizeLimit: 64Mi}}
 ---
 {apiVersion: v1, kind: Service, metadata: {name: web},
  spec: {selector: {app: shop}, ports: [{name: www, port: 80, targetPort: http}]}}
@@ -121,6 +123,9 @@ MISTAKES = [
     ("[{secretName: shop-tls", "[{secretName: ^tls", "missing-object:Secret/shop/tls", "Ingress shop/shop needs"),
     ("key: password", "key: ^passwd", "missing-key:Secret/shop/shop-login/passwd", "mean password?"),
     ("key: colour", "key: ^color", "missing-key:ConfigMap/shop/shop-settings/color", "mean colour?"),
+    ("key: colour", "key: ^COLOUR", "missing-key:ConfigMap/shop/shop-settings/COLOUR", "mean colour?"),
+    ("key: password", "key: ^password-of-user", "missing-key:Secret/shop/shop-login/password-of-user", "lacks. Corr"),
+    ("Ref: {name: shop-settings", "Ref: {name: ^shop-tls", "missing-object:ConfigMap/shop/shop-tls", "is a Secret of"),
     ("Name: clerk", "Name: ^shop", "missing-object:ServiceAccount/shop/shop", "not in the build. Correct"),
     ("Name: shop-data", "Name: ^shop-date", "missing-object:PersistentVolumeClaim/shop/shop-date", "mean shop-data?"),
     ("selector: {app: shop}", "selector: ^{app: store}", "unmatched-selector:Service/shop/web", "mean app=shop?"),
@@ -134,6 +139,7 @@ MISTAKES = [
     ("[{name: web, port: 80", "[{name: web, port: ^81", "missing-port:Service/shop/web/81", "HTTPRoute shop/shop"),
     ("[{name: web,", "[{name: ^web, namespace: b,", "missing-object:Service/b/web", "The namespace shop has"),
     ("memory: 512Mi", "memory: ^512m", "tiny-size:Deployment/shop/shop", "thousandths of a byte. Did you mean 512Mi?"),
+    ("sizeLimit: 64Mi", "sizeLimit: ^64m", "tiny-size:Deployment/shop/shop", "mean 64Mi?"),
     ("storage: 5Gi", "storage: ^500", "tiny-size:PersistentVolumeClaim/shop/shop-data", "which means bytes"),
 ]
 
@@ -220,6 +226,49 @@ def test_a_name_that_may_lead_somewhere_gives_no_warning(documents: list[str], t
 def test_a_typing_mistake_is_found_beside_a_controller(mistake: str, hints: list[str], tmp_path: Path) -> None:
     [warning] = warnings(tmp_path, SHOP, mistake, *hints)
     assert "Did you mean shop-login?" in warning.text
+
+
+@pytest.mark.parametrize(
+    ("of_pod", "of_namespace"),
+    [
+        ("annotations: {linkerd.io/inject: enabled}", ""),
+        ("annotations: {dapr.io/enabled: 'true'}", ""),
+        ("", "labels: {istio-injection: enabled}"),
+        ("", "labels: {istio.io/rev: stable}"),
+    ],
+)
+def test_an_injected_sidecar_may_have_any_port_but_a_mistyped_one(
+    of_pod: str, of_namespace: str, tmp_path: Path
+) -> None:
+    [warning] = warnings(
+        tmp_path,
+        item("Namespace", f"shop, {of_namespace}"),
+        item("Pod", f"a, labels: {{app: a}}, {of_pod}", "spec: {containers: [{ports: [{name: http}]}]}"),
+        selects("app: a", more="ports: [{targetPort: proxy-metrics}, {targetPort: htpt}]"),
+    )
+    assert warning.name == "missing-port:Service/shop/other/htpt"
+
+
+@pytest.mark.parametrize(
+    ("release", "ports", "count"),
+    [("shop/a", ["http", "metrics"], 0), ("shop/a", ["metrics"], 1), ("shop/a", [80, "htpt"], 1), ("", [80, "web"], 1)],
+)
+def test_only_a_chart_may_have_a_spare_port_beside_a_working_one(release: str, ports: list[object], count: int) -> None:
+    documents = [
+        item("Pod", "a, labels: {app: a}", "spec: {containers: [{ports: [{name: http}]}]}"),
+        selects("app: a", more=f"ports: {json.dumps([{'targetPort': port} for port in ports])}"),
+    ]
+    assert len(names.warnings([], [Manifest(yaml.safe_load(text), "", release) for text in documents])) == count
+
+
+def test_a_service_in_the_wrong_namespace_learns_where_its_pods_are(tmp_path: Path) -> None:
+    [warning] = warnings(tmp_path, SHOP, selects("app: shop", "web, namespace: default"))
+    assert "in the namespace default. The namespace shop has such pods." in warning.text
+
+
+def test_the_sizes_of_a_limit_range_are_checked(tmp_path: Path) -> None:
+    [warning] = warnings(tmp_path, item("LimitRange", "a", "spec: {limits: [{default: {cpu: 500m, memory: 512m}}]}"))
+    assert warning.name == "tiny-size:LimitRange/shop/a"
 
 
 def test_all_users_of_a_missing_object_share_one_warning(tmp_path: Path) -> None:
