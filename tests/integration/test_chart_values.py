@@ -21,6 +21,7 @@ backup: {enabled: false, resources: {requests: {cpu: 1}}}
 SETTINGS = """\
 data:
   count: "{{ .Values.replicaCount }} {{ .Values.image.tag }} {{ .Values.image.pullPolicy }}"
+  digest: "{{ .Values.image.digest }}"
   labels: {{ toJson .Values.labels | quote }}
   random: {{ randAlpha 9 }}
   time: {{ now | quote }}
@@ -28,6 +29,7 @@ data:
   computed: "{{ get .Values (print "com" "puted") }}"
   {{- if .Values.backup.enabled }}
   backup: "{{ .Values.backup.schedule }} {{ with .Values.backup }}{{ .keep }}{{ end }}"
+  cpu: "{{ with .Values.backup.resources }}{{ .requests.cpu }}{{ end }}"
   dashed: "{{ index .Values "backup-host" }}"
   resources: {{ toJson .Values.backup.resources | quote }}
   {{- end }}
@@ -52,10 +54,13 @@ replicacount: 2
 image:
   replicaCount: 2
   pulPolicy: Never
+  digestValue: a
 app:
   labels: {a: b}
 database: {prot: 1}
 nonsense: hunter2
+image.tag: b
+requests: {cpu: 2}
 """
 FILES = {
     "Chart.yaml": json.dumps(
@@ -95,9 +100,15 @@ def test_only_values_without_any_effect_are_warnings(site: Site) -> None:
         "unused-value:app/bad/replicacount": ("bad:1:1:", "Did you mean replicaCount?"),
         "unused-value:app/bad/image.replicaCount": ("bad:3:3:", "Did you mean replicaCount?"),
         "unused-value:app/bad/image.pulPolicy": ("bad:4:3:", "Did you mean image.pullPolicy?"),
-        "unused-value:app/bad/app": ("bad:5:1:", "Did you mean labels?"),
-        "unused-value:app/bad/database.prot": ("bad:7:12:", "Did you mean database.port?"),
-        "unused-value:app/bad/nonsense": ("bad:8:1:", "Remove it, or see `helm show values`"),
+        "unused-value:app/bad/app": ("bad:6:1:", "Did you mean labels?"),
+        "unused-value:app/bad/database.prot": ("bad:8:12:", "Did you mean database.port?"),
+        "unused-value:app/bad/nonsense": ("bad:9:1:", "Remove it, or see `helm show values`"),
+        "unused-value:app/bad/image.tag": (
+            "bad:10:1:",
+            "Write nested keys instead: a dot separates keys only in `helm --set`",
+        ),
+        "unused-value:app/bad/image.digestValue": ("bad:5:3:", "Did you mean image.digest?"),
+        "unused-value:app/bad/requests": ("bad:11:1:", "Did you mean backup.resources.requests?"),
         "unused-value:app/first/ofNobody": ("first:3:1:", "Remove it, or see `helm show values`"),
         "unused-value:default/web/podinfo": ("web:1:1:", "Did you mean replicaCount?"),
         "unused-value:default/web/ui.messaage": ("web:2:6:", "Did you mean ui.message?"),

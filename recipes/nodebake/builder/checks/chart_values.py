@@ -56,8 +56,7 @@ def unused(releases: Sequence[Release]) -> Iterator[BakeWarning]:
             users = [other for other in releases if where.file in other.chart.values_files]
             if release is users[0] and all(where in ignored[other] for other in users):
                 name = ".".join(key.path)
-                nearest = charts[release].nearest(key)
-                remedy = f"Did you mean {nearest}?" if nearest else "Remove it, or see `helm show values`"
+                remedy = charts[release].remedy(key)
                 text = f"{where}: {name} has no effect: the chart of {release.chart.title} has no such value. {remedy}"
                 yield BakeWarning(f"unused-value:{release.chart.title}/{name}", text)
 
@@ -76,14 +75,22 @@ class _Chart:
                     keys = self._unknown_keys(file, document, self._defaults, ())
                     yield from (key for key in keys if not self._may_read(key) and self._release.ignores(key.path))
 
-    def nearest(self, key: _Key) -> str:
-        """Return a similar key at the same level, or the place where the chart has the key or its content, or ""."""
-        parent = key.path[:-1]
-        names = _similar(key, cutoff=0.75) or [name for name in key.children if name in key.siblings]
-        if names:
-            return ".".join((*parent, names[0]))
+    def remedy(self, key: _Key) -> str:
+        """Suggest a similar key at the same level, or the place where the chart has the key or its content."""
+        *parent, name = key.path
+        if "." in name and name.partition(".")[0] in key.siblings:
+            return "Write nested keys instead: a dot separates keys only in `helm --set`"
+        # Defaults often have a key only in a comment. A template's top-level key may be that of a subchart.
+        paths = self._references[0] if parent else set()
+        siblings = [*key.siblings, *(path[-1] for path in sorted(paths) if list(path[:-1]) == parent)]
+        names = _similar(name, siblings, cutoff=0.7) or [child for child in key.children if child in key.siblings]
+        places = [".".join((*parent, other)) for other in names] or self._other_places(key)
+        return f"Did you mean {places[0]}?" if places else "Remove it, or see `helm show values`"
+
+    def _other_places(self, key: _Key) -> list[str]:
+        """Return the paths at which the defaults have a key of this name, the nearest first."""
         places = [".".join(path) for path in _paths(self._defaults) if path[-1] == key.path[-1]]
-        return "".join(difflib.get_close_matches(".".join(key.path), places, n=1, cutoff=0))
+        return difflib.get_close_matches(".".join(key.path), places, cutoff=0)
 
     @cached_property
     def _defaults(self) -> Object:
@@ -124,11 +131,13 @@ class _Chart:
         """Return whether a template may read a key, perhaps only with other values or in the running cluster."""
         paths, words = self._references
         forms = [key.path[start:] for start in range(len(key.path)) if self._subcharts.issuperset(key.path[:start])]
-        if key.path[-1] in words or any(path[: len(form)] == form for form in forms for path in paths):
+        is_too_high = len(key.path) == 1 and self._other_places(key)  # which explains why templates have the word
+        is_named = key.path[-1] in words and not is_too_high
+        if is_named or any(path[: len(form)] == form for form in forms for path in paths):
             return True
         parents = {form[:end] for form in forms for end in range(1, len(form))}
         is_passed_on = parents & paths or words.intersection(key.path[:-1])  # as with toYaml
-        return bool(is_passed_on) and not _similar(key, cutoff=0.85)
+        return bool(is_passed_on) and not _similar(key.path[-1], key.siblings, cutoff=0.85)
 
     @cached_property
     def _references(self) -> tuple[set[KeyPath], set[str]]:
@@ -149,9 +158,9 @@ def _entries(node: yaml.Node) -> list[tuple[yaml.Node, Any]]:
     return [(key, value) for key, value in entries if isinstance(key, yaml.ScalarNode) and key.value != "<<"]
 
 
-def _similar(key: _Key, *, cutoff: float) -> list[str]:
-    siblings = {name.lower(): name for name in key.siblings}
-    return [siblings[name] for name in difflib.get_close_matches(key.path[-1].lower(), siblings, cutoff=cutoff)]
+def _similar(name: str, others: Sequence[str], *, cutoff: float) -> list[str]:
+    spellings = {other.lower(): other for other in others}
+    return [spellings[match] for match in difflib.get_close_matches(name.lower(), spellings, cutoff=cutoff)]
 
 
 def _paths(values: object, parent: KeyPath = ()) -> Iterator[KeyPath]:
