@@ -267,6 +267,11 @@ def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> 
     site.previous["app/versions"] = {3: helm.ChartInputs(old.read_bytes(), "")}
     site.chart("strict", '{{ if .Values.old }}{{ fail "no" }}{{ end }}')
     site.previous["app/strict"] = {3: helm.ChartInputs((site.folder / "strict.tgz").read_bytes(), "old: true")}
+    guard = site.chart(
+        "guarded",
+        '{{ if .Release.IsUpgrade }}{{ fail "hunter2" }}{{ end }}',
+    )
+    site.previous["app/guarded"] = {3: helm.ChartInputs(guard.read_bytes(), "old: true")}
     site.objects = [claim("shrinks", "1Gi"), claim("grows", "3Gi")]
     for name in ("shrinks", "grows"):
         site.previous[f"PersistentVolumeClaim {name}"] = {3: yaml.safe_load(claim(name, "2Gi"))}
@@ -278,6 +283,7 @@ def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> 
         "rejected-upgrade:PersistentVolumeClaim/default/shrinks": "own.yaml:1: ",
         "rejected-upgrade:CustomResourceDefinition/things.widget.test": "status.storedVersions",
         "unchecked-upgrade:app/strict": "generation 3",
+        "unchecked-upgrade:app/guarded": "generation 3",
     }
     assert warnings.keys() == expected.keys()
     assert all(expected[name] in text and "hunter" not in text for name, text in warnings.items()), warnings

@@ -16,7 +16,11 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds
 from nodebake.builder.util.warnings import BakeWarning
 
-_REMEDY: Final = "Restore the value, or see recipes/docs/reference/helm-charts.md#rejected-upgrades"
+_REMEDY: Final = (
+    "If the cluster may run that generation, restore its value. "
+    "For other ways, see recipes/docs/reference/helm-charts.md#rejected-upgrades"
+)
+_REHEARSE: Final = "Try the upgrade with `sudo doit rehearse`"
 
 
 def warnings(
@@ -32,8 +36,9 @@ def warnings(
         for generation, old in selection.earlier[name].items():
             reasons = selection.recall_upgrade(old, partial(_upgrade, server, old, part, [*objects.values()], redactor))
             if reasons is None:
-                text = f"cannot check the upgrade of {name} from generation {generation}: Helm cannot render that form"
-                unchecked.append(BakeWarning(f"unchecked-upgrade:{name}", f"{text} in the present site"))
+                problem = f"cannot check the upgrade of {name} from generation {generation}"
+                reason = "Helm cannot render that generation's chart and values, or the upgrade from them"
+                unchecked.append(BakeWarning(f"unchecked-upgrade:{name}", f"{problem}: {reason}. {_REHEARSE}"))
                 continue
             for subject in sorted(reasons.keys() & objects.keys() - refused):
                 refused.add(subject)
@@ -48,7 +53,7 @@ def _upgrade(
     """Replace a part's objects with its old form, and upgrade that.
 
     Returns:
-        Title -> reason for each refusal. None if Helm cannot render the old form.
+        Title -> reason for each refusal. None if Helm cannot render the old form, or the upgrade.
     """
     items = [manifest.content for manifest in objects]
     if isinstance(old, Release) and isinstance(new, Release):
@@ -61,6 +66,8 @@ def _upgrade(
         _settle(server, installed.rendered[old])
         upgrade = old.with_inputs(new.inputs, revision=1 if old.record is None else 2)
         upgraded = installation.install(server, [], [upgrade])
+        if old.record is not None and upgrade.record is None:  # as when a chart forbids the upgrade with `fail`
+            return None
         refused = upgraded.refusals
         titles = set(map(title, objects))  # a name may contain the revision, and the next try must not find that object
         added = [item for item in upgraded.rendered.get(upgrade, ()) if not item.is_hook and title(item) not in titles]
