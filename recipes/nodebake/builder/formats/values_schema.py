@@ -13,8 +13,9 @@ from nodebake.builder.model.settings import leaves
 
 # "$id", or "id" in draft 4, sets the base of "#". Helm loads a base that it spells differently, such as file:/a.
 _KEYWORDS: Final = ("$dynamicRef", "$id", "$recursiveRef", "$ref", "$schema", "id")
-# The document itself, or a URL for which Helm uses its dead proxy. Go exempts "localhost" and loopback addresses.
-_HARMLESS: Final = re.compile(r"#|https?://([a-z0-9-]+\.)+[a-z]+/")
+# The document itself, a URN, which Helm never loads, or a URL for which Helm uses its dead proxy.
+# Go exempts "localhost" and loopback addresses from the proxy.
+_HARMLESS: Final = re.compile(r"#|urn:|https?://([a-z0-9-]+\.)+[a-z]+/")
 
 
 def may_read_host(content: bytes) -> bool:

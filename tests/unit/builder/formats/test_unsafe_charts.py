@@ -42,6 +42,8 @@ def test_a_link_must_not_leave_an_archive(kind: bytes, target: str) -> None:
         (b'{"$ref": "http://a.example@localhost/a"}', True),
         (b'{"$ref": "file:///a", "b": "\xff"}', True),
         (b'{"$id": "https://a.example/a.json", "properties": {"id": {"$id": "#/properties/id"}}}', False),
+        (b'{"$id": "urn:example:chart:v1", "$ref": "#/$defs/a"}', False),
+        (b'{"$id": "urn:example:chart:v1", "$ref": "file:///a"}', True),
         (b'{"$id": "file:/root/.docker/config.json", "$ref": "#"}', True),
         (b'{"id": "root/.docker/config.json?", "allOf": [{"$ref": "#"}]}', True),
     ],
