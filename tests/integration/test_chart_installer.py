@@ -192,10 +192,10 @@ def test_podinfo_is_installed_upgraded_and_uninstalled_after_the_update(stand: S
 
 def test_a_release_keeps_the_labels_of_another_charts_namespace(stand: Stand, tmp_path: Path) -> None:
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-    namespace = json.dumps(resource("v1", "Namespace", "tenant", labels=labels))
+    namespace = json.dumps(resource("v1", "Namespace", "labelled", labels=labels))
     owner = chart(stand, "platform", package(tmp_path / "a.tgz", namespace))
-    converge(stand, owner, chart(stand, "tenant", package(tmp_path / "b.tgz", SECRET)))
-    metadata = stand.admin.call("GET", "/api/v1/namespaces/tenant")["metadata"]
+    converge(stand, owner, chart(stand, "labelled", package(tmp_path / "b.tgz", SECRET)))
+    metadata = stand.admin.call("GET", "/api/v1/namespaces/labelled")["metadata"]
     assert labels.items() <= metadata["labels"].items()
     assert metadata["annotations"]["meta.helm.sh/release-namespace"] == "platform"
 
