@@ -83,7 +83,7 @@ class Operator:
         def carry_file() -> None:
             carry(self.lab.machine("control-1"), last_bundle(self.lab.build))
 
-        return self.follow("update-the-cluster", by_hand={1: None, 3: carry_file}, FILE=BUNDLE)
+        return self.follow("update-the-cluster", by_hand={1: None, 3: carry_file, 5: None}, FILE=BUNDLE)
 
     def _type(self, text: str, machine: str, commands: str, answer: str) -> str:
         lab = self.lab
