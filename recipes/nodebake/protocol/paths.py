@@ -71,6 +71,7 @@ ETCD_ROSTER = "/etc/etcd/roster.json"
 ETCD_PKI = "/etc/etcd/pki"
 ETCD_KUBELET_CA = f"{ETCD_PKI}/kubelet-serving-ca.crt"
 ETCD_BACKUP_KEY = f"{ETCD_PKI}/backup.key"
+RETIRED_BACKUP_KEYS = f"{ETCD_PKI}/backup-retired.key"  # one per line, the newest first; absent before a replacement
 ETCD_BACKUPS = "/var/lib/nodebake-backups"
 BACKUP_TARGET = "/etc/nodebake/rclone.conf"
 UPLOAD_RESULT = "/var/lib/nodebake-upload/result.json"
