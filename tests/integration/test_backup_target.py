@@ -52,13 +52,13 @@ class Machine:
         script = f'#!/bin/sh\nexec {shlex.join(rclone)} "$@"\n'
         write_atomic(self.system.path(f"{paths.PROGRAMS}/rclone"), script, mode=0o755)
 
-    def back_up(self, count: int, cluster_id: int = 0xA) -> Path:
+    def back_up(self, count: int, cluster_id: int = 0xA, installation: str = "first") -> Path:
         for _ in range(count):
             self.clock += timedelta(minutes=1)
             backup = retention.next_backup(self.local(), self.clock, cluster_id, is_before_update=False)
             file = self.system.path(paths.ETCD_BACKUPS) / backup.name
             write_atomic(file, os.urandom(10_000))
-            backups._description(file).touch()
+            backups._description(file).write_text(json.dumps({"installation": installation}))
             backups.prune(self.system, budget=1e9)
         return file
 
@@ -136,12 +136,25 @@ def test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster(
     content = newest.read_bytes()
     shutil.rmtree(newest.parent)
     assert backup_target.upload(machine.system) is None
-    machine.back_up(10, cluster_id=0xB)
+    machine.back_up(2, cluster_id=0xB, installation="second")
+    machine.fail_to_upload("earlier installation, from which the site can be restored")
+    assert machine.copies() == earlier_copies
+    of_empty_cluster = machine.local()
+    machine.back_up(2, cluster_id=0xC)
     machine.upload()
-    assert machine.copies() == earlier_copies | machine.local()
+    assert machine.copies() == earlier_copies | (machine.local() - of_empty_cluster)
     assert backup_target.download(machine.system, f"control-1/{newest.name}", tmp_path).read_bytes() == content
     with pytest.raises(AgentError, match="nodebake backup list"):
         backup_target.download(machine.system, "../other", tmp_path)
+
+    all_copies = machine.copies()
+    name = backup_target.set_aside(machine.system, machine.clock)
+    assert len(backup_target.rclone(machine.system, "list", "lsf", f"target:{name}/control-1").split()) == len(
+        all_copies
+    )
+    machine.back_up(1, cluster_id=0xD, installation="third")
+    machine.upload()
+    assert machine.copies() == {max(machine.local())}
 
 
 def test_a_path_must_be_mounted_and_a_full_disk_deletes_nothing(rclone: str, tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Copy backups to the site's S3 bucket or mounted path with rclone, and fetch them from there.
 
-A backup is stored as CLUSTER/MACHINE/FILE. Each machine writes and deletes only in its own directory.
+A backup is stored as CLUSTER/MACHINE/FILE. Each machine writes and deletes only in its own directory. The file
+CLUSTER/installation names the one installation of the cluster that may write there.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import json
 import logging
 import re
 import shutil
+import tempfile
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from pathlib import Path
@@ -30,6 +32,7 @@ _REMEDY = f"Read {paths.RUNBOOK}/set-up-a-backup-target.md"
 # The timer tries again, so rclone need not hide an outage for long.
 _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--timeout=2m")
 _TRANSFER_S = 4 * 3600
+_INSTALLATION = "installation"  # has the UID of the namespace kube-system
 
 
 @dataclass(frozen=True)
@@ -78,35 +81,82 @@ def _upload(system: System) -> Backup | None:
     machine = identity(system)
     folder = f"target:{machine.cluster}/{machine.node}"
     sizes = {copy.backup: copy.size for copy in listed(system) if copy.machine == machine.node}
-    files = backups.written_here(system)
+    files = {backup: file for backup, file in backups.written_here(system).items() if backups.installation(file)}
+    if not files:
+        return None
+    installation = backups.installation(files[max(files)])
+    require_own(system, installation)
+    files = {backup: file for backup, file in files.items() if backups.installation(file) == installation}
     for backup, file in sorted(files.items(), reverse=True):
         # An interrupted upload can leave a short copy. A longer copy stays, because the local file is damaged then.
         if sizes.get(backup, 0) < (size := file.stat().st_size):
             log.info("uploading %s (%.0f MB)", backup.name, size / 1e6)
-            _rclone(system, "upload to", "copyto", str(file), f"{folder}/{backup.name}")
+            rclone(system, "upload to", "copyto", str(file), f"{folder}/{backup.name}")
     for backup in sorted(retention.expired_copies(sizes, files)):
         log.info("deleting the expired copy %s", backup.name)
-        _rclone(system, "delete from", "deletefile", f"{folder}/{backup.name}")
-    return max(files, default=None)
+        rclone(system, "delete from", "deletefile", f"{folder}/{backup.name}")
+    return max(files)
+
+
+def require(system: System) -> None:
+    """Raise UsageError unless this machine has a backup target."""
+    if not system.exists(paths.BACKUP_TARGET):
+        raise UsageError("this machine has no backup target", _REMEDY)
+
+
+def require_own(system: System, installation: str) -> None:
+    """Raise AgentError if the target belongs to another installation. Otherwise mark it as that of this one.
+
+    Machines that are installed again from their ISOs bootstrap an empty cluster with the same name and keys. Only the
+    UID of kube-system differs, and a restore brings the earlier UID back.
+    """
+    marker = f"target:{identity(system).cluster}/{_INSTALLATION}"
+    if not find(system, _INSTALLATION):
+        with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+            file.write(f"{installation}\n")
+            rclone(system, "write to", "copyto", file.name, marker)
+    if rclone(system, "read from", "cat", marker).strip() != installation:
+        raise AgentError(
+            "cannot write to the backup target: it has the backups of an earlier installation, from which the site can"
+            " be restored with `sudo nodebake restore site`",
+            "To keep this installation instead, run on a control plane: sudo nodebake backup start-over",
+        )
+
+
+def set_aside(system: System, now: datetime) -> str:
+    """Rename the cluster's directory at the target, and return its new name."""
+    cluster = identity(system).cluster
+    name = f"{cluster}.{now:%Y%m%d-%H%M%S}"
+    if find(system, "**"):
+        # S3 moves one object at a time. The guard moves last, so that it still holds after an interruption.
+        for selection in ("--exclude", "--include"):
+            rclone(system, "rename at", "move", f"{selection}=/{_INSTALLATION}", f"target:{cluster}", f"target:{name}")
+    return name
+
+
+def find(system: System, pattern: str) -> list[str]:
+    """Return the paths of the files that match a pattern of rclone below the cluster's directory."""
+    selection = f"--include=/{identity(system).cluster}/{pattern}"
+    return rclone(system, "list", "lsf", "--recursive", "--files-only", selection, "target:").splitlines()
+
+
+def settings(system: System) -> configparser.ConfigParser:
+    """Return rclone's configuration, which is empty without a target. See builder/render/backup_target.py."""
+    configuration = configparser.ConfigParser(interpolation=None)
+    configuration.read(system.path(paths.BACKUP_TARGET), encoding="utf-8")
+    return configuration
 
 
 def mount_point(system: System) -> str | None:
     """Return the target's path, or None if this machine uploads to S3 or has no target."""
-    configuration = configparser.ConfigParser(interpolation=None)
-    configuration.read(system.path(paths.BACKUP_TARGET), encoding="utf-8")
-    location = configuration.get("target", "remote", fallback="")
+    location = settings(system).get("target", "remote", fallback="")
     return str(Path(location)) if location.startswith("/") else None
 
 
 def listed(system: System) -> list[Copy]:
     """Return the backups of all machines at the target, the oldest first, or raise AgentError."""
-    if not system.exists(paths.BACKUP_TARGET):
-        raise UsageError("this machine has no backup target", _REMEDY)
-    location = mount_point(system)
-    if location and not Path(location).is_mount():  # backups would stay on the boot disk unnoticed
-        raise AgentError(f"cannot use the backup target: {location} is not mounted", _REMEDY)
     pattern = f"--include=/{identity(system).cluster}/*/*"
-    listing = _rclone(system, "list", "lsf", "--recursive", "--files-only", "--format=sp", pattern, "target:")
+    listing = rclone(system, "list", "lsf", "--recursive", "--files-only", "--format=sp", pattern, "target:")
     copies = [
         Copy(machine, backup, int(size))
         for size, machine, name in re.findall(r"^(\d+);[a-z0-9-]+/([a-z0-9.-]+)/(.+)$", listing, re.MULTILINE)
@@ -124,7 +174,7 @@ def download(system: System, name: str, folder: Path) -> Path:
         raise AgentError(f"cannot download {name}: it does not fit into {folder}", "Change to another directory")
     file = folder / copy.backup.name
     log.info("downloading %s (%.0f MB)", name, copy.size / 1e6)
-    _rclone(system, "download from", "copyto", f"target:{identity(system).cluster}/{name}", str(file))
+    rclone(system, "download from", "copyto", f"target:{identity(system).cluster}/{name}", str(file))
     return file
 
 
@@ -152,8 +202,12 @@ def _last_result(system: System) -> _Result:
         return _Result()
 
 
-def _rclone(system: System, action: str, *arguments: str) -> str:
+def rclone(system: System, action: str, *arguments: str) -> str:
     """Run rclone and return its output, or raise AgentError."""
+    require(system)
+    location = mount_point(system)
+    if location and not Path(location).is_mount():  # backups would stay on the boot disk unnoticed
+        raise AgentError(f"cannot use the backup target: {location} is not mounted", _REMEDY)
     # Variables of root's shell could set a proxy, or any option of rclone.
     program = ["env", "-i", "HOME=/", str(system.path(f"{paths.PROGRAMS}/rclone"))]
     configuration = f"--config={system.path(paths.BACKUP_TARGET)}"

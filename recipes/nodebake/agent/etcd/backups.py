@@ -23,6 +23,7 @@ from pathlib import Path
 from nodebake.protocol import paths
 
 from ..host.files import rename_durably, write_atomic
+from ..host.identity import parse_object
 from ..host.system import System
 from . import database, retention
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
@@ -74,7 +75,8 @@ def create(environment: Mapping[str, str], *, is_before_update: bool = False) ->
         now = datetime.now(UTC)
         backup = retention.next_backup(listed(system), now, cluster_id, is_before_update=is_before_update)
         file = Path(paths.ETCD_BACKUPS, backup.name)
-        write_atomic(_description(file), json.dumps(asdict(database.inspect(snapshot))), mode=0o644)
+        description = {**asdict(database.inspect(snapshot)), "installation": database.installation(snapshot)}
+        write_atomic(_description(file), json.dumps(description), mode=0o644)
         rename_durably(encrypted, file)
         prune(system, budget=_SHARE * shutil.disk_usage(folder).total)
     return file
@@ -114,6 +116,11 @@ def contents(backup: Path) -> database.Contents:
         return database.Contents(fields["revision"], fields["cluster"], fields["kubernetes"], tuple(fields["keys"]))
     except (OSError, ValueError, LookupError, TypeError):
         return database.Contents()
+
+
+def installation(backup: Path) -> str:
+    """Return the UID of kube-system in a backup that this machine has written, or ""."""
+    return str(parse_object(_description(backup).read_bytes()).get("installation", ""))
 
 
 def _description(backup: Path) -> Path:

@@ -19,6 +19,8 @@ from .client import EtcdError
 
 ABOUT_KEY = b"/nodebake/etcd/about"  # JSON: the ID of the cluster, and its version of Kubernetes
 _SECRETS = b"/registry/secrets/"
+_KUBE_SYSTEM = b"/registry/namespaces/kube-system"
+_UID = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _ENCRYPTED = re.compile(rb"k8s:enc:\w+:v\d:([\w-]+):")
 _PAGE = struct.Struct("<QHHI")  # ID, flags, number of elements, number of further pages
 _META = struct.Struct("<16xI4xI4xQ24xQ")  # magic number, page size, root page, transaction
@@ -78,6 +80,14 @@ def inspect(path: Path) -> Contents:
         raise EtcdError(f"cannot read the etcd database {path}: the file is missing or damaged") from error
     keys = {match[1].decode() for match in map(_ENCRYPTED.match, values.values()) if match}
     return Contents(revision(path), about.get("cluster", ""), about.get("kubernetes", ""), tuple(sorted(keys)))
+
+
+def installation(path: Path) -> str:
+    """Return the UID of the namespace kube-system in an intact database, or "" if Kubernetes has not started yet."""
+    with path.open("rb") as file:
+        entries = (_key_value(message) for _, message in _Tree(file.fileno()).bucket(b"key"))
+        uid = _UID.search(next((value for key, value in entries if key == _KUBE_SYSTEM), b""))
+    return uid[0].decode() if uid else ""
 
 
 class _Tree:
