@@ -61,7 +61,7 @@ def opened(archive: Path) -> Iterator[tarfile.TarFile]:
     Raises:
         InvalidArchive: The file is not an archive, or the `with` block has found a defect of the file.
     """
-    with inflated(archive) as plain, tarfile.open(fileobj=plain, mode="r:", tarinfo=_Member) as tar:
+    with inflated(archive) as plain, tarfile.open(fileobj=plain, mode="r:", tarinfo=Member) as tar:
         yield tar
 
 
@@ -137,7 +137,7 @@ class _Bounded(io.RawIOBase):
         return True
 
 
-class _Member(tarfile.TarInfo):
+class Member(tarfile.TarInfo):
     """A tar member that refuses negative sizes, large headers and sparse files."""
 
     def _block(self, count: int) -> int:

@@ -1,0 +1,1 @@
+"""Copy the data of volumes to the backup target, and restore it."""

@@ -1,0 +1,140 @@
+"""Decide whether and how the backup covers a PersistentVolumeClaim. No I/O.
+
+Objects are the API server's, or those that the build has rendered. A pod may also be a pod template. Tenants write the
+annotations of claims and pods, so no value may raise an error.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import PurePosixPath
+
+from .types import Json
+
+COMMAND = "nodebake.local/backup-command"  # on a pod: the command that writes a tar archive to standard output
+PATH = "nodebake.local/backup-path"  # on a pod: the container's directory that the archive stands for
+ENABLED = "nodebake.local/backup"  # on a claim: "false" leaves it out
+LIMIT = "nodebake.local/backup-limit"  # on a namespace: the largest copy of each claim, as a quantity
+
+_MAX_DIRECTORY = 255  # characters
+
+
+class Method(StrEnum):
+    """The ways in which a claim is copied, or not."""
+
+    COMMAND = "command"
+    FILES = "files"
+    OPTED_OUT = "opted out"
+    NONE = "none"
+
+
+@dataclass(frozen=True)
+class Command:
+    """An application's own command for a copy.
+
+    Attributes:
+        pod: Name of the pod, or "" for a template.
+        container: Name of the container that runs the command.
+        words: The program and its arguments.
+        directory: The place of the archive's contents, relative to the top of the volume. "" is the top.
+    """
+
+    pod: str
+    container: str
+    words: tuple[str, ...]
+    directory: str
+
+
+@dataclass(frozen=True)
+class Coverage:
+    """The method for a claim, with the reason for Method.NONE, or the command for Method.COMMAND."""
+
+    method: Method
+    reason: str = ""
+    command: Command | None = None
+
+
+def name_of(claim: Json) -> str:
+    """Return NAMESPACE/NAME."""
+    return f"{claim['metadata'].get('namespace', 'default')}/{claim['metadata']['name']}"
+
+
+def annotations(item: Json) -> Mapping[str, str]:
+    """Return the annotations of an object."""
+    return (item.get("metadata") or {}).get("annotations") or {}
+
+
+def coverage(claim: Json, pods: Iterable[Json], *, is_local: bool, has_target: bool) -> Coverage:
+    """Return how a claim is copied.
+
+    Args:
+        claim: The claim.
+        pods: The pods of its namespace.
+        is_local: Its volume has the type `local`, and is a file system.
+        has_target: The cluster has a backup target.
+    """
+    is_ephemeral = any(owner.get("kind") == "Pod" for owner in claim["metadata"].get("ownerReferences") or ())
+    if is_ephemeral or annotations(claim).get(ENABLED) == "false":
+        return Coverage(Method.OPTED_OUT)
+    if not has_target:
+        return Coverage(Method.NONE, "the cluster has no backup target")
+    # The command of a pod that is still starting fails. That is better than a newer copy that is not consistent.
+    running_first = sorted(filter(is_active, pods), key=lambda pod: _phase(pod) != "Running")
+    for pod in running_first:
+        if command := _command(claim, pod):
+            return Coverage(Method.COMMAND, command=command)
+    if not is_local:
+        return Coverage(Method.NONE, "the volume is not a local file system, and no pod has a backup command")
+    return Coverage(Method.FILES)
+
+
+def writers(claim: Json, pods: Iterable[Json]) -> list[Json]:
+    """Return the pods that mount a claim for writing, including those that have ended."""
+    return [pod for pod in pods if any(_writable_mounts(claim, pod))]
+
+
+def is_active(pod: Json) -> bool:
+    """Return whether a pod has not ended."""
+    return _phase(pod) not in ("Succeeded", "Failed")
+
+
+def _phase(pod: Json) -> str:
+    return str((pod.get("status") or {}).get("phase", ""))
+
+
+def _volumes(claim: Json, pod: Json) -> dict[str, Json]:
+    """Return name -> source for the pod's volumes that use the claim."""
+    sources = {volume["name"]: volume.get("persistentVolumeClaim") or {} for volume in pod["spec"].get("volumes") or ()}
+    return {name: source for name, source in sources.items() if source.get("claimName") == claim["metadata"]["name"]}
+
+
+def _writable_mounts(claim: Json, pod: Json) -> Iterator[Json]:
+    writable = {name for name, source in _volumes(claim, pod).items() if not source.get("readOnly")}
+    for key in ("containers", "initContainers", "ephemeralContainers"):
+        for container in pod["spec"].get(key) or ():
+            mounts = container.get("volumeMounts") or ()
+            yield from (mount for mount in mounts if mount["name"] in writable and not mount.get("readOnly"))
+
+
+def _command(claim: Json, pod: Json) -> Command | None:
+    """Return the pod's command, if it is valid and its path is in the claim."""
+    path = PurePosixPath(str(annotations(pod).get(PATH, "")))
+    try:
+        words = shlex.split(str(annotations(pod).get(COMMAND, "")))
+    except ValueError:
+        return None
+    if not words or "\0" in "".join(words):
+        return None
+    for container in pod["spec"].get("containers") or ():
+        mounts = [mount for mount in container.get("volumeMounts") or () if path.is_relative_to(mount["mountPath"])]
+        mount = max(mounts, key=lambda mount: len(mount["mountPath"]), default=None)
+        if mount is None or mount["name"] not in _volumes(claim, pod) or mount.get("subPathExpr"):
+            continue
+        parts = PurePosixPath(mount.get("subPath") or "", path.relative_to(mount["mountPath"])).parts
+        directory = "/".join(parts)
+        if ".." not in parts and directory.isprintable() and len(directory) <= _MAX_DIRECTORY:
+            return Command(pod["metadata"].get("name", ""), container["name"], tuple(words), directory)
+    return None
