@@ -28,10 +28,10 @@ from tempfile import TemporaryDirectory
 from textwrap import shorten
 from typing import IO, Any
 
-COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "images")
+COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "restore", "images")
 CONTROLS = ("rollback", "reapply", "pause", "resume", "abort")
-FLAGS = ("--cluster", "--json", "--dry-run", "--yes", "--force", "--debug", "--help")
-OPTIONS = ("--without", "--accept-loss", "--accept-unstable", "--batch", "--timeout", "--canary")
+FLAGS = ("--cluster", "--json", "--dry-run", "--yes", "--force", "--empty", "--debug", "--help")
+OPTIONS = ("--without", "--accept-loss", "--accept-unstable", "--batch", "--timeout", "--canary", "--copy", "--as")
 WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.13"
@@ -376,7 +376,7 @@ class Request:
         self.words: list[str] = [arguments.command, *arguments.operands]
         self.download: Path | None = None
         self.control = next((word for word in CONTROLS if self.words == ["update", word]), "")
-        self.may_ask = arguments.command in ("update", "reboot") and self.control not in ("pause", "abort")
+        self.may_ask = arguments.command in ("update", "reboot", "restore") and self.control not in ("pause", "abort")
         self._uploads: dict[str, Path] = {}
         if arguments.command == "update" and len(self.words) == 2 and not self.control:
             self.words[1] = self._add_upload(Path(self.words[1]))
@@ -389,6 +389,9 @@ class Request:
         elif self.words == ["diagnose"]:
             self.download = arguments.output or Path(time.strftime("nodebake-%Y%m%dT%H%M%SZ.tar.gz", time.gmtime()))
             self.words.append(f"--output={self.download.name}")
+        elif arguments.command == "restore" and arguments.output and "--dry-run" not in arguments.options:
+            self.download = arguments.output
+            self.words.append("--output=copy.tar")
         if arguments.output and not self.download:
             raise PluginError("cannot use --output: this command writes no file. Remove the option")
         if self.download and (self.download.exists() or not os.access(self.download.parent, os.W_OK)):
@@ -596,7 +599,9 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     add("command", choices=COMMANDS, help="other commands need a login")
     add("operands", nargs="*", default=[], metavar="ARGUMENT")
     add("--node", metavar="NAME", help="the machine (default: a control plane)")
-    add("--output", metavar="FILE", type=Path, help="with diagnose or backup: the file to write on this computer")
+    add(
+        "--output", metavar="FILE", type=Path, help="with diagnose, backup, restore: the file to write on this computer"
+    )
     for name in ("--kubeconfig", "--context"):
         add(name, dest="kubectl", action="append", type=f"{name}={{}}".format, metavar="NAME", help="as in kubectl")
     for name in OPTIONS:

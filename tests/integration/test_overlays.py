@@ -227,14 +227,15 @@ def test_pods_get_no_subnet_from_before_a_reboot(tmp_path: Path) -> None:
     assert not conflist.exists()
 
 
-def test_folders_of_local_volumes_are_made() -> None:
+def test_no_rule_creates_the_folder_of_a_local_volume() -> None:
+    """After the loss of a disk, pods would start with an empty folder."""
     volume = LocalVolume(name="data", path="/srv/data", size="1Gi", storage_class="local")
     cluster = samples.ha()
     with_one = cluster.workers[0]._replace(volumes=(volume,))
-    without = cluster.workers[1]
-    path = "/etc/tmpfiles.d/nodebake-volumes.conf"
-    assert "d /srv/data 0755 root root -" in texts(cluster, with_one)[path].splitlines()
-    assert path not in texts(cluster, without)
+    files = texts(cluster, with_one)
+    assert not [path for path, text in files.items() if "tmpfiles.d" in path and "/srv/data" in text]
+    unit = files["/etc/systemd/system/kubelet.service.d/nodebake-volumes.conf"]
+    assert values(unit, "ExecStartPre") == ["/usr/local/bin/nodebake hold-new-volumes"]
 
 
 @every_machine

@@ -62,6 +62,12 @@ FLANNEL_SUBNET = "/run/flannel/subnet.env"  # flanneld writes this machine's par
 ENCRYPTION_CONFIGURATION = "/etc/kubernetes/encryption.yaml"  # only on control planes
 JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system in the cluster that they have joined
 
+# Volumes
+
+DECLARED_VOLUMES = "/etc/systemd/system/kubelet.service.d/nodebake-volumes.conf"  # lists those in the cluster file
+VOLUME_RUNTIME = "/run/nodebake-volumes"  # see agent/volumes/directory.py
+LOST_VOLUMES = f"{VOLUME_RUNTIME}/problems"  # one line for each volume that a pod needs, and whose data is gone
+
 # etcd
 
 ETCD_DATA = "/var/lib/etcd"

@@ -65,12 +65,14 @@ def build() -> argparse.ArgumentParser:
     _add_admit_command(commands)
     _add_images_commands(commands)
     _add_etcd_commands(commands)
+    _add_restore_command(commands)
     _add_disk_commands(commands)
     _add_retire_command(commands)
     _add_install_program(commands)
     _add_controller_program(commands)
     _add_daemon_programs(commands)
     _add_helper_programs(commands)
+    _add_volume_programs(commands)
     return parser
 
 
@@ -312,6 +314,26 @@ def _add_etcd_commands(commands: _Commands) -> None:
     commands.add_program("maintain-etcd", "cli.etcd:maintain", "maintain etcd's database")
 
 
+def _add_restore_command(commands: _Commands) -> None:
+    restore = commands.add(
+        "restore",
+        "cli.restore:restore",
+        "restore the data",
+        help="on a control plane: restore a claim's volume from the backup target",
+        description="Show a plan, prompt, and replace the data of a claim. The replaced data is set aside on its node.",
+    )
+    add = restore.add_argument
+    add("subject", metavar="NAMESPACE/CLAIM", help="a name from `nodebake backup list`")
+    source = restore.add_mutually_exclusive_group().add_argument
+    source("--copy", dest="copy_id", default="", metavar="ID", help="default: the newest copy that is not empty")
+    source("--empty", action="store_true", help="continue with an empty volume")
+    place = restore.add_mutually_exclusive_group().add_argument
+    place("--as", dest="other_name", default="", metavar="NAME", help="restore into this claim, which may be new")
+    place("--output", type=Path, metavar="FILE", help="only write the copy to a file, as a tar archive")
+    add("--dry-run", action="store_true", help="show the plan, but change nothing")
+    add("--yes", action="store_true", help="continue without asking")
+
+
 def _add_disk_commands(commands: _Commands) -> None:
     actions = commands.add_group("disk", "replace a failed disk")
     add = actions.add(
@@ -425,6 +447,19 @@ def _add_helper_programs(commands: _Commands) -> None:
         default="ready",
         help="ready: this machine's API server is ready; token: the kubelet can join; subnet: the Node has a subnet",
     )
+
+
+def _add_volume_programs(commands: _Commands) -> None:
+    commands.add_program("hold-new-volumes", "volumes.on_node:hold_new", "keep pods from volumes with new directories")
+    for verb in ("inspect", "hold", "pack", "replace"):
+        add = commands.add_program(f"{verb}-volume", f"volumes.on_node:{verb}", f"{verb} a volume").add_argument
+        add("name", help="the PersistentVolume")
+        add("path", help="its directory")
+        add("bound_at", type=int, help="the time of its binding, in seconds since 1970")
+        if verb == "replace":
+            add("--end-mark", default="", help="read an archive from standard input, followed by this text")
+            add("--subdirectory", default="", help="the part of the volume that the archive replaces")
+            add("--earlier", default="", help="bring back the replaced data with this name")
 
 
 def _unit_folder(variable: str) -> Path:

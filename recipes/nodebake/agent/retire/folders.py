@@ -14,6 +14,7 @@ from nodebake.protocol.daemons import FIRST_BOOT_UNIT
 
 from ..host import data_disks, files, systemd
 from ..host.system import System, run, run_checked
+from ..volumes import directory
 
 log = logging.getLogger(__name__)
 
@@ -95,10 +96,11 @@ def plan(system: System, backup_target: str | None) -> FolderErasure:
 
 
 def _volumes(system: System) -> list[str]:
-    """Return the folders of local volumes. Only the rules that create these folders name them on a machine."""
-    static = system.text("/etc/tmpfiles.d/nodebake-volumes.conf") or ""
+    """Return the folders of local volumes, and of the data that restores have set aside."""
+    static = directory.declared(system)
+    replaced = [str(directory.work_beside(Path(name))) for name in static]
     provisioned = system.text("/etc/tmpfiles.d/nodebake-worker.conf") or ""
-    return re.findall(r"(?m)^d (\S+) ", static) + re.findall(r"(?m)^d (\S+/claims) 0700 ", provisioned)
+    return static + replaced + re.findall(r"(?m)^d (\S+/claims) 0700 ", provisioned)
 
 
 def _mounts() -> dict[Path, str]:

@@ -22,6 +22,7 @@ from ..host.slots import RunningOs
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
+from ..volumes import watch
 from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health, target
 from .addons import Addon
 from .certificates import Certificate
@@ -107,6 +108,7 @@ def gather(system: System, now: datetime | None = None) -> Status:
     if "kubelet.service" in unit_names:
         status.warnings += apparmor.warnings(system)
         status.warnings += data_disks.warnings(system)
+        status.problems += watch.problems(system)
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
     status.target, deviations = target.state(system)

@@ -23,6 +23,7 @@ from ..kube.backoff import RetryLoop
 from ..metrics.snapshot import Snapshot
 from ..status.console import Console
 from ..status.monitor import HealthMonitor
+from ..volumes.watch import Watcher
 from .machine.catch_up import check_etcd_machine
 from .machine.follower import Follower
 
@@ -44,6 +45,8 @@ def main() -> None:
     monitor = HealthMonitor(system, console)
     rollout_loops = {"check for cluster updates": Follower(system, machine, monitor).reconcile}
     loops = {"check and show this machine's health": monitor.refresh}
+    if machine.role in ("control-plane", "worker"):
+        loops["check the volumes of this machine's pods"] = Watcher(system, machine.node, monitor.refresh).reconcile
     loops["collect this machine's metrics"] = Snapshot(system, monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":

@@ -182,8 +182,8 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
 
 
 def agent_modules() -> list[Path]:
-    """Return the paths of the agent's modules, sorted."""
-    return sorted([PACKAGE / "__init__.py", *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/*.py")])
+    """Return the paths of the agent's modules, sorted. They include the kubectl plug-in, whose pod the agent uses."""
+    return sorted([*PACKAGE.glob("*.py"), *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/*.py")])
 
 
 def node_files(

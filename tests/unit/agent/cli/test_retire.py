@@ -198,13 +198,13 @@ def test_files_are_erased_but_not_through_mounts_or_links(system: System, monkey
     )
     settings = overlays.settings(site, "worker", {"pause": "pause"})
     for file in [*overlays.node_files(site, site.node("x"), generated="", install_by=""), *settings]:
-        if "tmpfiles.d" in str(file.path):
+        if "tmpfiles.d" in str(file.path) or str(file.path) == paths.DECLARED_VOLUMES:
             write(system, str(file.path), (file.data or b"").decode())
     mounts = {"/": "ext4", "/var/lib/kubelet": "xfs", "/var/lib/kubelet/pods/iscsi": "ext4", paths.ETCD_BACKUPS: "nfs4"}
     monkeypatch.setattr(folders, "_mounts", lambda: {system.path(name): kind for name, kind in mounts.items()})
     kept = [write(system, f"{name}/file") for name in ("/home", "/var/lib/kubelet/pods/iscsi", paths.ETCD_BACKUPS)]
     names = (paths.KUBELET_PKI, paths.INSTALLER_SEED, paths.CONTENT_STORE, "/srv/v", f"{site.local_storage}/claims")
-    erased = [write(system, f"{name}/file") for name in names]
+    erased = [write(system, f"{name}/file") for name in (*names, "/srv/.nodebake/v/replaced-1")]
     system.path(f"{paths.KUBELET_PKI}/link").symlink_to(kept[0])
     system.path("/srv/v/link").symlink_to(kept[0].parent)
     with erased[0].open("rb") as key:

@@ -1,0 +1,122 @@
+"""The command `nodebake restore`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.types import Json
+
+from ..host import files
+from ..host.log import printable
+from ..host.system import System
+from ..kube.client import Api, get_object
+from ..update.command.control import ask
+from ..volumes import repository
+from ..volumes import restore as volumes
+from ..volumes.on_node import REPLACED
+from ..volumes.repository import Copy
+from .requirements import local_content_service
+
+_NAME = "[a-z0-9][a-z0-9.-]*"
+
+
+def restore(
+    subject: str, copy_id: str, other_name: str, output: Path | None, *, empty: bool, dry_run: bool, yes: bool
+) -> None:
+    """Restore the claim NAMESPACE/CLAIM. The parser's help describes the options."""
+    if not re.fullmatch(f"{_NAME}/{_NAME}", subject) or not re.fullmatch(f"({_NAME})?", other_name):
+        raise UsageError("the claim's name is invalid", "Write NAMESPACE/CLAIM, and only CLAIM after --as")
+    is_earlier = copy_id.startswith(REPLACED)
+    if (empty or is_earlier) and (other_name or output):
+        raise UsageError("--as and --output need a copy from the backup target", "Remove the option")
+    local_content_service()
+    from ..kube import masters  # needs `cryptography`, which only control planes have
+
+    system = System()
+    source = None
+    if not empty:
+        source = copy_id if is_earlier else _choose_copy(system, subject, copy_id)
+    if output and isinstance(source, Copy):
+        _write_archive(source, output, dry_run=dry_run)
+        return
+    name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
+    with masters.connect(system, "nodebake:restore") as api:
+        claim = get_object(api, volumes.claim_path(name))
+        if not claim and not other_name:
+            remedy = f"Create the claim first, or let this command create it: add --as {name.partition('/')[2]}"
+            raise AgentError(f"the claim {name} does not exist", remedy)
+        print(f"Plan for the claim {name}", *(f"  {line}" for line in _plan(api, claim, source)), sep="\n")
+        if dry_run:
+            return
+        if not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
+            raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
+        if not claim and isinstance(source, Copy):
+            claim = _create_claim(api, name, source)
+        if not volumes.is_bound(claim):
+            claim = volumes.bind(api, claim, source.node if isinstance(source, Copy) else "")
+        report = volumes.replace(api, claim, source)
+    print(f"The claim {name} is {'empty' if empty else 'restored'}. Its pods can start.", *report, sep="\n")
+
+
+def _choose_copy(system: System, name: str, copy_id: str) -> Copy:
+    alternative = f"To continue without the data, add --empty. Or read {volumes.PAGE}"
+    if not system.exists(paths.BACKUP_TARGET):
+        raise AgentError("this cluster has no backup target", alternative)
+    copies = [copy for copy in repository.copies(system) if copy_id in ("", copy.id)]
+    if copy := repository.last_good(copies, name):
+        return copy
+    problem = f"the backup target has no copy {copy_id} of {name}" if copy_id else f"{name} has no copy"
+    raise AgentError(problem, f"See `kubectl nodebake backup list`. {alternative}")
+
+
+def _plan(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
+    """Return the plan. Raise AgentError if it cannot work."""
+    lines = [f"new data: {source or 'none. The volume becomes EMPTY'}"]
+    if isinstance(source, Copy):
+        lines = [f"new data: the copy {source.describe()}, {source.size / 1e6:.0f} MB"]
+        if not source.is_consistent:
+            lines.append("warning: a pod could write during this copy. A database in it may be corrupt")
+        if source.directory:
+            lines.append(f"replaces only the directory {printable(source.directory)} in the volume")
+    if not volumes.is_bound(claim):
+        if isinstance(source, str):
+            raise AgentError("the claim has no volume", "Choose a copy from `kubectl nodebake backup list`")
+        origin = "" if claim else ", for a new claim of the default StorageClass"
+        return [*lines, f"volume: a new one, preferably on the copy's node{origin}"]
+    state = volumes.inspect(api, claim)
+    volumes.require_stopped(api, state.pods)
+    if isinstance(source, str) and source not in state.replaced:
+        raise AgentError(f"the volume has no {source}", f"It has: {', '.join(state.replaced) or 'no replaced data'}")
+    if isinstance(source, Copy) and (missing_bytes := source.size - state.usable_bytes) > 0:
+        remedy = f"Free {missing_bytes / 1e6 + 1:.0f} MB there. The replaced data stays on the disk"
+        raise AgentError(f"the disk of {state.volume.path} on {state.volume.node} is too full", remedy)
+    lines.append(f"volume: {state.volume.path} on {state.volume.node}")
+    lines.append("old data: gone. Any remains are set aside" if state.is_lost else "old data: set aside on that node")
+    return lines + [f"set aside earlier: {name}" for name in state.replaced]
+
+
+def _create_claim(api: Api, name: str, copy: Copy) -> Json:
+    collection, _, claim = volumes.claim_path(name).rpartition("/")
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": f"{(copy.size >> 30) + 1}Gi"}}}
+    return dict(api.call("POST", collection, {"metadata": {"name": claim}, "spec": spec}))
+
+
+def _write_archive(copy: Copy, output: Path, *, dry_run: bool) -> None:
+    if output.exists():
+        raise UsageError(f"{output} exists", "Choose another file")
+    print(f"The copy {copy.describe()}, belongs in the volume's directory /{printable(copy.directory)}")
+    if dry_run:
+        return
+    partial = files.temporary(output)
+    files.remove(partial)
+    try:
+        partial.touch(mode=0o600, exist_ok=False)
+        with partial.open("wb") as file:
+            file.writelines(volumes.chunks_of(copy))
+        files.rename_durably(partial, output)
+    finally:
+        files.remove(partial)
+    print(f"Wrote the tar archive {output}. It is not encrypted")

@@ -1,0 +1,214 @@
+"""The directory of a local volume on this node: decide whether its data is gone, and keep pods from mounting it.
+
+A volume that pods cannot mount is *held*. The kubelet binds the directory into a pod, and retries while that fails. So
+an ordinary directory is held while it is missing, and a mount point while it is unbindable (mount_namespaces(7)).
+
+Provisioned directories are created only once. But a volume in the cluster file has the same path on a new disk, or in a
+new installation. Its directory is therefore held until a pod needs it, and released only if the claim was bound after
+the hold began. An extended attribute then records the time of that binding, which reveals a restore of an earlier etcd.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from urllib.parse import quote
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..host import files
+from ..host.system import System, run_checked
+
+RESERVED = "lost+found"  # on a disk of its own, the only place beside the data that applications tolerate
+_MARK = "trusted.nodebake.bound"  # pods can neither read nor write this namespace
+_HELD = "held"  # the mark of a mount point that must be held again after a reboot
+
+
+@dataclass(frozen=True)
+class LocalVolume:
+    """A bound PersistentVolume that is a directory on one node.
+
+    Attributes:
+        name: The name of the PersistentVolume.
+        node: The name of the Node.
+        path: The directory.
+        bound_at: The time of the binding to its claim, in seconds since 1970.
+    """
+
+    name: str
+    node: str
+    path: str
+    bound_at: int
+
+    @classmethod
+    def of(cls, volume: Json) -> LocalVolume | None:
+        """Return None for other kinds of volumes. They include hostPath, which the kubelet may create again, empty."""
+        spec = volume.get("spec", {})
+        terms = spec.get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms", ())
+        rules = [rule for term in terms for rule in term.get("matchExpressions", ()) if rule["operator"] == "In"]
+        nodes = [node for rule in rules if rule["key"] == "kubernetes.io/hostname" for node in rule["values"]]
+        if "local" not in spec or spec.get("volumeMode") == "Block" or len(nodes) != 1:
+            return None
+        bound_at = volume.get("status", {}).get("lastPhaseTransitionTime")
+        seconds = int(datetime.fromisoformat(bound_at).timestamp()) if bound_at else 0
+        return cls(volume["metadata"]["name"], nodes[0], spec["local"]["path"], seconds)
+
+
+class BusyError(AgentError):
+    """Another process is changing the directory."""
+
+
+class Directory:
+    """The directory of a volume, which may be missing.
+
+    Attributes:
+        path: The directory, without symbolic links.
+        is_declared: True if the cluster file has the volume.
+        is_mount: True if the directory is a mount point, which cannot be renamed.
+        work: The directory for new and for replaced data, on the same file system.
+        content: The place of the data while the volume is held.
+    """
+
+    def __init__(self, system: System, path: str) -> None:
+        self.path = system.path(path).resolve()
+        self.is_declared = path in declared(system)
+        self.is_mount = str(self.path) in _mount_points()
+        self.work = self.path / RESERVED / "nodebake" if self.is_mount else work_beside(self.path)
+        self.content = self.path if self.is_mount else self.work / "held"
+        self._state = system.path(paths.VOLUME_RUNTIME) / quote(path, safe="")
+        self._new_since = self._state / "new-since"  # the monotonic clock, because the date may be wrong at boot
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Exclude other processes that hold or release the volume, or raise BusyError."""
+        self._state.mkdir(parents=True, exist_ok=True)
+        with (self._state / "lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise BusyError("another restore of this volume is running", "Wait until it has ended") from None
+            yield
+
+    def is_lost(self, bound_at: int) -> bool:
+        """Return whether the volume is held, or has the data of a later binding than this one."""
+        if not self.path.exists() or (self.is_mount and self._new_since.exists()):
+            return True
+        mark = self._mark()
+        return mark == _HELD or int(mark or 0) > bound_at
+
+    def hold_if_new(self) -> None:
+        """Hold a declared volume that may have lost its data. Run this before the kubelet starts."""
+        if self.is_mount and self._mark() == _HELD:
+            self.hold()
+            return
+        if self.is_mount:
+            is_new = not self._mark() and not self.entries(self.path)
+            if is_new or self._new_since.exists():
+                run_checked("mount", "--make-unbindable" if is_new else "--make-shared", str(self.path))
+        else:
+            is_new = not self.path.exists() and not self.content.exists()
+        if not is_new:
+            self._new_since.unlink(missing_ok=True)
+        elif not self._new_since.exists():
+            files.write_atomic(self._new_since, str(time.monotonic()))
+
+    def review(self, bound_at: int, now: float) -> None:
+        """Hold a lost volume. Release a new one if its claim is newer still, and so never had data.
+
+        Args:
+            bound_at: The time of the binding.
+            now: The time of the API server.
+        """
+        if not self._new_since.exists():
+            if self.is_lost(bound_at):
+                self.hold()
+        elif bound_at >= now - (time.monotonic() - float(self._new_since.read_text())):
+            self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
+            self.release(bound_at)
+
+    def hold(self) -> None:
+        """Keep further pods from mounting the volume, also after a reboot. Pods that have mounted it keep it."""
+        self._new_since.unlink(missing_ok=True)
+        if self.is_mount:
+            self._set_mark(self.path, _HELD)
+            run_checked("mount", "--make-unbindable", str(self.path))
+        elif self.path.is_dir():
+            self.create_work()
+            self.path.rename(self.content)
+            files.fsync(self.path.parent)
+
+    def release(self, bound_at: int) -> None:
+        """Let pods mount the volume."""
+        if self.is_mount or not self.content.exists():
+            self._set_mark(self.path, str(bound_at))
+        else:
+            self._set_mark(self.content, str(bound_at))
+            self.content.rename(self.path)
+            files.fsync(self.path.parent)
+        if self.is_mount:
+            run_checked("mount", "--make-shared", str(self.path))
+        self._new_since.unlink(missing_ok=True)
+
+    def create_work(self) -> None:
+        """Create `work`, which only root may enter."""
+        without_links(self.work).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.work.mkdir(mode=0o700, exist_ok=True)
+
+    def entries(self, directory: Path) -> list[Path]:
+        """Return the entries of a directory that are the application's data."""
+        return [entry for entry in directory.iterdir() if entry != self.work.parent] if directory.is_dir() else []
+
+    def _mark(self) -> str:
+        try:
+            return os.getxattr(self.path, _MARK).decode()
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.ENOTSUP):
+                raise
+            return ""
+
+    def _set_mark(self, directory: Path, mark: str) -> None:
+        try:
+            os.setxattr(directory, _MARK, mark.encode())
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:  # as on NFS, whose data does not get lost with this node
+                raise
+        files.fsync(directory)
+
+
+def declared(system: System) -> list[str]:
+    """Return the paths of this node's volumes in the cluster file."""
+    return re.findall("RequiresMountsFor=(.+)", system.text(paths.DECLARED_VOLUMES) or "")
+
+
+def work_beside(path: Path) -> Path:
+    """Return Directory.work for a volume that is not a mount point."""
+    return path.parent / ".nodebake" / path.name
+
+
+def without_links(path: Path) -> Path:
+    """Return the path. Raise AgentError if it leads through a symbolic link, which a pod may have left there."""
+    if link := next((part for part in (*reversed(path.parents), path) if part.is_symlink()), None):
+        raise AgentError(f"{link} is a symbolic link", "Remove the link, and run the command again")
+    return path
+
+
+def pods_with(volume: str) -> list[str]:
+    """Return the UIDs of the pods into which the kubelet has mounted a PersistentVolume, even if they do not run."""
+    pattern = re.compile(rf".*/pods/([^/]+)/volumes/kubernetes\.io~local-volume/{re.escape(volume)}")
+    return sorted({match[1] for match in map(pattern.fullmatch, _mount_points()) if match})
+
+
+def _mount_points() -> list[str]:
+    """Return all mount points. Path.is_mount() would miss a bind mount from the same file system."""
+    lines = os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).split("\n")
+    return [line.split(" ")[4] for line in lines if line]

@@ -1,0 +1,112 @@
+"""Run a program of on_node.py on a volume's node, from a control plane.
+
+The program runs in the privileged pod of `kubectl nodebake`. Its streams pass through `kubectl exec`, so the node needs
+no credential for the backup target. The pod names its node and tolerates all taints, so a cordon does not stop it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from tempfile import TemporaryFile
+from typing import IO, cast
+
+from nodebake import kubectl_plugin
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.rollout import PROBE
+from nodebake.protocol.types import Json
+
+from ..host.log import printable
+from ..kube.as_node import is_ready
+from ..kube.client import Api, ApiError, get_object
+from ..kube.resources import NAMESPACE, NODES
+from .directory import LocalVolume
+
+KUBECTL = (
+    str(paths.PROGRAMS / "kubectl"),
+    "--kubeconfig=/etc/kubernetes/root.conf",
+    "--cache-dir=/run/nodebake-kubectl",
+)
+_MAX_OUTPUT = 1 << 16  # bytes; a node may be compromised
+
+
+@contextmanager
+def command(api: Api, volume: LocalVolume, program: str, *options: str) -> Iterator[list[str]]:
+    """Start a pod on the volume's node, and yield the command that runs a program there.
+
+    Start the command at once. The pod ends itself when the program has ended, even if this process was killed.
+
+    Args:
+        api: A client with all permissions.
+        volume: The volume.
+        program: "inspect", "hold", "pack" or "replace".
+        options: The program's options.
+
+    Raises:
+        AgentError: The node is not Ready, or the pod does not start.
+    """
+    node = get_object(api, f"{NODES}/{volume.node}")
+    if not is_ready(node):
+        raise AgentError(f"the volume's node {volume.node} is not Ready", "See: kubectl nodebake status --cluster")
+    name = f"nodebake-volume-{os.urandom(5).hex()}"
+    running = {"labelSelector": f"job-name={name}", "fieldSelector": "status.phase=Running"}
+    with job(api, NAMESPACE, kubectl_plugin.job(name, node, pause_image(api))):
+        pod = wait_for(lambda: next(api.items(f"/api/v1/namespaces/{NAMESPACE}/pods", **running), {}))
+        if not pod:
+            raise AgentError(
+                f"no pod has started on {volume.node}", f"See: kubectl -n {NAMESPACE} events | grep {name}"
+            )
+        unit = ["/usr/bin/systemd-run", f"--unit={name}", "--quiet", "--collect", "--pipe", "--property=MemoryMax=2G"]
+        words = [f"{program}-volume", *options, "--", volume.name, volume.path, str(volume.bound_at)]
+        unit += [paths.NODEBAKE, *(word.replace("$", "$$") for word in words)]  # systemd expands variables
+        in_pod = [*KUBECTL, f"--namespace={NAMESPACE}", "exec", "--stdin", pod["metadata"]["name"], "--"]
+        yield [*in_pod, *kubectl_plugin.ON_HOST, *unit]
+
+
+def run(api: Api, volume: LocalVolume, program: str, *options: str, chunks: Iterable[bytes] = ()) -> Json:
+    """Run a program with `chunks` as its input, and return its result. See command()."""
+    with command(api, volume, program, *options) as words, TemporaryFile() as output, TemporaryFile() as errors:
+        process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=output, stderr=errors)
+        try:
+            with suppress(BrokenPipeError), cast(IO[bytes], process.stdin) as stdin:  # the program says why it ended
+                stdin.writelines(chunks)
+        finally:
+            process.wait()  # after an error in `chunks`, the program cleans up
+        output.seek(0)
+        errors.seek(0)
+        with suppress(ValueError):  # kubectl's exit code can be 0 after a broken connection
+            return dict(json.loads(output.read(_MAX_OUTPUT)))
+        lines = errors.read(_MAX_OUTPUT).decode(errors="replace").splitlines()
+    reasons = [line.partition(": ")[2] for line in lines if line.startswith(f"cannot {program} ")] or lines[-1:]
+    raise AgentError(f"on {volume.node}: {printable(' '.join(reasons) or 'the connection has ended', 500)}")
+
+
+@contextmanager
+def job(api: Api, namespace: str, manifest: Json) -> Iterator[None]:
+    """Create a Job, and delete it with its pod afterwards."""
+    jobs = f"/apis/batch/v1/namespaces/{namespace}/jobs"
+    name = api.call("POST", jobs, manifest)["metadata"]["name"]
+    try:
+        yield
+    finally:
+        with suppress(ApiError, OSError):  # the Job also ends itself
+            api.call("DELETE", f"{jobs}/{name}", query={"propagationPolicy": "Background"})
+
+
+def pause_image(api: Api) -> str:
+    """Return the name of the image that every node has."""
+    probe = api.call("GET", f"/apis/apps/v1/namespaces/{NAMESPACE}/daemonsets/{PROBE}")
+    return str(probe["spec"]["template"]["spec"]["containers"][0]["image"])
+
+
+def wait_for(find: Callable[[], Json]) -> Json:
+    """Return the first object that `find` returns, or {} after the time in which a pod should start."""
+    deadline = time.monotonic() + kubectl_plugin.START_S
+    while not (item := find()) and time.monotonic() < deadline:
+        time.sleep(0.25)
+    return item

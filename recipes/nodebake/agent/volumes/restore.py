@@ -1,0 +1,226 @@
+"""Bring a copy back into a claim's volume, from a control plane. on_node.py does the work on the volume's node."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..host.log import printable
+from ..kube.client import Api, get_object, try_call
+from . import node, repository, tree
+from .directory import LocalVolume
+from .repository import Copy
+
+log = logging.getLogger(__name__)
+
+PAGE = f"{paths.RUNBOOK}/restore-a-volume.md"
+_PROGRESS_S = 5
+_PARKED = '{"spec":{"template":{"spec":{"nodeSelector":{"nodebake.local/stopped":%s}}}}}'
+_PATCHES = {  # the kind of a workload without replicas -> the patches that stop and start it
+    "DaemonSet": (_PARKED % '"true"', _PARKED % "null"),
+    "Job": ('{"spec":{"suspend":true}}', '{"spec":{"suspend":false}}'),
+}
+_WORKLOAD_GROUPS = {
+    "Deployment": "apps",
+    "ReplicaSet": "apps",
+    "StatefulSet": "apps",
+    "DaemonSet": "apps",
+    "Job": "batch",
+}
+
+
+@dataclass(frozen=True)
+class VolumeState:
+    """The state of a claim's volume on its node.
+
+    Attributes:
+        volume: The volume.
+        is_lost: Its data is gone, or a restore was interrupted.
+        pods: The pods that have it mounted, and are not ending.
+        usable_bytes: The free space for new data.
+        replaced: The names of the data that earlier restores have set aside.
+    """
+
+    volume: LocalVolume
+    is_lost: bool
+    pods: list[Json]
+    usable_bytes: int
+    replaced: list[str]
+
+
+def claim_path(name: str) -> str:
+    """Return the URL path of the claim NAMESPACE/CLAIM."""
+    namespace, _, claim = name.partition("/")
+    return f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"
+
+
+def inspect(api: Api, claim: Json) -> VolumeState:
+    """Ask the node about the volume of a bound claim."""
+    volume = _volume_of(api, claim)
+    facts = node.run(api, volume, "inspect")
+    pods = api.items(f"/api/v1/namespaces/{claim['metadata']['namespace']}/pods")
+    users = [pod for pod in pods if pod["metadata"]["uid"] in facts["pods"] and not _is_ending(pod)]
+    return VolumeState(volume, facts["is_lost"], users, facts["usable_bytes"], list(map(printable, facts["replaced"])))
+
+
+def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
+    """Replace the data of a bound claim, and return a report.
+
+    The node first waits for pods that are ending, and keeps new pods from starting until the data is complete.
+
+    Args:
+        api: A client with all permissions.
+        claim: The claim.
+        source: A copy, a name in VolumeState.replaced, or None for an empty volume.
+    """
+    volume = _volume_of(api, claim)
+    log.info("replacing the data on %s, as soon as no pod has the volume mounted", volume.node)
+    if isinstance(source, Copy):
+        end_mark = os.urandom(16).hex()
+        options = (f"--subdirectory={source.directory}", f"--end-mark={end_mark}")
+        result = node.run(api, volume, "replace", *options, chunks=chunks_of(source, end_mark.encode()))
+    else:
+        result = node.run(api, volume, "replace", f"--earlier={source or ''}")
+    lines = []
+    if result["left_out"]:
+        lines.append(f"Left out, as devices, pipes or links that lead outside: {printable(result['left_out'], 1200)}")
+    if replaced := printable(result["replaced"], 1000):
+        name = "{namespace}/{name}".format(**claim["metadata"])
+        lines.append(f"The replaced data is on {volume.node} in {replaced}")
+        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {replaced.rpartition('/')[2]}")
+        lines.append(f"  To delete it, run on {volume.node}: sudo rm -r {shlex.quote(replaced)}")
+    return lines
+
+
+def restore_lost(api: Api, copy: Copy) -> str:
+    """Restore a copy's claim only if its data is gone, and return a report. So a repetition changes nothing.
+
+    Pods may be running on data that a cluster has written before etcd was restored. Their workloads replace them.
+    """
+    claim = get_object(api, claim_path(copy.name))
+    if not is_bound(claim):
+        return f"{copy.name}: not restored, because the cluster has no such claim with a volume"
+    state = inspect(api, claim)
+    if not state.is_lost:
+        return f"{copy.name}: its data is in place"
+    if not all(pod["metadata"].get("ownerReferences") for pod in state.pods):
+        require_stopped(api, state.pods)
+    if state.pods:
+        node.run(api, state.volume, "hold")  # otherwise the new pods could mount the same data
+    for metadata in (pod["metadata"] for pod in state.pods):
+        path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
+        try_call(api, "DELETE", path, {"gracePeriodSeconds": 10}, tolerated=(HTTPStatus.NOT_FOUND,))
+    return "\n".join([f"{copy.name}: restored the copy {copy.describe()}", *replace(api, claim, copy)])
+
+
+def chunks_of(copy: Copy, end_mark: bytes = b"") -> Iterator[bytes]:
+    """Yield a copy's archive and show the progress. Then yield `end_mark`, if restic has verified all of the data."""
+    done = 0
+    shown_at = time.monotonic()
+    with repository.read(copy) as stream:
+        while chunk := stream.read(tree.CHUNK_BYTES):
+            yield chunk
+            done += len(chunk)
+            if time.monotonic() - shown_at > _PROGRESS_S:
+                log.info("%s: %.0f of %.0f MB", copy.name, done / 1e6, copy.size / 1e6)
+                shown_at = time.monotonic()
+    yield end_mark
+
+
+def is_bound(claim: Json) -> bool:
+    """Return whether a claim has a volume."""
+    return bool(claim.get("status", {}).get("phase") == "Bound")
+
+
+def bind(api: Api, claim: Json, preferred_node: str) -> Json:
+    """Give a claim a volume, and return the bound claim. Local volumes are chosen only for a pod, so start one."""
+    on_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [preferred_node]}]}
+    preference = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": on_node}]}
+    metadata = claim["metadata"]
+    log.info("waiting until the claim has a volume")
+    container = {
+        "name": "pause",
+        "image": node.pause_image(api),
+        "resources": {"limits": {"cpu": "100m", "memory": "32Mi"}},  # a ResourceQuota may require them
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    }
+    pod = {
+        "affinity": {"nodeAffinity": preference},
+        "containers": [container],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": metadata["name"]}}],
+        "securityContext": {"runAsNonRoot": True, "runAsUser": 65535, "seccompProfile": {"type": "RuntimeDefault"}},
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": False,
+    }
+    spec = {"backoffLimit": 0, "activeDeadlineSeconds": 150, "ttlSecondsAfterFinished": 0, "template": {"spec": pod}}
+
+    def bound_claim() -> Json:
+        current = get_object(api, claim_path(f"{metadata['namespace']}/{metadata['name']}"))
+        return current if is_bound(current) else {}
+
+    with node.job(api, metadata["namespace"], {"metadata": {"generateName": "nodebake-restore-"}, "spec": spec}):
+        if bound := node.wait_for(bound_claim):
+            return bound
+    raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
+
+
+def require_stopped(api: Api, pods: Sequence[Json]) -> None:
+    """Raise AgentError, with the commands that stop the pods, unless there are no pods."""
+    if pods:
+        stop, start = stop_commands(api, pods)
+        lines = ["Stop it first:", *(f"  {line}" for line in stop)]
+        if start:
+            lines += ["After the restore, start it again:", *(f"  {line}" for line in start)]
+        raise AgentError(f"the pod {pods[0]['metadata']['name']} uses the claim", "\n".join(lines))
+
+
+def stop_commands(api: Api, pods: Sequence[Json]) -> tuple[list[str], list[str]]:
+    """Return the commands that stop the pods' workloads, and the commands that start the workloads again."""
+    stop = []
+    start = []
+    for pod in pods:
+        workload = _workload_of(api, {**pod, "kind": "Pod"})
+        kind = workload["kind"]
+        kubectl = f"kubectl -n {pod['metadata']['namespace']}"
+        name = f"{kind.lower()}/{workload['metadata']['name']}"
+        if kind == "Pod":
+            stop.append(f"{kubectl} delete {name}")
+        elif kind in _PATCHES:
+            stop.append(f"{kubectl} patch {name} --patch '{_PATCHES[kind][0]}'")
+            start.append(f"{kubectl} patch {name} --patch '{_PATCHES[kind][1]}'")
+        else:
+            stop.append(f"{kubectl} scale {name} --replicas=0")
+            start.append(f"{kubectl} scale {name} --replicas={workload['spec']['replicas']}")
+    return list(dict.fromkeys(stop)), list(dict.fromkeys(start))
+
+
+def _workload_of(api: Api, item: Json) -> Json:
+    """Return the outermost built-in workload that controls a pod, or the pod. Tenants can write any owner's name."""
+    for _ in range(2):  # a ReplicaSet, and its Deployment
+        owners = [owner for owner in item["metadata"].get("ownerReferences", ()) if owner.get("controller")]
+        if owners and (group := _WORKLOAD_GROUPS.get(owners[0]["kind"])):
+            collection = f"/apis/{group}/v1/namespaces/{item['metadata']['namespace']}/{owners[0]['kind'].lower()}s"
+            if re.fullmatch(r"[a-z0-9][a-z0-9.-]*", owners[0]["name"]):
+                item = get_object(api, f"{collection}/{owners[0]['name']}") or item
+    return item
+
+
+def _is_ending(pod: Json) -> bool:
+    return "deletionTimestamp" in pod["metadata"] or pod["status"].get("phase") in ("Succeeded", "Failed")
+
+
+def _volume_of(api: Api, claim: Json) -> LocalVolume:
+    volume = LocalVolume.of(get_object(api, f"/api/v1/persistentvolumes/{claim['spec']['volumeName']}"))
+    if volume is None:
+        raise AgentError("the claim has no local volume", f"Get the archive with --output FILE, and read {PAGE}")
+    return volume

@@ -1,0 +1,171 @@
+"""Turn a directory into a tar stream, and an untrusted tar stream into a new directory."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tarfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import IO, cast
+
+from nodebake.protocol import untrusted
+from nodebake.protocol.errors import AgentError
+
+from ..host.system import run_checked
+
+CHUNK_BYTES = 1 << 20
+_RESERVE_BYTES = 1 << 30  # volumes may share their disk with etcd
+_SET_ID = stat.S_ISUID | stat.S_ISGID
+
+
+def pack_command(directory: Path, excluded: Sequence[str]) -> list[str]:
+    """Return the command that writes a directory to standard output, without the top-level entries in `excluded`.
+
+    GNU tar opens each entry relative to its open parent, and with O_NOFOLLOW. So a pod cannot make it leave the
+    directory, even by replacing an entry with a link meanwhile. Exit code 1 means only that files have changed.
+    """
+    options = ["--format=gnu", "--numeric-owner", "--one-file-system", "--blocking-factor=128", "--warning=none"]
+    options.append("--sort=name")  # restic finds the unchanged parts only if their order stays
+    options += ["--anchored", *(f"--exclude=./{name}" for name in excluded)]
+    return ["tar", "--create", "--file=-", *options, f"--directory={directory}", "."]
+
+
+def usable_bytes(directory: Path) -> int:
+    """Return the free space without a reserve, which is a twentieth of a small disk. Inodes have a reserve too."""
+    disk = os.statvfs(directory)
+    if disk.f_favail < min(10_000, disk.f_files // 20):
+        return 0
+    return max(0, disk.f_bavail * disk.f_frsize - min(_RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 20))
+
+
+def unpack(stream: IO[bytes], end_mark: bytes, destination: Path) -> list[str]:
+    """Unpack an archive with owners, modes and times. No other process may write to the destination.
+
+    Symbolic links are created last, so no entry is ever written through a link. tarfile's own filters resolve links
+    instead, and have been bypassed (CVE-2025-4517).
+
+    Args:
+        stream: An uncompressed tar archive, followed by `end_mark`.
+        end_mark: The sender's confirmation that it could read the whole archive.
+        destination: An empty directory. If it is missing, it gets the owner of the first entry.
+
+    Returns:
+        The names that were left out: devices, named pipes, and names or links that lead out of the destination.
+
+    Raises:
+        AgentError: The archive is incomplete or invalid, or does not fit on the disk.
+    """
+    source = _Source(stream)
+    writer = _Writer(destination)
+    try:
+        with tarfile.open(fileobj=cast(IO[bytes], source), mode="r:", tarinfo=untrusted.Member) as archive:
+            while member := archive.next():
+                archive.members.clear()  # type: ignore[attr-defined]  # a volume may have millions of files
+                writer.add(member, source)
+        if source.last_read != bytes(tarfile.BLOCKSIZE):  # tarfile takes a damaged header for the end
+            raise tarfile.ReadError("invalid header")
+        if not source.ends_with(end_mark):
+            raise tarfile.ReadError("the transfer has not finished")
+        writer.finish()
+    except (tarfile.TarError, untrusted.InvalidArchive, ValueError, OverflowError, RecursionError) as error:
+        raise AgentError(f"the archive is incomplete or damaged ({error})") from error
+    run_checked("sync", "--file-system", str(destination))
+    return writer.left_out
+
+
+class _Source:
+    """A pipe in which tarfile can seek forwards."""
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self._stream = stream
+        self._position = 0
+        self.last_read = b""
+
+    def read(self, size: int) -> bytes:
+        self.last_read = self._stream.read(size)
+        if len(self.last_read) != size:
+            raise tarfile.ReadError("unexpected end of data")
+        self._position += size
+        return self.last_read
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, position: int) -> None:
+        while self._position < position:
+            self.read(min(CHUNK_BYTES, position - self._position))
+
+    def ends_with(self, mark: bytes) -> bool:
+        """Read the rest of the pipe, and return whether its last bytes are the mark."""
+        tail = b""
+        while chunk := self._stream.read(CHUNK_BYTES):
+            tail = (tail + chunk)[-len(mark) :]
+        return tail == mark
+
+
+class _Writer:
+    """Creates the entries of an archive below a directory."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._directories: list[tuple[Path, float]] = []
+        self._links: dict[Path, tarfile.TarInfo] = {}
+        self.left_out: list[str] = []
+
+    def add(self, member: tarfile.TarInfo, source: _Source) -> None:
+        if not self._root.exists():  # pg_basebackup has no entry for the top, and PostgreSQL checks its owner and mode
+            self._root.mkdir(mode=0o750)
+            os.chown(self._root, member.uid, member.gid)
+        if member.size >= usable_bytes(self._root):
+            raise AgentError("the disk has not enough free space", "Free space on the node, and run the command again")
+        path = self._locate(member.name)
+        if path is None:
+            self.left_out.append(member.name)
+            return
+        if not path.parent.exists():
+            path.parent.mkdir(parents=True)
+        if member.isdir():
+            path.mkdir(exist_ok=True)
+            os.chown(path, member.uid, member.gid)
+            path.chmod(stat.S_IMODE(member.mode) & ~stat.S_ISUID)  # fsGroup needs the setgid bit of directories
+            self._directories.append((path, member.mtime))
+        elif member.isreg():
+            _write_file(path, member, source)
+        elif member.issym():
+            self._links[path] = member
+        elif member.islnk() and (original := self._locate(member.linkname)) and original.is_file():
+            if original != path:  # tar stores a name that it gets twice as a link to itself
+                path.hardlink_to(original)
+        else:
+            self.left_out.append(member.name)
+
+    def finish(self) -> None:
+        """Create the symbolic links. The parents of each link exist already, so no link can become a parent."""
+        self._root.mkdir(exist_ok=True)
+        for path, member in self._links.items():
+            path.symlink_to(member.linkname)
+            os.chown(path, member.uid, member.gid, follow_symlinks=False)
+        for path in list(filter(self._escapes, self._links)):
+            self.left_out.append(f"{self._links[path].name} -> {path.readlink()}")
+            path.unlink()
+        for path, mtime in self._directories:
+            os.utime(path, (mtime, mtime))
+
+    def _locate(self, name: str) -> Path | None:
+        parts = name.split("/")
+        return None if ".." in parts else self._root.joinpath(*parts)
+
+    def _escapes(self, link: Path) -> bool:
+        """Return whether a link leads out of the directory, by its own text or through other links."""
+        by_text = os.path.normpath(link.parent.relative_to(self._root) / link.readlink())
+        return by_text.split("/")[0] in ("", "..") or not Path(os.path.realpath(link)).is_relative_to(self._root)
+
+
+def _write_file(path: Path, member: tarfile.TarInfo, source: _Source) -> None:
+    with path.open("wb") as file:
+        for offset in range(0, member.size, CHUNK_BYTES):
+            file.write(source.read(min(CHUNK_BYTES, member.size - offset)))
+    os.chown(path, member.uid, member.gid)
+    path.chmod(stat.S_IMODE(member.mode) & ~_SET_ID)
+    os.utime(path, (member.mtime, member.mtime))

@@ -1,0 +1,123 @@
+"""Check the local volumes that this node's pods need: release the new ones, and report those whose data is gone.
+
+A node may read only the claims and volumes of its own pods. So it notices a lost volume as soon as a pod needs it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from urllib.parse import quote, urlencode
+
+from nodebake.protocol import paths
+from nodebake.protocol.types import Json
+
+from ..host.files import write_atomic
+from ..host.system import System
+from ..kube.as_node import connect_as_node
+from ..kube.client import ApiError, Connection
+from .directory import BusyError, Directory, LocalVolume
+
+log = logging.getLogger(__name__)
+
+_PAUSE_S = 2
+_RETRY_S = 10
+_IDLE_S = 300
+
+
+def problems(system: System) -> list[str]:
+    """Return one line for each lost volume. They decide no rollback, because no generation brings the data back."""
+    return (system.text(paths.LOST_VOLUMES) or "").splitlines()
+
+
+class Watcher:
+    """Checks the volumes whenever the kubelet adds or removes a pod, and often while a volume is lost.
+
+    Args:
+        system: This machine.
+        node: The name of its Node.
+        on_change: Called after the result of problems() has changed.
+    """
+
+    def __init__(self, system: System, node: str, on_change: Callable[[], object]) -> None:
+        self._on_change = on_change
+        self._system = system
+        self._node = node
+        self._pods_changed_at = 0
+        self._due = 0.0
+        self._volumes: dict[tuple[str, str], LocalVolume | None] = {}  # (a pod's UID, its claim) -> volume
+
+    def reconcile(self) -> float:
+        """Check the volumes if necessary, and return the seconds until the next call."""
+        try:
+            changed_at = self._system.path(f"{paths.KUBELET_DATA}/pods").stat().st_mtime_ns
+            if changed_at != self._pods_changed_at or time.monotonic() > self._due:
+                self._pods_changed_at = changed_at
+                self._due = time.monotonic() + _RETRY_S
+                if self._check():
+                    self._due = time.monotonic() + _IDLE_S
+        except (OSError, ApiError, ValueError) as error:  # `nodebake status` reports an API that does not answer
+            log.debug("cannot check the volumes of this node's pods: %s", error)
+        return _PAUSE_S
+
+    def _check(self) -> bool:
+        """Write the problems. Return True if all volumes are known and in place."""
+        query = urlencode({"fieldSelector": f"spec.nodeName={self._node}", "resourceVersion": "0"})
+        with connect_as_node(self._system) as connection:
+            response = connection.exchange("GET", f"/api/v1/pods?{query}")
+            clock_offset = parsedate_to_datetime(response.date).timestamp() - time.monotonic()
+            uses = [use for pod in json.loads(response.checked())["items"] for use in _claims_of(pod)]
+            self._volumes = {use: self._volumes[use] for use in uses if use in self._volumes}
+            for use in set(uses) - set(self._volumes):
+                with suppress(ApiError, LookupError):  # the claim is missing or not bound yet
+                    self._volumes[use] = _volume_of(connection, use[1])
+        volumes = {claim: volume for (_, claim), volume in self._volumes.items() if volume}
+        lines = [
+            f"the data of the claim {claim} is gone. Restore it, or accept an empty volume with --empty:"
+            f" kubectl nodebake restore {claim}\n"
+            for claim, volume in sorted(volumes.items())
+            if self._is_lost(volume, clock_offset + time.monotonic())
+        ]
+        if "".join(lines) != (self._system.text(paths.LOST_VOLUMES) or ""):
+            write_atomic(self._system.path(paths.LOST_VOLUMES), "".join(lines), mode=0o644)
+            self._on_change()
+        return not lines and set(uses) == set(self._volumes)
+
+    def _is_lost(self, volume: LocalVolume, now: float) -> bool:
+        directory = Directory(self._system, volume.path)
+        if directory.is_lost(volume.bound_at):
+            with suppress(BusyError), directory.locked():
+                directory.review(volume.bound_at, now)
+        return directory.is_lost(volume.bound_at)
+
+
+def _claims_of(pod: Json) -> list[tuple[str, str]]:
+    """Return the pod's UID with NAMESPACE/CLAIM, for each claim that the pod still needs."""
+    metadata = pod["metadata"]
+    if pod["status"].get("phase") in ("Succeeded", "Failed") or "deletionTimestamp" in metadata:
+        return []
+    names = []
+    for volume in pod["spec"].get("volumes", ()):
+        if "persistentVolumeClaim" in volume:
+            names.append(volume["persistentVolumeClaim"]["claimName"])
+        elif "ephemeral" in volume:
+            names.append(f"{metadata['name']}-{volume['name']}")
+    return [(metadata["uid"], f"{metadata['namespace']}/{name}") for name in names]
+
+
+def _volume_of(connection: Connection, claim: str) -> LocalVolume | None:
+    """Return a claim's volume if it is local. Raise ApiError or LookupError unless the claim is bound."""
+
+    def get(path: str) -> Json:
+        item = dict(json.loads(connection.exchange("GET", f"/api/v1/{quote(path)}").checked()))
+        if item["status"]["phase"] != "Bound":
+            raise LookupError(path)
+        return item
+
+    namespace, _, name = claim.partition("/")
+    volume_name = get(f"namespaces/{namespace}/persistentvolumeclaims/{name}")["spec"]["volumeName"]
+    return LocalVolume.of(get(f"persistentvolumes/{volume_name}"))
