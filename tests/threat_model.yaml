@@ -20,6 +20,9 @@ Control plane media are stolen:
   - unit/builder/checks/test_secret_placement.py::test_the_table_never_allows_keys_of_the_build_host
   - integration/test_artifacts.py::test_machines_have_only_their_own_secrets
   - integration/test_artifacts.py::test_load_balancers_have_no_cluster_key_and_etcd_machines_no_token
+  - integration/test_lost_iso.py::test_each_secret_file_is_attacked_here_or_listed_for_the_operator
+  - integration/test_lost_iso.py::test_no_generated_secret_of_a_lost_iso_works_afterwards
+  - integration/test_replaced_keys.py::test_a_backup_gets_only_the_current_key_and_retired_keys_still_open_older_ones
 
 An ISO with a passphrase is stolen:
   - integration/test_iso_passphrase.py::test_an_iso_with_a_passphrase_has_no_plain_secret

@@ -387,7 +387,7 @@ def test_a_backup_replaces_a_working_cluster_and_that_can_be_undone(running: Mem
     foreign = subprocess.check_output(["age", "-r", recipient], input=plain)
     for wrong in (b"", content[:-1], content[:-20] + bytes(20), content + b"x", foreign, plain):
         (tmp_path / "wrong").write_bytes(wrong)
-        assert "damaged, or not a backup of this cluster" in refusal(running, "control-1", str(tmp_path / "wrong"))
+        assert "damaged, is not a backup of this cluster" in refusal(running, "control-1", str(tmp_path / "wrong"))
     for words in ((), ("--yes",), ("--yes", "--end-cluster=1234")):
         assert f"add: --end-cluster {first}" in refusal(running, "control-1", str(backup), *words)
     assert_value(running, "later")

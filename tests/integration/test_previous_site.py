@@ -16,6 +16,7 @@ from nodebake.builder.credentials import encryption
 from nodebake.builder.site import history, site_version
 from nodebake.protocol import descent, facts
 from nodebake.protocol.facts import Topic
+from nodebake.protocol.rotation import KINDS
 from tests.lab import previous_release
 from tests.support.build_host import FILE, Host
 
@@ -89,10 +90,13 @@ def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: P
     assert build.secrets.admin_user("admin") == summary["administrator"]
     assert [list(record.generation) for record in recorded.records[:-1]] == summary["generations"]
     assert descent.relation(recorded.lineage, running.lineage) == descent.Relation.DESCENDANT
-    for topic in (Topic.KEYS, Topic.CREDENTIALS, facts.REVOKED):
+    assert recorded.facts[Topic.KEYS].items() >= running.facts[Topic.KEYS].items()
+    for topic in (Topic.CREDENTIALS, facts.REVOKED):
         assert recorded.facts[topic] == running.facts[topic]
     if site == "encrypted":
         encryption.decrypt(build.store_dir, key)
     old_secrets = secrets_in(previous / "plain/ha.yaml.secrets")
     assert Path("backup.key") in old_secrets
     assert old_secrets.items() <= secrets_in(build.store_dir).items()
+    build.rekey((), KINDS)
+    assert build.secrets.retired_backup_keys == old_secrets[Path("backup.key")] != build.secrets.backup_key

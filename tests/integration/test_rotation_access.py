@@ -30,7 +30,7 @@ from nodebake.builder.util.progress import Lines
 from nodebake.protocol import facts, paths
 from nodebake.protocol.administrators import ADMIN_BINDING
 from nodebake.protocol.record import ClusterRecord
-from nodebake.protocol.rotation import CA, KINDS
+from nodebake.protocol.rotation import CA, ENCRYPTION, KINDS, SERVICE_ACCOUNT
 from tests.support import samples
 from tests.support.generations import NEWEST
 from tests.support.layout import on_loopback
@@ -46,7 +46,7 @@ TLS_FILES = {
     "kubernetes-ca.crt": "--client-ca-file",
 }
 OWNERS = {"admin.conf": admin_owner("admin"), "only": "only"}
-NAMES = (*KINDS, *OWNERS)
+NAMES = (CA, SERVICE_ACCOUNT, ENCRYPTION, *OWNERS)  # API servers have none of the other keys
 # The arguments of `doit rekey` before one update. A comma separates two commands, and "rename" changes clusterAdmins.
 CHANGES = [
     *(" ".join(names) for count in range(len(NAMES)) for names in combinations(NAMES, count + 1)),

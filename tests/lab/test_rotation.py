@@ -44,6 +44,7 @@ class Rotation:
         token: The token in the Secret `lasting`.
         authorities: The certificates of the CAs, in PEM.
         backup: The path of a backup on the etcd machine.
+        age_keys: The backup key and the workers' key, one per line.
     """
 
     lab: Lab
@@ -52,6 +53,7 @@ class Rotation:
     token: str
     authorities: list[str]
     backup: str
+    age_keys: str
 
 
 class PluginUser(Operator):
@@ -85,6 +87,7 @@ def test_all_keys_are_replaced_on_each_role(bake: Baker) -> None:
             check_that_only_new_tokens_are_accepted,
             check_that_the_new_key_encrypts_all_secrets,
             check_that_the_old_keys_cannot_come_back,
+            check_that_the_old_age_keys_open_nothing_new,
             use_the_first_iso,
             use_a_new_iso_and_an_older_backup,
             roll_back_after_the_restore,
@@ -160,7 +163,8 @@ def prepare(lab: Lab, project: Project) -> Rotation:
     kubeconfig = shutil.copyfile(lab.admin_conf, lab.folder / "old.conf")
     authorities = list(map(lab.machine("control-1").read, AUTHORITIES))
     [backup] = re.findall(r"/\S+\.age", lab.machine("etcd-1").run("nodebake backup 2>&1").stdout)
-    return Rotation(lab, project, kubeconfig, token, authorities, backup)
+    age_keys = lab.machine("control-1").run("cat", paths.ETCD_BACKUP_KEY, paths.WORKERS_KEY).stdout
+    return Rotation(lab, project, kubeconfig, token, authorities, backup, age_keys)
 
 
 def rotate_while_a_pod_writes(rotation: Rotation) -> None:
@@ -230,6 +234,18 @@ def check_that_the_old_keys_cannot_come_back(rotation: Rotation) -> None:
         plane.run(f"nodebake update {argument} --yes --canary=10", timeout=updates.WHOLE)
         check_that_nothing_trusts_the_old_cas(rotation)
         check_that_only_new_tokens_are_accepted(rotation)
+
+
+def check_that_the_old_age_keys_open_nothing_new(rotation: Rotation) -> None:
+    """The worker has had all rounds, although the control plane has begun the first round with the old key."""
+    lab = rotation.lab
+    member = lab.machine("etcd-1")
+    [backup] = re.findall(r"/\S+\.age", member.run("nodebake backup 2>&1").stdout)
+    decrypt = f"{paths.PROGRAMS}/age --decrypt -i - -o /dev/null"
+    member.run(f"{decrypt} {rotation.backup}", stdin=rotation.age_keys)
+    assert "no identity matched" in member.run(f"{decrypt} {backup}", stdin=rotation.age_keys, check=False).stderr
+    current, retired = lab.machine("control-1").read(paths.WORKERS_KEY).split()
+    assert current not in rotation.age_keys and retired in rotation.age_keys
 
 
 def use_the_first_iso(rotation: Rotation) -> None:

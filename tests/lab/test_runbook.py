@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -189,7 +190,7 @@ def restore_the_secret_store(operator: Operator) -> None:
 
 def test_the_procedures_for_control_planes(bake: Baker) -> None:
     with first_control_plane(bake) as operator:
-        run_steps(operator, add_two_control_planes, remove_a_control_plane)
+        run_steps(operator, add_two_control_planes, revoke_a_control_plane_iso)
 
 
 def add_two_control_planes(operator: Operator) -> None:
@@ -200,6 +201,20 @@ def add_two_control_planes(operator: Operator) -> None:
     operator.follow("add-a-control-plane", by_hand={1: None, 3: lambda: install(lab, "control-2", "control-3")})
     assert [state for _, state, _ in members(lab.machine("control-3"))] == ["started"] * 3
     lab.kubectl("get", "configmap/before", "--context=life-control-3")
+
+
+def revoke_a_control_plane_iso(operator: Operator) -> None:
+    lab = operator.lab
+    survivor = lab.machine("control-1")
+    stolen_key = lab.machine("control-3").read(paths.ETCD_BACKUP_KEY)
+    survivor.run("cat > /root/stolen.conf", stdin=lab.machine("control-3").read("/etc/kubernetes/scheduler.conf"))
+    use_stolen_config = f"{paths.PROGRAMS}/kubectl --kubeconfig=/root/stolen.conf get --raw=/api"
+    survivor.run(use_stolen_config)
+    by_hand = {1: None, 2: lambda: remove_a_control_plane(operator), 6: None, 7: None}
+    backup = re.findall(r"/\S+\.age", operator.follow("revoke-a-control-plane-iso", by_hand=by_hand))[-1]
+    assert "logged in" in survivor.run(use_stolen_config, check=False).stderr
+    decrypt = f"{paths.PROGRAMS}/age --decrypt -i - -o /dev/null {backup}"
+    assert "no identity matched" in survivor.run(decrypt, stdin=stolen_key, check=False).stderr
 
 
 def remove_a_control_plane(operator: Operator) -> None:

@@ -178,6 +178,7 @@ ESP_MOUNT = "/run/nodebake-esp"
 TRIAL_ENDED = "/run/nodebake-trial-ended"  # in memory: the kernel's command line still names the trial
 REBOOT_PENDING = "/run/nodebake-reboot"  # in memory: exists from the request for a restart until that restart
 UPDATE_RUNTIME = "/run/nodebake-update"
+PREPARED_WORKERS_KEY = f"{UPDATE_RUNTIME}/workers.key"  # WORKERS_KEY of an update that replaces that key
 BEHIND = f"{UPDATE_RUNTIME}/behind"  # why this machine is out of service, and the remedy
 POSITION = f"{UPDATE_RUNTIME}/position.json"  # a Position and its reason
 TOKEN_REJECTED = f"{UPDATE_RUNTIME}/token-rejected"  # exists while the API servers reject a worker's bootstrap token

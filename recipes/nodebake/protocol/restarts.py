@@ -56,6 +56,7 @@ READ_AT_EACH_USE = (
     paths.PROGRAM_DIGESTS,
     paths.ADDON_LIST,
     paths.ETCD_BACKUP_KEY,
+    paths.RETIRED_BACKUP_KEYS,
     paths.BACKUP_TARGET,
     paths.METRICS_CERTIFICATE,
     paths.METRICS_KEY,

@@ -15,7 +15,9 @@ from .errors import UpdateError
 CA = "ca"
 SERVICE_ACCOUNT = "service-account"
 ENCRYPTION = "encryption"
-KINDS = (CA, SERVICE_ACCOUNT, ENCRYPTION)
+BACKUP = "backup-key"
+WORKER_FILES = "workers-key"
+KINDS = (CA, SERVICE_ACCOUNT, ENCRYPTION, BACKUP, WORKER_FILES)
 
 
 class RotationStep(StrEnum):

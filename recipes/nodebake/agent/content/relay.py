@@ -16,7 +16,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import update_round
+from nodebake.protocol import paths, update_round
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
 from nodebake.protocol.target import Position
@@ -58,10 +58,17 @@ def read_node_files(store: Store, manifest: UpdateRound, machine: MachineEntry, 
     with store.path(manifest.node_files.digest).open("rb") as file:
         file.seek(machine.offset)
         node_files = file.read(machine.size)
-    try:
-        return decrypt(node_files, workers_key) if machine.role == "worker" else node_files
-    except UpdateError as error:
-        raise RequestError(HTTPStatus.INTERNAL_SERVER_ERROR, error.problem, error.remedy) from error
+    if machine.role != "worker":
+        return node_files
+    for key in (workers_key, Path(paths.PREPARED_WORKERS_KEY)):
+        with suppress(UpdateError):
+            return decrypt(node_files, key)
+    raise RequestError(
+        HTTPStatus.INTERNAL_SERVER_ERROR,
+        "cannot decrypt the worker's node files: this control plane has not prepared the update that brings their key,"
+        " or its copy of the bundle is damaged",
+        "The machine retries automatically",
+    )
 
 
 def requested_node_files(store: Store, request: Request, name: str, workers_key: Path, entries: Sequence[str]) -> bytes:

@@ -2,6 +2,7 @@
 
 Each control plane and each etcd machine makes its own backups, so none depends on another machine's disk. All use one
 key from the secret store. Its public half is published nowhere, so nobody without the key can forge a backup either.
+After `doit rekey backup-key`, the retired keys still open older backups.
 """
 
 from __future__ import annotations
@@ -212,8 +213,22 @@ def _encrypt(source: Path, target: Path) -> None:
 
 
 def _decrypt(source: Path, target: Path) -> None:
-    """Decrypt and decompress. age authenticates each part before it writes the part."""
-    command = [str(paths.PROGRAMS / "age"), "--decrypt", "-i", paths.ETCD_BACKUP_KEY]
+    """Decrypt and decompress with the current key, or else with a retired key."""
+    if _decrypt_with(paths.ETCD_BACKUP_KEY, source, target):
+        return
+    if not _decrypt_with(paths.RETIRED_BACKUP_KEYS, source, target):
+        raise EtcdError(
+            f"cannot open the backup {source}: the file is damaged, is not a backup of this cluster,"
+            " or has a newer backup key than this machine",
+            f"Use another backup. Each control plane has its own in {paths.ETCD_BACKUPS}."
+            " For a newer key, install the newest update bundle first: sudo nodebake apply BUNDLE",
+        )
+    log.warning("the backup %s has a retired key. If that key was stolen, the thief may have written the file", source)
+
+
+def _decrypt_with(keys: str, source: Path, target: Path) -> bool:
+    """Return whether a file of keys opens the backup. age authenticates each part before it writes the part."""
+    command = [str(paths.PROGRAMS / "age"), "--decrypt", "-i", keys]
     with (
         source.open("rb") as encrypted,
         target.open("wb") as plain,
@@ -221,9 +236,5 @@ def _decrypt(source: Path, target: Path) -> None:
         suppress(EOFError, gzip.BadGzipFile, zlib.error),
     ):
         shutil.copyfileobj(gzip.GzipFile("", "rb", fileobj=age.stdout), plain)
-        if age.wait() == 0:
-            return
-    raise EtcdError(
-        f"cannot open the backup {source}: the file is damaged, or not a backup of this cluster",
-        f"Use another backup. Each control plane has its own in {paths.ETCD_BACKUPS}",
-    )
+        return age.wait() == 0
+    return False

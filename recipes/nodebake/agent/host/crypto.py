@@ -19,7 +19,7 @@ def verify_manifest(system: System, signed: bytes) -> UpdateRound:
 
 
 def decrypt(encrypted: bytes, key: Path) -> bytes:
-    """Decrypt a machine's node files with an age key.
+    """Decrypt a machine's node files with a file of age keys.
 
     Raises:
         UpdateError: The key does not fit.

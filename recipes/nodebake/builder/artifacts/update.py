@@ -45,8 +45,8 @@ class Update:
 
     def add(self, node: Node, files: Packed, built: payload.BuiltPayload) -> None:
         """Add a machine, with its node files encrypted."""
-        key = self._secrets.update_keys[update_owner(node)]
-        encrypted = pyrage.encrypt(files.data, [pyrage.x25519.Identity.from_str(key.decode().strip()).to_public()])
+        key = self._secrets.update_keys[update_owner(node)].splitlines()[0]
+        encrypted = pyrage.encrypt(files.data, [pyrage.x25519.Identity.from_str(key.decode()).to_public()])
         entry = MachineEntry(
             role=node.role,
             arch=node.arch,

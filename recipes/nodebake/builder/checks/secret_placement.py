@@ -36,7 +36,7 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol.administrators import ADMIN_USER
-from nodebake.protocol.paths import API_SNI, BACKUP_TARGET, MACHINE_CERTIFICATE
+from nodebake.protocol.paths import API_SNI, BACKUP_TARGET, MACHINE_CERTIFICATE, RETIRED_BACKUP_KEYS
 
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
@@ -116,6 +116,9 @@ _LEAF = {spec.name: _kind_of_certificate(spec) for spec in PROFILES}
 _SERVICE_ACCOUNT = Kind("service account key", (SecretLocation("control-plane", f"{PKI}/sa.key"),))
 _ENCRYPTION = Kind("encryption key for Secrets", (SecretLocation("control-plane", "/etc/kubernetes/encryption.yaml"),))
 _BACKUP = Kind("key of backups", tuple(SecretLocation(holder, BACKUP_KEY) for holder in _HOLDERS_OF_KEYS))
+_RETIRED_BACKUP = Kind(
+    "retired key of backups", tuple(SecretLocation(holder, RETIRED_BACKUP_KEYS) for holder in _HOLDERS_OF_KEYS)
+)
 _UPDATE = Kind(
     "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in ROLES if role != "worker"), per_machine=True
 )
@@ -160,6 +163,7 @@ TABLE: tuple[Kind, ...] = (
     _SERVICE_ACCOUNT,
     _ENCRYPTION,
     _BACKUP,
+    _RETIRED_BACKUP,
     _UPDATE,
     _WORKERS,
     _MACHINE,
@@ -289,10 +293,11 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[S
     if secrets.sni_key:
         keys[secrets.sni_key] = Secret(_SNI)
     texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
+    texts |= dict.fromkeys(secrets.retired_backup_keys.split(), Secret(_RETIRED_BACKUP))
     texts |= dict.fromkeys(secrets.recovery_identity.split(), Secret(_RECOVERY))
     texts |= {passphrase: Secret(_PASSPHRASE, machine) for machine, passphrase in secrets.iso_passphrases.items()}
-    for owner, identity in secrets.update_keys.items():
-        texts[identity.strip()] = Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner)
+    for owner, identities in secrets.update_keys.items():
+        texts |= dict.fromkeys(identities.split(), Secret(_WORKERS) if owner == WORKERS else Secret(_UPDATE, owner))
     for user, password in filter(None, map(registry_login.credentials, cluster.registries)):
         texts[f"{user}:{password}".encode()] = Secret(_REGISTRY)
         if len(password) >= _MIN_PASSWORD_LENGTH:

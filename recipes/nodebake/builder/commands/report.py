@@ -27,7 +27,7 @@ from nodebake.builder.util.errors import printable
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.builder.util.progress import abbreviate, amount, warning_line
 from nodebake.protocol.pieces import is_piece
-from nodebake.protocol.rotation import CA
+from nodebake.protocol.rotation import CA, WORKER_FILES
 from nodebake.protocol.tables import table
 
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
@@ -240,6 +240,12 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     lines.append(f"Back up {_short(build.store_dir)} again, and commit {_short(build.ownership.history_path)}.")
+    if WORKER_FILES in kinds:
+        readers = [node.name for node in build.cluster.nodes if node.has_generation and not node.denied]
+        lines.append(
+            f"The ISOs of {', '.join(readers)} can read the new keys in the bundle. If you have lost one of them, "
+            "do not build yet: recipes/docs/runbook/revoke-a-control-plane-iso.md"
+        )
     if machines and CA not in kinds:
         lines.append("The machines' old certificates stay valid until they expire.")
     if len(machines) < len(owners):

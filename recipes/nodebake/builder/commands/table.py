@@ -182,7 +182,7 @@ _ROWS: Sequence[Command] = (
         with_lock(main.rekey),
         "generate new keys, tokens and dates for machines, administrators or the whole cluster",
         "A running cluster gets them with the next `doit update`.",
-        operands={"NODE|ADMIN.conf|ca|service-account|encryption": "+"},
+        operands={"NODE|ADMIN.conf|ca|service-account|encryption|backup-key|workers-key": "+"},
         options=_STORE,
     ),
     Command(

@@ -92,6 +92,8 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         files.append(_file(UPDATE_KEY, secrets.update_keys[node.name], secret=True))
     if node.role in ("control-plane", "etcd"):
         files.append(_file(BACKUP_KEY, secrets.backup_key, secret=True))
+        if secrets.retired_backup_keys:  # in their own file, because age encrypts for every key in a file
+            files.append(_file(paths.RETIRED_BACKUP_KEYS, secrets.retired_backup_keys, secret=True))
     return sorted(files, key=lambda file: file.path)
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hmac
 
-from nodebake.builder.credentials.profiles import admin_owner, owner_word
+from nodebake.builder.credentials.profiles import WORKERS, admin_owner, owner_word
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster
 from nodebake.protocol.facts import Facts, Topic
-from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT
+from nodebake.protocol.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, WORKER_FILES
 
 
 def of(cluster: Cluster, secrets: Secrets) -> Facts:
@@ -19,6 +19,8 @@ def of(cluster: Cluster, secrets: Secrets) -> Facts:
         CA: secrets.authorities["kubernetes"].key_pem,
         SERVICE_ACCOUNT: secrets.service_account.private_pem,
         ENCRYPTION: secrets.encryption_keys[max(secrets.encryption_keys)],
+        BACKUP: secrets.backup_key,
+        WORKER_FILES: secrets.update_keys[WORKERS],
     }
     servers = {node.name for node in (*cluster.control_planes, *cluster.etcd_members)}
     for (owner, _), key in secrets.leaf_keys.items():

@@ -8,6 +8,9 @@ of two consecutive rounds always accept each other (kubernetes.io: "Manual Rotat
     retire   the ordinary artifacts: only the new keys are accepted
 
 Old encryption keys stay on control planes. They only decrypt, so that older backups of etcd can be restored.
+
+The backup key and the workers' key are the newest ones in every round, and their predecessors only decrypt. A bundle
+repeats old rounds with today's tokens and passwords, so no round may be encrypted for a key that a thief may have.
 """
 
 from __future__ import annotations

@@ -10,9 +10,10 @@
       signing.key, .pub                signs the artifacts' manifests
       encryption.key                   encrypts Secrets in etcd (32 bytes, base64)
       retired/<id>/                    the files above that one rotation has replaced (rotation.py)
-      backup.key                       encrypts backups of etcd (an age identity)
+      backup.key                       encrypts backups (an age identity); backup-retired.key: those before it
       recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
-      update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers
+      update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers,
+                                       with one line for each key so far, the newest first
       sni/<fingerprint>.key            copies of the operator's keys for publicCertificate
       serial.seed                      derives serial numbers and the keys of machine certificates (32 bytes, base64)
       tokens.json                      node -> bootstrap token
@@ -78,11 +79,12 @@ from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.locks import locked
 from nodebake.protocol.administrators import ADMIN_USER
 from nodebake.protocol.manifest import Manifest, fingerprint_of
-from nodebake.protocol.rotation import CA, ENCRYPTION, SERVICE_ACCOUNT, Keys
+from nodebake.protocol.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, WORKER_FILES, Keys
 
 _RECORD = "cluster.json"
 _JOURNAL = "journal"
 _BACKUP = "backup.key"
+_RETIRED_BACKUP = "backup-retired.key"
 _RECOVERY = "recovery.key"
 _PASSPHRASE = "iso.passphrase"  # noqa: S105 - the name of a file
 _TOKENS = "tokens.json"
@@ -147,10 +149,11 @@ class Secrets:
     keys: Keys  # the state of the shared keys above
     previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
     backup_key: bytes = field(repr=False)
+    retired_backup_keys: bytes = field(repr=False)  # one per line, the newest first; they only decrypt
     recovery_identity: bytes = field(repr=False)  # empty if the cluster never had diskEncryption; rekey() keeps it
     sni_key: bytes = field(repr=False)  # PEM; empty without publicCertificate
     iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
-    update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); rekey() keeps them
+    update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); the first line encrypts
     serial_seed: bytes = field(repr=False)  # 32 bytes
     tokens: Mapping[str, Token] = field(repr=False)  # by node, including machines no longer in the cluster file
     ssh_host_keys: Mapping[str, SshHostKey] = field(repr=False)  # by node; empty without sshHostKeys: baked
@@ -458,7 +461,7 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
     passphrase_files = [f"keys/{node.name}/{_PASSPHRASE}" for node in cluster.nodes if cluster.needs_passphrase(node)]
     keys |= {name: passphrases.generate() for name in passphrase_files if name not in contents.files}
     update_owners = {WORKERS, *map(update_owner, cluster.nodes)}
-    identities = [_BACKUP] + [f"update/{owner}.key" for owner in update_owners]
+    identities = [_BACKUP] + [_update_file(owner) for owner in update_owners]
     identities += [_RECOVERY] if cluster.disk_encryption else []
     age_keys = {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
     tokens = _generate_tokens(cluster, contents.tokens)
@@ -498,7 +501,27 @@ def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now:
     end = now + cluster.validity.ca if CA in kinds else record.end
     record = replace(record, rotations=[*record.rotations, rotation], authoritiesEnd=end.isoformat())
     tokens = {} if CA in kinds else contents.tokens  # a machine with an old ISO would join, and trust only the old CAs
-    return replace(contents, record=record, files={**contents.files, **retired, **new}, tokens=tokens)
+    files = {**contents.files, **retired, **new}
+    # These two keys do not go to retired/, because even the rounds of earlier rotations must use the newest ones.
+    if BACKUP in kinds:
+        files[_RETIRED_BACKUP] = files[_BACKUP] + files.get(_RETIRED_BACKUP, b"")
+        files[_BACKUP] = _new_age_identity()
+    if WORKER_FILES in kinds:
+        files[_update_file(WORKERS)] = _new_age_identity() + files[_update_file(WORKERS)]
+    rotated = replace(contents, record=record, files=files, tokens=tokens)
+    return _without_omitted_machines(rotated, cluster) if WORKER_FILES in kinds else rotated
+
+
+def _without_omitted_machines(contents: _Contents, cluster: Cluster) -> _Contents:
+    """Delete all secrets of the denied and removed machines that have an update key.
+
+    Otherwise, if such a name returned, the machine's lost ISO would open the next bundle and so get the new keys.
+    """
+    current = {WORKERS, *(node.name for node in cluster.nodes if not node.denied)}
+    omitted = _update_keys(contents.files).keys() - current
+    kept = _without(contents, omitted)
+    update_files = set(map(_update_file, omitted))
+    return replace(kept, files={name: data for name, data in kept.files.items() if name not in update_files})
 
 
 def _before_last_rotation(contents: _Contents) -> _Contents:
@@ -563,10 +586,11 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         keys=state,
         previous=previous,
         backup_key=files[_BACKUP],
+        retired_backup_keys=files.get(_RETIRED_BACKUP, b""),
         recovery_identity=files.get(_RECOVERY, b""),
         sni_key=files.get(_sni_file(cluster.public_certificate), b"") if cluster.public_certificate else b"",
         iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},
-        update_keys={Path(name).stem: data for name, data in files.items() if name.startswith("update/")},
+        update_keys=_update_keys(files),
         serial_seed=base64.b64decode(files["serial.seed"]),
         tokens=contents.tokens,
         ssh_host_keys={name: ssh[name] for name in ssh if name in node_names} if cluster.bake_ssh_host_keys else {},
@@ -582,6 +606,14 @@ def _life(cluster: Cluster, generated: datetime) -> Life:
 
 def _key_file(owner: str, profile: str) -> str:
     return f"keys/{owner}/{profile}.key"
+
+
+def _update_file(owner: str) -> str:
+    return f"update/{owner}.key"
+
+
+def _update_keys(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    return {Path(name).stem: data for name, data in files.items() if name.startswith("update/")}
 
 
 def _owners_of(files: Iterable[str]) -> set[str]:

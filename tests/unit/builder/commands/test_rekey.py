@@ -29,6 +29,13 @@ def test_each_replaced_kubeconfig_is_kept_even_if_no_build_has_written_it(tmp_pa
 
 
 @pytest.mark.slow
+def test_a_new_workers_key_names_the_isos_that_can_read_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    host = Host(tmp_path)
+    main.rekey(host.record(host.file("ha.yaml")), ["backup-key", "workers-key"])
+    assert "The ISOs of control-1 can read the new keys" in capsys.readouterr().out
+
+
+@pytest.mark.slow
 def test_a_rekey_during_a_rotation_keeps_the_kubeconfig_for_that_rotation(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

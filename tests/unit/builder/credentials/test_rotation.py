@@ -32,9 +32,9 @@ def rounds(tmp_path: Path) -> list[store.Secrets]:
     for kinds in (KINDS, [SERVICE_ACCOUNT], KINDS):
         store.rekey(tmp_path / "store", CLUSTER, (), now=NOW, kinds=kinds)
     rounds = rotation.rounds(store.open(tmp_path / "store", CLUSTER, now=NOW))
-    assert replace(rounds[0], tokens=first.tokens) == first and not {*first.tokens.values()} & {
-        *rounds[0].tokens.values()
-    }
+    in_all_rounds = ("tokens", "backup_key", "retired_backup_keys", "update_keys")
+    assert replace(rounds[0], **{name: getattr(first, name) for name in in_all_rounds}) == first
+    assert not {*first.tokens.values()} & {*rounds[0].tokens.values()}
     return rounds
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 import random
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -185,6 +186,8 @@ def stage(
                 newest = unpack(step.credentials, f"{folder}/credentials")
             artifact = rollback.stage(software, newest, system.path(paths.PREPARED_ARTIFACT))
         files.sync(system)
+    if local.role == "control-plane":
+        _share_workers_key(system, artifact)
     with generation_store.verifying(artifact):
         # After the reboot into another operating system, all services read their layers again.
         verifies_all = step.os_version or _may_have_damaged_blobs(system)
@@ -193,6 +196,15 @@ def stage(
             with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as servers:
                 blobs.download(system, missing, servers)
     return artifact
+
+
+def _share_workers_key(system: System, artifact: Artifact) -> None:
+    """Give the content service a new workers' key, because workers prepare before any control plane is updated."""
+    key = artifact.node_files.read(paths.WORKERS_KEY)
+    if key and key != system.read(paths.WORKERS_KEY):
+        service = system.path(paths.CONTENT_STORE).stat()
+        files.write_atomic(system.path(paths.PREPARED_WORKERS_KEY), key, mode=0o600)
+        os.chown(system.path(paths.PREPARED_WORKERS_KEY), service.st_uid, service.st_gid)
 
 
 def _may_have_damaged_blobs(system: System) -> bool:
