@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 
 from nodebake.installer.console import Console
-from nodebake.installer.disks import Content, Disk
-from nodebake.installer.survey import Purpose, Question, Survey
+from nodebake.installer.disks import Content
+from nodebake.installer.survey import Answer, Purpose, Question, Survey
 from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.interfaces import Interface
 
@@ -16,9 +16,9 @@ class Dialogue:
     """The answers so far. A disk with data, or an interface without a link, has to be named twice in a row."""
 
     def __init__(self, console: Console) -> None:
-        self.answers: dict[Question, Disk | Interface] = {}
+        self.answers: dict[Question, Answer] = {}
         self._console = console
-        self._unconfirmed: tuple[Question, Disk | Interface] | None = None
+        self._unconfirmed: tuple[Question, Answer] | None = None
         self._reply = ""
         self._settings: Settings | None = None
 
@@ -34,9 +34,11 @@ class Dialogue:
             self._console.show(text, "", seconds)
             return
         question = survey.questions[0]
-        options: dict[str, Disk | Interface] = {Path(disk.path).name: disk for disk in survey.disks}
+        options: dict[str, Answer] = {Path(disk.path).name: disk for disk in survey.disks}
         if question.purpose is Purpose.INTERFACE:
             options = {interface.name: interface for interface in survey.interfaces}
+        elif question.purpose is Purpose.MACHINE:
+            options = {question.subject: question.subject}
         if self._unconfirmed and self._unconfirmed not in [(question, option) for option in options.values()]:
             self._unconfirmed = None
             self._reply = ""
@@ -51,7 +53,7 @@ class Dialogue:
             if not self._reply:
                 return
 
-    def _consider(self, survey: Survey, name: str, answer: Disk | Interface | None) -> str:
+    def _consider(self, survey: Survey, name: str, answer: Answer | None) -> str:
         """Accept an answer and return an empty text, or return the reply."""
         question = survey.questions[0]
         is_confirmed = self._unconfirmed == (question, answer)
@@ -59,7 +61,9 @@ class Dialogue:
         if answer is None:
             return "Nothing was selected: that name is not in the list.\n"
         warning = ""
-        if isinstance(answer, Interface):
+        if isinstance(answer, str):
+            warning = f"Two machines named {name} would damage the cluster.\nIf the old one stays off"
+        elif isinstance(answer, Interface):
             warning = "" if answer.has_link else f"{name} has no link.\nTo use it anyway"
         elif objection := survey.objection(answer):
             return f"Cannot use {name}: {objection}.\n"

@@ -40,21 +40,24 @@ class Machine(NamedTuple):
         memory_mib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >> 20
         return cls(arch, scan(Path("/"), bring_up=True), serial, time.time(), memory_mib)
 
-    def check_identity(self, seed: Seed) -> None:
-        """Raise AgentError if the seed is for another machine."""
-        name = seed.settings.name
+    def check_architecture(self, seed: Seed) -> None:
+        """Raise AgentError if the seed is for another kind of processor."""
+        if seed.settings.arch != self.arch:
+            raise _other_machine(seed, "arch", seed.settings.arch, [self.arch])
+
+    def identity_problems(self, seed: Seed) -> dict[str, AgentError]:
+        """Return an error for each of the seed's MAC addresses, and for its serial number, that this machine lacks."""
         fields = seed.manifest.fields
-        for key, values, actual in (
-            ("arch", [seed.settings.arch], [self.arch]),
+        comparisons = (
             ("mac", fields["macs"].split(), [interface.mac for interface in self.interfaces]),
             ("serial", fields["serial"].splitlines(), [self.serial]),
-        ):
-            if missing := [value for value in values if value not in actual]:
-                raise AgentError(
-                    "cannot install this machine: the ISO is for another machine\n"
-                    f"  {name} has the {key} {missing[0]}. This machine has: {', '.join(actual) or 'none'}",
-                    f"attach this machine's own ISO. Or correct '{key}' in the cluster file, and build again: doit",
-                )
+        )
+        return {
+            value: _other_machine(seed, key, value, actual)
+            for key, values, actual in comparisons
+            for value in values
+            if value not in actual
+        }
 
     def memory_problems(self, seed: Seed, image_bytes: int) -> list[AgentError]:
         """Return an error unless the memory is enough for the role, and for the image that stays in memory."""
@@ -87,6 +90,14 @@ class Machine(NamedTuple):
             return []
         reason = f"an expired ISO ignores wipe\n  Clock: {_date(self.clock)}. installBy: {_date(install_by)}"
         return [refusal(reason, f"confirm the disk below. If the clock is wrong, {_SET_CLOCK}")]
+
+
+def _other_machine(seed: Seed, key: str, expected: str, actual: list[str]) -> AgentError:
+    return AgentError(
+        "cannot install this machine: the ISO is for another machine\n"
+        f"  {seed.settings.name} has the {key} {expected}. This machine has: {', '.join(actual) or 'none'}",
+        f"attach this machine's own ISO. Or correct '{key}' in the cluster file, and build again: doit",
+    )
 
 
 def _date(seconds: float) -> str:

@@ -16,11 +16,10 @@ from nodebake.installer.disks import Disk, Esp
 from nodebake.installer.machine import Machine
 from nodebake.installer.programs import mounted, reported_as
 from nodebake.installer.seed import Seed
-from nodebake.installer.survey import Purpose, Survey
+from nodebake.installer.survey import Answers, Purpose, Survey
 from nodebake.protocol import disk_layout, os_image
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.manifest import fingerprint_of
 
 _BOOT_FILES = Path("/")
@@ -88,7 +87,7 @@ def _run_steps(console: Console, *, reinstall: bool) -> None:
             plan = _verify(console, plan)
             # A slow controller or switch may have reported a further disk or link during the verification.
             machine, drives = _observe()
-            survey = Survey(_settings(machine, plan.seed), machine.interfaces, drives, dialogue.answers, reinstall)
+            survey = _survey(machine, drives, plan.seed, dialogue.answers, reinstall=reinstall)
             if not survey.problems and _plan(plan.seed, plan.drive, survey) == plan:
                 _install(console, plan)
                 return
@@ -116,10 +115,10 @@ def _wait_for_plan(console: Console, dialogue: Dialogue, mounts: ExitStack, *, r
                 verified = seed.read(mounts.enter_context(mounted(drive.path, "iso9660", _MEDIA)))
             console.add_serial_port(verified.settings.kernel_args)
             dialogue.begin(verified.settings)
-            survey = Survey(_settings(machine, verified), machine.interfaces, drives, dialogue.answers, reinstall)
+            survey = _survey(machine, drives, verified, dialogue.answers, reinstall=reinstall)
             systems = survey.policy.systems_to_start()
             notes.append(hardware.listing(machine, drives, survey.policy.exclusion))
-            machine.check_identity(verified)
+            machine.check_architecture(verified)
             errors = survey.problems + _machine_problems(machine, verified, survey)
             if not errors:
                 return _plan(verified, drive, survey)
@@ -148,10 +147,15 @@ def _observe() -> tuple[Machine, list[Disk]]:
         return Machine.observe(), disks.scan(disks.devices())
 
 
-def _settings(machine: Machine, verified: Seed) -> Settings:
-    """Return the seed's settings as they apply at the machine's time."""
+def _survey(machine: Machine, drives: list[Disk], verified: Seed, answers: Answers, *, reinstall: bool) -> Survey:
+    """Compare a machine with a seed. `wipe` applies only to the hardware and the time for which it was meant."""
     settings = verified.settings
-    return settings._replace(rule=settings.rule._replace(wipe=False)) if machine.wipe_problems(verified) else settings
+    identity_problems = machine.identity_problems(verified)
+    if identity_problems or machine.wipe_problems(verified):
+        settings = settings._replace(rule=settings.rule._replace(wipe=False))
+    survey = Survey(settings, machine.interfaces, drives, answers, reinstall)
+    survey.check_identity(identity_problems, answers)
+    return survey
 
 
 def _plan(verified: Seed, drive: Disk, survey: Survey) -> Plan:
@@ -165,7 +169,7 @@ def _machine_problems(machine: Machine, verified: Seed, survey: Survey) -> list[
     if survey.policy.systems_to_start() and not survey.targets and not wipe_problems:
         return problems  # an installed machine must not be asked to renew its ISO
     clock_problems = machine.clock_problems(verified) + wipe_problems
-    has_network = all(question.purpose is not Purpose.INTERFACE for question in survey.questions)
+    has_network = all(question.purpose not in (Purpose.MACHINE, Purpose.INTERFACE) for question in survey.questions)
     try:
         if clock_problems and verified.settings.ntp and has_network:
             clock.start_synchronizing(verified.settings, survey.choices)

@@ -18,19 +18,21 @@ from nodebake.protocol.interfaces import Interface
 
 
 class Purpose(Enum):
+    MACHINE = "the lost machine that this hardware replaces,"
     INTERFACE = "the interface to use instead of"
     DATA = "the disk to use as the data disk"
     SYSTEM = "the disk for"
 
 
 class Question(NamedTuple):
-    """A request for hardware. The subject is a netplan ID, a data disk's device, or the role of a system disk."""
+    """A request. The subject is a machine's name, a netplan ID, a data disk's device, or a disk's role."""
 
     purpose: Purpose
     subject: str
 
 
-Answers = Mapping[Question, Disk | Interface]
+Answer = Disk | Interface | str
+Answers = Mapping[Question, Answer]
 
 
 class Survey:
@@ -68,6 +70,15 @@ class Survey:
             if disk and disk.path != os.path.realpath(device)
         }
         self.choices = Choices(selectors, moved, [str(disk) for disk in chosen])
+
+    def check_identity(self, problems: Mapping[str, AgentError], answers: Answers) -> None:
+        """Add the result of Machine.identity_problems(). No other question comes before it is answered."""
+        question = Question(Purpose.MACHINE, self._settings.name)
+        if problems and question in answers:
+            self.choices = self.choices._replace(replaced=list(problems))
+        elif problems:
+            self.problems = [next(iter(problems.values()))]
+            self.questions = [] if self.policy.installed and not self.policy.reinstall else [question]
 
     def objection(self, disk: Disk) -> str:
         """Return why a disk cannot answer the first question, or an empty text."""

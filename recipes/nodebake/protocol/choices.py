@@ -15,6 +15,7 @@ from typing import NamedTuple
 from nodebake.protocol.interfaces import Interface
 
 _DISKS = "var/lib/nodebake/chosen-disks.json"
+REPLACED = "var/lib/nodebake/replaced-hardware"  # Choices.replaced, one on each line
 _DROP_IN = "etc/systemd/network/10-netplan-{}.network.d/nodebake-choice.conf"
 # udev uses the first file that matches. This one follows netplan's and the operator's, and replaces 99-default.link.
 _LINK = "etc/systemd/network/98-nodebake-{}.link"
@@ -39,11 +40,13 @@ class Choices(NamedTuple):
         interfaces: netplan ID -> a line for [Match], such as Interface.selector.
         disks: `device` of a data disk -> the device that takes its place.
         system_disks: Descriptions of the disks that were chosen for the operating system.
+        replaced: The MAC addresses and the serial number of the hardware that this machine has replaced.
     """
 
     interfaces: Mapping[str, str] = {}
     disks: Mapping[str, str] = {}
     system_disks: Sequence[str] = ()
+    replaced: Sequence[str] = ()
 
     @classmethod
     def read(cls, root: Path) -> Choices:
@@ -53,10 +56,13 @@ class Choices(NamedTuple):
             name = file.parent.name.removeprefix("10-netplan-").removesuffix(".network.d")
             with suppress(OSError, ValueError, IndexError):
                 interfaces[name] = file.read_text().split()[-1]
+        replaced: Sequence[str] = ()
+        with suppress(OSError, ValueError):
+            replaced = (root / REPLACED).read_text().splitlines()
         try:
-            return cls(interfaces, **json.loads((root / _DISKS).read_bytes()))
+            return cls(interfaces, replaced=replaced, **json.loads((root / _DISKS).read_bytes()))
         except (OSError, ValueError, TypeError):
-            return cls(interfaces)
+            return cls(interfaces, replaced=replaced)
 
     def files(self) -> dict[str, bytes]:
         """Return path below the root directory -> content, in the order in which to write them."""
@@ -64,6 +70,8 @@ class Choices(NamedTuple):
         texts |= {_DROP_IN.format(name): f"{_RESET_MATCH}{selector}\n" for name, selector in self.interfaces.items()}
         if self.disks or self.system_disks:
             texts[_DISKS] = json.dumps({"disks": self.disks, "system_disks": self.system_disks}, indent=1)
+        if self.replaced:
+            texts[REPLACED] = "".join(f"{value}\n" for value in self.replaced)
         return {path: text.encode() for path, text in texts.items()}
 
     def name_files(self, present: Sequence[Interface]) -> dict[str, str]:
@@ -79,4 +87,5 @@ class Choices(NamedTuple):
         """Return one line for each choice."""
         lines = [f"interface {name}: {selector.partition('=')[2]}" for name, selector in self.interfaces.items()]
         lines += [f"data disk {expected}: {device}" for expected, device in self.disks.items()]
+        lines += [f"replaces the hardware with {value}" for value in self.replaced]
         return lines + [f"system disk, at installation: {disk}" for disk in self.system_disks]

@@ -245,6 +245,24 @@ def test_no_answer_installs_the_iso_of_another_machine(installer: Installer) -> 
     assert not installer.calls.install.called
 
 
+def test_other_hardware_is_installed_after_a_confirmation_and_never_wiped_unasked(installer: Installer) -> None:
+    installer.machine = installer.machine._replace(serial="CZ02")
+    installer.disks = [USED]
+    installer.start(rule=DiskRule(serial="USED", wipe=True))
+    assert "w1 has the serial CZ01. This machine has: CZ02" in installer.expect("w1:", "used")
+    installer.expect("not in the list", "w1")
+    installer.expect("type w1 again", "w1")
+    installer.expect("for the system:", "used\rused")
+    assert installer.plan().choices.replaced == ["CZ01"]
+
+
+def test_replaced_hardware_starts_its_installation_without_a_question(installer: Installer) -> None:
+    installer.machine = installer.machine._replace(serial="CZ02")
+    installer.disks = [OWN]
+    installer.start()
+    assert installer.plan() is None
+
+
 def test_an_installed_machine_starts_without_a_question(installer: Installer) -> None:
     installer.disks = [OWN, EMPTY]
     installer.start("eno1")

@@ -106,8 +106,8 @@ def test_another_machine_or_time_is_refused(original: Path, change: dict[str, An
     machine = Machine("amd64", [Interface("eno1", MAC, has_link=True)], "S1", time.time(), 4096)
 
     def check(machine: Machine) -> None:
-        machine.check_identity(verified)
-        for problem in machine.clock_problems(verified):
+        machine.check_architecture(verified)
+        for problem in (*machine.identity_problems(verified).values(), *machine.clock_problems(verified)):
             raise problem
 
     check(machine)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from nodebake.protocol import interfaces, netplan, paths
-from nodebake.protocol.choices import Choices
+from nodebake.protocol.choices import REPLACED, Choices
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.netplan import AUTOMATIC_CARD
 
@@ -20,7 +20,10 @@ from .preflight import unmet
 
 log = logging.getLogger(__name__)
 
-_OWN_ISO = "attach this machine's own ISO, and reboot. Or correct '{}' in the cluster file, and build again: doit"
+_OWN_ISO = (
+    "attach this machine's own ISO, and reboot. Or correct '{}' in the cluster file, and build again: doit."
+    f" Only if this hardware replaces that machine: echo '{{}}' | sudo tee -a /{REPLACED}"
+)
 
 
 def choose_default_interface(system: System, node_files: System) -> None:
@@ -42,14 +45,16 @@ def check(system: System, node_files: System) -> None:
     # `address` of a card in a bond is the bond's MAC address. The card's own address is in perm_hwaddr.
     cards = system.glob("/sys/class/net/*/address") + system.glob("/sys/class/net/*/bonding_slave/perm_hwaddr")
     macs = {(system.text(card) or "").strip() for card in cards}
+    replaced = Choices.read(system.root).replaced
     for mac in expected.get("MACS", "").lower().split():
-        if mac not in macs:
+        if mac not in (*macs, *replaced):
             reason = f"no network interface has the MAC address {mac} of {machine.node}"
-            raise unmet(ExitCode.WRONG_MAC_ADDRESS, reason, _OWN_ISO.format("mac"))
+            raise unmet(ExitCode.WRONG_MAC_ADDRESS, reason, _OWN_ISO.format("mac", mac))
     serial = (system.text("/sys/class/dmi/id/product_serial") or "").rstrip("\n")
-    if expected.get("SERIAL", "") not in ("", serial):
+    if expected.get("SERIAL", "") not in ("", serial, *replaced):
         reason = f"this machine's serial number is '{serial}', but {machine.node} has '{expected['SERIAL']}'"
-        raise unmet(ExitCode.WRONG_SERIAL_NUMBER, f"{reason} in the cluster file", _OWN_ISO.format("serial"))
+        remedy = _OWN_ISO.format("serial", expected["SERIAL"])
+        raise unmet(ExitCode.WRONG_SERIAL_NUMBER, f"{reason} in the cluster file", remedy)
     _check_clock(system, machine)
     for address in expected.get("NODE_ADDRESSES", "").split():
         _wait_for_address(system, node_files, address, machine.node)

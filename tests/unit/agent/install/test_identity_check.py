@@ -13,6 +13,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.install import identity_check
 from nodebake.agent.status import collect, terminal
 from nodebake.protocol import interfaces, paths
+from nodebake.protocol.choices import Choices
 from nodebake.protocol.errors import InstallError
 
 WIRED = interfaces.Interface("enp0s4", "52:54:00:00:00:04", True, "igb")
@@ -40,6 +41,19 @@ def test_the_default_is_chosen_once_and_status_shows_it(tmp_path: Path, monkeypa
     monkeypatch.setattr(interfaces, "scan", Mock(return_value=[WIRED._replace(name="enp0s5")]))
     identity_check.choose_default_interface(system, system)
     assert f"interface auto: {WIRED.name}" in "\n".join(terminal.lines(collect.gather(system), colour=False))
+
+
+def test_only_confirmed_differences_of_the_hardware_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    system = machine(tmp_path, monkeypatch, "eno1")
+    write_atomic(system.path(paths.NODE_ENV), f"MACS={WIRED.mac}\nSERIAL='CZ 01'\n")
+    confirmed: list[str] = []
+    for value in (WIRED.mac, "CZ 01"):
+        with pytest.raises(InstallError, match=f"echo '{value}'"):
+            identity_check.check(system, system)
+        confirmed.append(value)
+        for name, content in Choices(replaced=confirmed).files().items():
+            write_atomic(system.path(name), content)
+    identity_check.check(system, system)
 
 
 def test_a_duplicate_ipv6_address_stops_the_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
