@@ -12,6 +12,8 @@ etcd: {}
 backup: {}
 backup-target:
   rclone: [usr/bin/rclone]
+volume-backup:
+  restic: [usr/bin/restic]
 kubelet:
   conntrack: [usr/sbin/conntrack] # kube-proxy ends connections to removed endpoints
   ethtool: [usr/sbin/ethtool]

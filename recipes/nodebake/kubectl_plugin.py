@@ -377,6 +377,7 @@ class Request:
         self.download: Path | None = None
         self.control = next((word for word in CONTROLS if self.words == ["update", word]), "")
         self.may_ask = arguments.command in ("update", "reboot", "restore") and self.control not in ("pause", "abort")
+        self.may_ask |= self.words == ["backup", "start-over"]
         self._uploads: dict[str, Path] = {}
         if arguments.command == "update" and len(self.words) == 2 and not self.control:
             self.words[1] = self._add_upload(Path(self.words[1]))

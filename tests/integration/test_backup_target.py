@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -20,19 +19,10 @@ from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.builder.model.cluster import BackupTarget
-from nodebake.builder.render import overlays
-from nodebake.builder.render.backup_target import configuration
-from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.debian import runtime
-from nodebake.builder.sources.golang import native_arch
-from nodebake.builder.util.progress import Lines
-from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from tests.lab.outside import Host
-from tests.support import s3, samples
-from tests.support.cache import TEST_CACHE
-from tests.support.certificates import data
+from tests.support import backup_programs, s3
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("root", "ip", "nft")]
 
@@ -48,9 +38,7 @@ class Machine:
         self.configure(target, *rclone)
 
     def configure(self, target: BackupTarget, *rclone: str) -> None:
-        write_atomic(self.system.path(paths.BACKUP_TARGET), data(configuration(target)))
-        script = f'#!/bin/sh\nexec {shlex.join(rclone)} "$@"\n'
-        write_atomic(self.system.path(f"{paths.PROGRAMS}/rclone"), script, mode=0o755)
+        backup_programs.configure(self.system, target, {"rclone": rclone[-1]}, *rclone[:-1])
 
     def back_up(self, count: int, cluster_id: int = 0xA, installation: str = "first") -> Path:
         for _ in range(count):
@@ -83,13 +71,7 @@ class Machine:
 
 @pytest.fixture(scope="module")
 def rclone(module_path: Path) -> str:
-    cluster = samples.ha(backup_target=BackupTarget("/mnt/backups"))
-    host = BuildHost(build=TEST_CACHE, progress=Lines(), choices=StateFile(module_path / "lock"))
-    arch = native_arch() or "amd64"
-    archive, *_ = runtime.obtain(overlays.packages(cluster, "control-plane"), arch, cluster, host)
-    files = runtime.extract(archive, module_path)
-    runtime.relocate(files, str(module_path), arch)
-    return str(files["bin/rclone"])
+    return backup_programs.unpack(module_path)["rclone"]
 
 
 @pytest.fixture

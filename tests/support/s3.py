@@ -37,12 +37,13 @@ class Server:
         options = [f"-dir={folder}", f"-ip={address}", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-s3"]
         options += [f"-s3.config={users}", f"-s3.cert.file={self.ca}", f"-s3.key.file={key}"]
         self._enter = enter
+        self._address = address
         with (folder / "log").open("wb") as log:
             command = [*enter, _WEED, "server", *options]
             self._process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
         try:
             wait(lambda: self._run("ss", "-Hltn", f"sport = {_PORT}"), 180, "SeaweedFS listens")
-            self._run(_WEED, "shell", f"-master={address}:9333", stdin="s3.bucket.create -name backups\n")
+            self._shell("s3.bucket.create -name backups")
         except BaseException:
             self.close()
             raise
@@ -52,9 +53,17 @@ class Server:
         chain = f"chain input {{ type filter hook input priority 0; tcp dport {_PORT} reject with tcp reset; }}"
         self._run("nft", "-f-", stdin="delete table ip outage" if is_reachable else f"table ip outage {{ {chain}; }}")
 
+    def set_full(self, is_full: bool) -> None:
+        """Refuse writes to the bucket, as SeaweedFS does when a bucket exceeds its quota, or allow them again."""
+        change = "-readOnly" if is_full else "-delete"
+        self._shell(f"fs.configure -locationPrefix=/buckets/backups/ {change} -apply")
+
     def close(self) -> None:
         os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
+
+    def _shell(self, command: str) -> None:
+        self._run(_WEED, "shell", f"-master={self._address}:9333", stdin=f"{command}\n")
 
     def _run(self, *command: Argument, stdin: str = "") -> str:
         return subprocess.check_output([*self._enter, *command], input=stdin, text=True, timeout=120)

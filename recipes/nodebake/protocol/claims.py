@@ -62,7 +62,7 @@ def name_of(claim: Json) -> str:
     return f"{claim['metadata'].get('namespace', 'default')}/{claim['metadata']['name']}"
 
 
-def annotations(item: Json) -> Mapping[str, str]:
+def annotations_of(item: Json) -> Mapping[str, str]:
     """Return the annotations of an object."""
     return (item.get("metadata") or {}).get("annotations") or {}
 
@@ -77,7 +77,7 @@ def coverage(claim: Json, pods: Iterable[Json], *, is_local: bool, has_target: b
         has_target: The cluster has a backup target.
     """
     is_ephemeral = any(owner.get("kind") == "Pod" for owner in claim["metadata"].get("ownerReferences") or ())
-    if is_ephemeral or annotations(claim).get(ENABLED) == "false":
+    if is_ephemeral or annotations_of(claim).get(ENABLED) == "false":
         return Coverage(Method.OPTED_OUT)
     if not has_target:
         return Coverage(Method.NONE, "the cluster has no backup target")
@@ -121,9 +121,9 @@ def _writable_mounts(claim: Json, pod: Json) -> Iterator[Json]:
 
 def _command(claim: Json, pod: Json) -> Command | None:
     """Return the pod's command, if it is valid and its path is in the claim."""
-    path = PurePosixPath(str(annotations(pod).get(PATH, "")))
+    path = PurePosixPath(str(annotations_of(pod).get(PATH, "")))
     try:
-        words = shlex.split(str(annotations(pod).get(COMMAND, "")))
+        words = shlex.split(str(annotations_of(pod).get(COMMAND, "")))
     except ValueError:
         return None
     if not words or "\0" in "".join(words):

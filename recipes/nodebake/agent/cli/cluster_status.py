@@ -76,9 +76,10 @@ def show(*, as_json: bool) -> ExitCode:
     is_healthy = not any(row.needs_attention for row in rows)
     warnings = pause_warnings(System())
     if any(row.kubelet for row in rows):  # the API server has answered
-        from ..status import deleted_objects  # needs `cryptography`, which only control planes have
+        from ..status import copies, deleted_objects  # need `cryptography`, which only control planes have
 
         warnings += deleted_objects.warnings(System())
+        warnings += copies.state(System())[1]
     since = finished_generation(generations.record(System()).target)
     if as_json:
         machines = list(map(asdict, rows))

@@ -34,13 +34,6 @@ def upload_backups() -> None:
         print("This machine has no backup yet. To write one: sudo nodebake backup")
 
 
-def list_backups() -> None:
-    """Print the backups at the backup target."""
-    require_root()
-    lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in backup_target.listed(System())]
-    print("\n".join(lines) or "The backup target has no backup of this cluster.")
-
-
 def download_backup(name: str) -> None:
     """Download a backup into the current directory, and print its path."""
     require_root()

@@ -276,7 +276,15 @@ def _add_etcd_commands(commands: _Commands) -> None:
     )
     actions = _Commands(backup, "ACTION", required=False)
     actions.add("upload", "cli.etcd:upload_backups", "upload backups", help="copy new backups to the backup target")
-    actions.add("list", "cli.etcd:list_backups", "list backups", help="list the backups at the backup target")
+    volumes = actions.add("volumes", "cli.copies:save_claims", "copy volumes", help="copy claims to the backup target")
+    volumes.add_argument("names", nargs="*", metavar="NAMESPACE/CLAIM", help="the claims (default: all)")
+    volumes.add_argument("--due", action="store_true", help="do only the work that is due, as the timer does")
+    actions.add("list", "cli.copies:list_backups", "list backups", help="list the backups at the backup target")
+    actions.add("check", "cli.copies:check", "check the copies", help="read all copies of claims, and report damage")
+    start_over = actions.add(
+        "start-over", "cli.copies:start_over", "start over", help="set the target's backups aside, and begin new ones"
+    )
+    start_over.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     download = actions.add(
         "download", "cli.etcd:download_backup", "download a backup", help="copy a backup to the current directory"
     )

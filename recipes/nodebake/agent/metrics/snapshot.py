@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import METRICS
+from nodebake.protocol.daemons import CONTROLLER, METRICS
 from nodebake.protocol.descent import combine
 from nodebake.protocol.rollout import ROLLBACK_NAMES, Rollout, RolloutState
 
@@ -27,6 +27,7 @@ from ..status.monitor import HealthMonitor
 from .gauges import Gauge, Sample, exposition
 
 _INTERVAL_S = 30
+_SURVEY_S = 300  # a survey lists all claims and their pods
 _MODE = 0o640  # the folder gives its files the server's group
 
 
@@ -38,6 +39,8 @@ class Snapshot:
         self._monitor = monitor
         self._pems: list[tuple[str, bytes]] = []
         self._certificates: list[Certificate] = []
+        self._copy_samples: list[Sample] = []
+        self._next_survey = 0.0
 
     def refresh(self) -> float:
         """Write the files, or delete them if the machine serves no metrics. Return the seconds until the next call."""
@@ -77,7 +80,17 @@ class Snapshot:
         if "etcd.service" in units and (database := etcd.database()):
             yield Sample(Gauge.ETCD_SIZE_BYTES, database.size)
             yield Sample(Gauge.ETCD_QUOTA_BYTES, database.quota)
+        if CONTROLLER in units:
+            yield from self._copies()
         yield from self._expiries()
+
+    def _copies(self) -> list[Sample]:
+        if time.monotonic() > self._next_survey:
+            from .copies import samples  # needs `cryptography`, which only control planes have
+
+            self._copy_samples = samples(self._system)
+            self._next_survey = time.monotonic() + _SURVEY_S
+        return self._copy_samples
 
     def _expiries(self) -> Iterator[Sample]:
         pems = list(certificates.read_all(self._system))

@@ -56,6 +56,7 @@ class Status:
         choices: The interfaces and disks that were chosen on this machine, one line each.
         backups: On machines that back up etcd, the state of the backups.
         backup_target: On machines with a backup target, the state of the uploads.
+        volumes: On control planes of a cluster with claims, the state of their copies.
         operating_system: The running image, or None if the machine has its own Linux.
         boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
         nodebake_version: The version of the agent.
@@ -78,6 +79,7 @@ class Status:
     choices: list[str] = field(default_factory=list)
     backups: str = ""
     backup_target: str = ""
+    volumes: str = ""
     operating_system: RunningOs | None = None
     boot_mirror: Mirror | None = None
     nodebake_version: str = NODEBAKE_VERSION
@@ -224,9 +226,11 @@ def _check_cluster_objects(system: System, status: Status) -> None:
     status.problems += report.problems
     status.warnings += report.warnings
     if report.state and _is_healthy(status, "kube-apiserver"):
-        from . import deleted_objects  # needs `cryptography`, which only control planes have
+        from . import copies, deleted_objects  # need `cryptography`, which only control planes have
 
         status.warnings += deleted_objects.warnings(system)
+        status.volumes, unprotected = copies.state(system)
+        status.warnings += unprotected
 
 
 def _check_addons(system: System, status: Status) -> None:

@@ -77,6 +77,8 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_list("etcd backups", [status.backups])
     if status.backup_target:
         page.add_list("backup target", [status.backup_target])
+    if status.volumes:
+        page.add_list("volume copies", [status.volumes])
     if status.healthy or not summarize:  # an add-on that needs attention is also a warning
         page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
         page.add_table("Helm releases", [_release_row(release) for release in status.releases])

@@ -90,17 +90,17 @@ class Repository:
                 pass
 
     def save(self, chunks: Iterable[bytes], file_name: str, tags: Mapping[str, str]) -> str:
-        """Store a file as a snapshot, and return the snapshot's ID.
+        """Store a file as a snapshot, and return the snapshot's short ID.
 
         No snapshot is written if `chunks` raises an error, or if this process is killed.
 
         Args:
-            chunks: The content.
+            chunks: The content, at least one byte.
             file_name: A name without a slash, which restic 0.18.0 does not support.
             tags: Name -> value.
         """
         options = [f"--tag={name}={quote(value)}" for name, value in tags.items()]
-        options += ["--json", "--quiet", f"--stdin-filename={file_name}", "--stdin-from-command"]
+        options += [f"--stdin-filename={file_name}", "--stdin-from-command"]
         with _pipe() as (data_source, data), _pipe() as (confirmation_source, confirmation):
             descriptors = [data_source.fileno(), confirmation_source.fileno()]
             arguments = ["backup", *options, "--", *_CONFIRMED_INPUT, *map(str, descriptors)]
@@ -111,8 +111,8 @@ class Repository:
                     data.writelines(chunks)
                     data.close()
                     confirmation.write(b"complete\n")
-                summary = restic.output.read()
-        return str(json.loads(summary.splitlines()[-1])["snapshot_id"])
+                summary = restic.output.read().decode(errors="replace")
+        return str(re.findall(r"snapshot (\w+) saved", summary)[-1])
 
     @contextmanager
     def _running(self, arguments: Sequence[str], descriptors: Sequence[int] = ()) -> Iterator[Program]:

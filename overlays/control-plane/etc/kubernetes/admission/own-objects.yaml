@@ -1,4 +1,4 @@
-# Only control planes write Nodebake's ConfigMaps: the inventory, the applied objects, the rollout, and the kubelets' CA.
+# Only control planes write Nodebake's ConfigMaps: the inventory, the applied objects, the rollout, the backup, and the kubelets' CA.
 # Otherwise whoever may write ConfigMaps in kube-system could replay an old rollback, or block all later generations with
 # `immutable`, a finalizer or an owner reference. The API server reads this file itself, so nobody can delete the policy.
 apiVersion: admissionregistration.k8s.io/v1
@@ -19,7 +19,7 @@ spec:
       expression: request.namespace == 'kube-system'
     # Control planes issue certificates for these users with the CA's key. Administrators are nodebake:admin:NAME:KEY.
     - name: not-a-control-plane
-      expression: "!(request.userInfo.username in ['nodebake:apply', 'nodebake:update', 'nodebake:rekey'])"
+      expression: "!(request.userInfo.username in ['nodebake:apply', 'nodebake:backup', 'nodebake:update', 'nodebake:rekey'])"
   variables:
     - name: name
       expression: "(request.operation == 'DELETE' ? oldObject : object).metadata.name"

@@ -1,0 +1,114 @@
+"""The commands that work on the backup target as a whole, and on its copies of claims."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from itertools import groupby
+
+from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.tables import table
+
+from ..etcd import backup_target, backups
+from ..host import identity
+from ..host.system import System
+from ..kube.client import ApiError
+from ..volumes import repository
+from .requirements import require_root
+
+log = logging.getLogger(__name__)
+
+
+def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
+    """Copy the named claims, or all, and print each outcome."""
+    system = _control_plane()
+    from ..kube import masters  # these modules need `cryptography`, which only control planes have
+    from ..volumes import save, session, survey
+
+    if due:
+        return _save_due(system)
+    with masters.connect(system, session.USER) as api:
+        claims = {claim.name: claim for claim in survey.read(api, True)}
+    for name in names:
+        if name not in claims:
+            remedy = "Name a bound claim from `kubectl get pvc --all-namespaces` as NAMESPACE/CLAIM"
+            raise UsageError(f"cannot copy {name}: there is no such claim with a volume", remedy)
+    left_out = [claims[name] for name in names or claims if not claims[name].is_covered]
+    for claim in left_out:
+        print(f"{claim.name}: not copied: {claim.coverage.reason or claim.coverage.method}")
+    outcomes = save.save(system, names or None)
+    for outcome in outcomes:
+        print(outcome.describe())
+    if not claims:
+        print("The cluster has no claim with a volume.")
+    has_failed = any(outcome.problem for outcome in outcomes) or (names and left_out)
+    return ExitCode.FAILURE if has_failed else ExitCode.OK
+
+
+def _save_due(system: System) -> ExitCode:
+    """Fail only if the API server has not recorded the problem for status. systemd then tries again soon."""
+    from ..volumes import save
+
+    try:
+        for outcome in save.save_due(system):
+            log.log(logging.WARNING if outcome.problem else logging.INFO, "%s", outcome.describe())
+    except ApiError:
+        raise
+    except AgentError as error:
+        log.warning("%s", error)
+    return ExitCode.OK
+
+
+def list_backups() -> None:
+    """Print the backups of etcd at the backup target. On a control plane, also print the copies of claims."""
+    require_root()
+    system = System()
+    lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in backup_target.listed(system)]
+    print("\n".join(lines) or "The backup target has no backup of this cluster's etcd.")
+    if identity.identity(system).role != "control-plane":
+        return
+    by_claim = sorted(repository.copies(system), key=lambda copy: copy.name)
+    for name, copies in groupby(by_claim, key=lambda copy: copy.name):
+        rows = [
+            (copy.id, f"{copy.time:%Y-%m-%d %H:%M} UTC", f"{copy.size / 1e6:.1f} MB", ", ".join(copy.remarks))
+            for copy in copies
+        ]
+        print(f"\n{table([[f'copies of {name}']])}\n{table(rows, indent=2)}")
+
+
+def check() -> None:
+    """Read the whole repository. If it is intact, also apply the retention."""
+    system = _control_plane()
+    from ..volumes import session, upkeep
+
+    with session.writing(system) as (api, current):
+        upkeep.run(api, current)
+    print(f"The repository {current.name} is intact.")
+
+
+def start_over(*, yes: bool) -> None:
+    """Set all backups at the target aside, and upload a new backup of etcd."""
+    system = _control_plane()
+    from ..update.command.control import ask
+    from ..volumes import session
+
+    print(
+        "This renames the cluster's directory at the backup target, and deletes nothing.\n"
+        "Nodebake no longer finds those backups, so `nodebake restore` cannot use them."
+    )
+    if not yes and ask("Start over? [y/N] ") not in ("y", "yes"):
+        raise AgentError("cannot start over without confirmation", "Nothing was changed. Answer y, or add: --yes")
+    print(f"The earlier backups, if there were any, are now in {session.start_over(system)} at the target.")
+    backups.create(identity.environment(system))  # older backups of etcd expect the earlier repository
+    backup_target.upload(system)
+    print("The target has a new backup of etcd. To copy the claims now: sudo nodebake backup volumes")
+
+
+def _control_plane() -> System:
+    require_root()
+    system = System()
+    if identity.identity(system).role != "control-plane":
+        raise UsageError("this machine is not a control plane", "Run this command on a control plane")
+    backup_target.require(system)
+    return system

@@ -1,0 +1,148 @@
+"""Copy claims to the backup target, and record each result for status."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from nodebake.protocol import claims
+from nodebake.protocol.errors import AgentError
+
+from ..host.system import System
+from ..kube import masters
+from ..kube.client import Api
+from . import node, session, survey, transfer, upkeep
+from .directory import LocalVolume
+from .repository import Copy, Kind, Repository, RepositoryError
+from .survey import Claim, Record, Result
+from .transfer import Limits
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 6 * 3600
+_RETRY_S = 3600
+_NAMESPACE_SHARE = 3  # times the limit of one claim, after which a namespace's other claims are left out
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result for one claim.
+
+    Attributes:
+        name: NAMESPACE/CLAIM.
+        copy: The new copy, or None.
+        problem: Why there is no new copy, or why it may be unusable. "" after a success.
+        last_good: The description of the last good copy, or "". It is known even if the target is missing.
+    """
+
+    name: str
+    copy: Copy | None
+    problem: str = ""
+    last_good: str = ""
+
+    def describe(self) -> str:
+        """Return one line for the operator."""
+        if self.copy and not self.problem:
+            return f"{self.name}: copy {self.copy.describe()}"
+        fallback = f"The last good copy is {self.last_good}" if self.last_good else "No earlier copy is known"
+        return f"cannot copy {self.name}: {self.problem}. {fallback}"
+
+
+def save(system: System, names: Collection[str] | None = None, *, before: int | None = None) -> list[Outcome]:
+    """Copy the claims that the backup covers, and return an outcome for each.
+
+    Args:
+        system: This control plane, which has a backup target.
+        names: NAMESPACE/CLAIM of the claims to copy, or None for all.
+        before: The number of the generation that an update is about to install.
+
+    Raises:
+        ApiError, OSError: The claims cannot be listed.
+    """
+    with masters.connect(system, session.USER) as api:
+        chosen = [claim for claim in _covered(api) if names is None or claim.name in names]
+    if not chosen:
+        return []
+    outcomes: list[Outcome] = []
+    try:
+        with session.writing(system) as (api, destination):
+            for outcome in _save_each(api, destination, chosen, before):
+                outcomes.append(outcome)
+    except (AgentError, OSError) as error:
+        outcomes += [Outcome(claim.name, None, str(error), claim.result.last_good) for claim in chosen[len(outcomes) :]]
+    return outcomes
+
+
+def save_due(system: System) -> Iterator[Outcome]:
+    """Copy the claims whose time has come, and look after the repository once a day. The timer runs this."""
+    with session.writing(system) as (api, destination):
+        due = sorted(filter(_is_due, _covered(api)), key=lambda claim: claim.result.attempted)
+        try:
+            yield from _save_each(api, destination, due, None)
+        finally:
+            upkeep.run_if_due(api, destination)  # this may also free a full target
+
+
+def _covered(api: Api) -> list[Claim]:
+    return [claim for claim in survey.read(api, True) if claim.is_covered]
+
+
+def _is_due(claim: Claim) -> bool:
+    result = claim.result
+    return abs(time.time() - result.attempted) > (_RETRY_S if result.problem else _INTERVAL_S)
+
+
+def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], before: int | None) -> Iterator[Outcome]:
+    """Yield an outcome for each claim, or raise RepositoryError if the other claims would fail in the same way."""
+    damage = Record.read(api).damage
+    spent_s: Counter[str] = Counter()
+    for claim in chosen:
+        namespace = claim.manifest["metadata"]["namespace"]
+        started = time.monotonic()
+        try:
+            limits = Limits.of(api.call("GET", f"/api/v1/namespaces/{namespace}"))
+            if spent_s[namespace] > _NAMESPACE_SHARE * limits.seconds:
+                raise AgentError("the other claims of its namespace have used up the time")
+            snapshot = _copy(api, destination, survey.refreshed(api, claim), limits, before)
+        except (AgentError, OSError) as error:
+            survey.record(api, claim, replace(claim.result, attempted=time.time(), problem=str(error)))
+            if isinstance(error, RepositoryError):
+                raise
+            yield Outcome(claim.name, None, str(error), claim.result.last_good)
+        else:
+            [copy] = destination.copies(snapshot)
+            last_good = claim.result.last_good if copy.is_empty and claim.result.last_good else copy.describe()
+            survey.record(api, claim, Result(time.time(), "", copy.time.timestamp(), copy.is_consistent, last_good))
+            yield Outcome(claim.name, copy, damage, claim.result.last_good)  # a new copy shares the data of older ones
+        spent_s[namespace] += round(time.monotonic() - started)
+
+
+def _copy(api: Api, destination: Repository, claim: Claim, limits: Limits, before: int | None) -> str:
+    """Copy a claim, and return the ID of its snapshot."""
+    command = claim.coverage.command
+    volume = LocalVolume.of(claim.volume)
+    tags = {"claim": claim.name, "uid": claim.manifest["metadata"]["uid"], "node": volume.node if volume else ""}
+    if before is not None:
+        tags["before"] = str(before)
+    writers = claims.writers(claim.manifest, claim.pods)
+
+    def confirm() -> None:
+        if tags["kind"] == Kind.IDLE_FILES:
+            present = claims.writers(claim.manifest, survey.refreshed(api, claim).pods)
+            if {pod["metadata"]["uid"] for pod in present} - {pod["metadata"]["uid"] for pod in writers}:
+                raise AgentError("a pod has begun to use the claim during the copy")
+
+    log.info("copying %s", claim.name)
+    if command:
+        tags |= {"kind": Kind.APPLICATION, "directory": command.directory}
+        place = [f"--namespace={claim.manifest['metadata']['namespace']}", f"--container={command.container}"]
+        words = [*node.KUBECTL, "exec", *place, f"pod/{command.pod}", "--", *command.words]
+        return transfer.store(destination, words, tags, limits, confirm)
+    if volume is None:
+        raise AgentError(claim.coverage.reason)
+    tags["kind"] = Kind.LIVE_FILES if any(map(claims.is_active, writers)) else Kind.IDLE_FILES
+    with node.command(api, volume, "pack") as packing:
+        return transfer.store(destination, packing, tags, limits, confirm)

@@ -1,0 +1,148 @@
+"""The claims and the state of their copies. Both are in the API server, so status never waits for the target."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields
+from datetime import datetime
+
+from nodebake.protocol import claims
+from nodebake.protocol.claims import Coverage, Method
+from nodebake.protocol.types import Json
+
+from ..host.identity import parse_object
+from ..kube.client import MERGE, Api, ApiError, get_object
+from ..kube.resources import CONFIG_MAPS
+from .directory import LocalVolume
+
+RECORD_NAME = "nodebake-backup"
+RECORD = f"{CONFIG_MAPS}/{RECORD_NAME}"
+VOLUMES = "/api/v1/persistentvolumes"
+RESULT = "nodebake.local/backup-result"  # on the PersistentVolume, where no tenant can change it
+
+
+@dataclass(frozen=True)
+class Record:
+    """The cluster's facts about its repository. Times are seconds since 1970, or 0.
+
+    Attributes:
+        repositories: Name -> ID, for each repository that the cluster has written to.
+        holder: The machine that has taken the last turn to write.
+        renewed: The time at which the holder was last at work.
+        writer: The last machine that could open the repository.
+        written: The time of that.
+        problem: Why the repository cannot be used, or "".
+        checked: The time of the last check.
+        damage: The finding of that check, or "".
+    """
+
+    repositories: dict[str, str] = field(default_factory=dict)
+    holder: str = ""
+    renewed: float = 0
+    writer: str = ""
+    written: float = 0
+    problem: str = ""
+    checked: float = 0
+    damage: str = ""
+
+    @classmethod
+    def parse(cls, config_map: Json) -> Record:
+        """Return the record in a ConfigMap, which may be {}. Each value is JSON."""
+        data = config_map.get("data", {})
+        return cls(**{entry.name: json.loads(data[entry.name]) for entry in fields(cls) if entry.name in data})
+
+    @classmethod
+    def read(cls, api: Api) -> Record:
+        """Return the stored record."""
+        return cls.parse(get_object(api, RECORD))
+
+
+@dataclass(frozen=True)
+class Result:
+    """The result of the last attempt to copy a claim. Times are seconds since 1970, or 0.
+
+    Attributes:
+        attempted: The time of the attempt.
+        problem: Why the attempt has failed, or "".
+        copied: The time of the last copy.
+        is_consistent: Whether that copy is consistent.
+        last_good: The description of the last good copy, or "".
+    """
+
+    attempted: float = 0
+    problem: str = ""
+    copied: float = 0
+    is_consistent: bool = True
+    last_good: str = ""
+
+
+@dataclass(frozen=True)
+class Claim:
+    """A bound claim, NAMESPACE/NAME, with its PersistentVolume and the pods that use the claim."""
+
+    name: str
+    manifest: Json
+    volume: Json
+    pods: list[Json]
+    coverage: Coverage
+
+    @property
+    def is_covered(self) -> bool:
+        """True if the backup copies the claim."""
+        return self.coverage.method in (Method.COMMAND, Method.FILES)
+
+    @property
+    def result(self) -> Result:
+        """The result of the last attempt. A volume that has changed its claim has none."""
+        stored = parse_object(claims.annotations_of(self.volume).get(RESULT)).get(self.manifest["metadata"]["uid"], {})
+        return Result(**{entry.name: stored[entry.name] for entry in fields(Result) if entry.name in stored})
+
+    @property
+    def last_time(self) -> float:
+        """The time of the last copy, or else of the claim's creation, in seconds since 1970."""
+        return self.result.copied or datetime.fromisoformat(self.manifest["metadata"]["creationTimestamp"]).timestamp()
+
+
+def read(api: Api, has_target: bool) -> list[Claim]:
+    """Return the claims that have a volume, sorted by name."""
+    volumes = {volume["metadata"]["name"]: volume for volume in api.items(VOLUMES)}
+    by_namespace = defaultdict(list)
+    for manifest in api.items("/api/v1/persistentvolumeclaims"):
+        if manifest["status"].get("phase") == "Bound" and manifest["spec"]["volumeName"] in volumes:
+            by_namespace[manifest["metadata"]["namespace"]].append(manifest)
+    found = []
+    for namespace, manifests in by_namespace.items():
+        users = _pods_by_claim(api, namespace)
+        found += [_claim(item, volumes[item["spec"]["volumeName"]], users, has_target) for item in manifests]
+    return sorted(found, key=lambda claim: claim.name)
+
+
+def refreshed(api: Api, claim: Claim) -> Claim:
+    """Return a claim with its present pods."""
+    return _claim(claim.manifest, claim.volume, _pods_by_claim(api, claim.manifest["metadata"]["namespace"]), True)
+
+
+def record(api: Api, claim: Claim, result: Result) -> None:
+    """Store the result of an attempt."""
+    text = json.dumps({claim.manifest["metadata"]["uid"]: asdict(result)})
+    path = f"{VOLUMES}/{claim.volume['metadata']['name']}"
+    with suppress(ApiError):  # the volume may have been deleted. Otherwise status reports an overdue copy
+        api.call("PATCH", path, {"metadata": {"annotations": {RESULT: text}}}, kind=MERGE)
+
+
+def _pods_by_claim(api: Api, namespace: str) -> dict[str, list[Json]]:
+    """Return the name of a claim -> the pods that use the claim."""
+    users = defaultdict(list)
+    for pod in api.items(f"/api/v1/namespaces/{namespace}/pods"):
+        for volume in pod["spec"].get("volumes", ()):
+            if source := volume.get("persistentVolumeClaim"):
+                users[source["claimName"]].append(pod)
+    return users
+
+
+def _claim(manifest: Json, volume: Json, users: dict[str, list[Json]], has_target: bool) -> Claim:
+    pods = users.get(manifest["metadata"]["name"], [])
+    coverage = claims.coverage(manifest, pods, is_local=LocalVolume.of(volume) is not None, has_target=has_target)
+    return Claim(claims.name_of(manifest), manifest, volume, pods, coverage)
