@@ -232,6 +232,7 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
     assert set(warnings) == {
         "invalid-resource:Widget",
         "missing-object:Secret/app/twic",
+        "no-backup-target",
         "pod-security:Deployment/default/a",
         "pod-security:Deployment/strict/a",
         "pod-security:Pod/app/a",
@@ -277,6 +278,7 @@ def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> 
         site.previous[f"PersistentVolumeClaim {name}"] = {3: yaml.safe_load(claim(name, "2Gi"))}
     warnings = dict(site.check().warnings)
     expected = {
+        "no-backup-target": "app/grows, default/grows, default/shrinks",
         "rejected-upgrade:Deployment/app/a": "generation 3: spec.selector: Invalid value: field is immutable",
         "rejected-upgrade:Job/app/stays": "generation 3: spec.template: Invalid value: field is immutable",
         "rejected-upgrade:PersistentVolumeClaim/app/grows": "generation 7: spec.resources.requests.storage",

@@ -101,12 +101,14 @@ def test_warnings_omit_what_a_chart_has_looked_up(site: Site) -> None:
         "a",
         deployment(f"x{STOLEN}", pod="hostPID: true", selector=label, label=label),
         claim("data").replace("accessModes", f"storageClassName: x{STOLEN}, accessModes"),
+        claim(f"y{STOLEN}"),
         values="label: new",
     )
     site.previous["app/a"] = {1: ChartInputs(archive.read_bytes(), "label: old")}
     site.chart("b", item("ConfigMap", f"X{STOLEN}"))
     warnings = dict(site.check(accept="rejected:ConfigMap/app/...").warnings)
     assert set(warnings) == {
+        "no-backup-target",
         "no-storage-class:PersistentVolumeClaim/app/data",
         "pod-security:Deployment/app/...",
         "rejected-upgrade:Deployment/app/...",

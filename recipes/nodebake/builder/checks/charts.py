@@ -23,6 +23,7 @@ from nodebake.builder.checks import (
     names,
     prerequisites,
     refusals,
+    unprotected,
     upgrades,
 )
 from nodebake.builder.checks.api_server import ApiServer
@@ -122,6 +123,7 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         rendered = list(chain(*outcome.rendered.values()))
         violation = partial(installation.pod_security_violation, server, cluster)
         examination.warnings.extend(effect.warnings(cluster, rendered, selection.noting(violation, outcome)))
+        examination.warnings.extend(unprotected.warnings(cluster, rendered))
         examination.warnings.extend(upgrades.warnings(server, cluster, selection, outcome, redactor))
         selection.note_passed(outcome)
         if not is_foreseen:

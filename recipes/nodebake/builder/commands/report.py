@@ -142,8 +142,13 @@ def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
     names = ["each machine's newest ISO with its SHA256SUMS"]
     if any(node.media == "thin" for node in build.cluster.nodes):
         names.append("the shared ISOs of the same build")
+    if build.cluster.backup_target:
+        return f"To restore the site, keep there: {', '.join(names)}, and the backup target."
     names.append(bundle.name if bundle else "all later update bundles")
-    line = f"To restore the site, keep there: {', '.join(names)}, and an etcd backup."
+    line = (
+        f"To restore the site, keep there: {', '.join(names)}, and an etcd backup.\n"
+        "That restores no data in volumes: only a backup target would have copies."
+    )
     if bundle is None:
         return line
     is_complete = _is_complete(build, bundle)

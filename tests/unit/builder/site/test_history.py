@@ -270,7 +270,11 @@ def test_the_summary_says_when_earlier_bundles_have_to_stay(host: Host) -> None:
 
     host.build(host.file("ha.yaml"))
     file = host.file("ha.yaml", FILE + POOL)
-    assert "update-2.iso, and an etcd backup.\nEarlier bundles are not needed" in summary(host.record(file))
+    text = summary(host.record(file))
+    assert "update-2.iso, and an etcd backup.\nThat restores no data in volumes" in text
+    assert "Earlier bundles are not needed" in text
     later = host.record(file, since=2)
     assert "Keep the earlier bundles too, unless all ISOs at the site are from generation 2" in summary(later)
     assert "are not needed" in summary(later, is_complete=True)
+    file = host.file("ha.yaml", f"{FILE}{POOL}kubernetes: {{etcd: {{backupTarget: {{path: /mnt/backups}}}}}}\n")
+    assert summary(host.record(file)).endswith("newest ISO with its SHA256SUMS, and the backup target.")

@@ -49,6 +49,7 @@ class Charts(ClusterStep):
             "base": history.with_base(self.build, self.build.ownership.history()).since,
             "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
             "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
+            "backup": cluster.backup_target is not None,
             "acknowledged": cluster.acknowledged_warnings,
             "entries": [[chart.ignored_images for chart in cluster.helm_charts], cluster.extra_objects],
             "images": images if cluster.helm_charts else [],  # they may include one that a chart looks up

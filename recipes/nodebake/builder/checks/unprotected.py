@@ -1,0 +1,109 @@
+"""Name the claims of extraObjects and helmCharts that no backup will cover."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from nodebake.builder.addons.storage.objects import STORAGE_CLASS
+from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol import claims
+
+_DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
+
+
+def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
+    """Return one warning for all claims if the cluster has no backup target, otherwise one for each uncovered claim.
+
+    Args:
+        cluster: The cluster with its extraObjects, which the API server has accepted.
+        rendered: The objects of helmCharts.
+    """
+    applied, _ = operator_objects.read(cluster.extra_objects)
+    manifests = [*operator_objects.last_copies(applied), *rendered]
+    manifests = [item for item in manifests if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
+    objects = [manifest.content for manifest in manifests]
+    pods = defaultdict(list)
+    for item in objects:
+        if pod := _pod(item):
+            pods[kinds.namespace(item)].append(pod)
+    uncovered = {}
+    for manifest in manifests:
+        for claim in _claims(manifest.content):
+            coverage = claims.coverage(
+                claim,
+                pods[kinds.namespace(claim)],
+                is_local=_is_local(cluster, claim, objects),
+                has_target=cluster.backup_target is not None,
+            )
+            if coverage.method == claims.Method.NONE:
+                uncovered[claims.name_of(claim)] = manifest.where, coverage.reason
+    if uncovered and cluster.backup_target is None:
+        text = (
+            f"no backup covers these claims, so a lost disk loses their data: {', '.join(sorted(uncovered))}."
+            " Set kubernetes.etcd.backupTarget (recipes/docs/runbook/set-up-a-backup-target.md)"
+        )
+        return [BakeWarning("no-backup-target", text)]
+    remedy = f'Annotate its pod with {claims.COMMAND} and {claims.PATH}, or the claim with {claims.ENABLED}: "false"'
+    return [
+        BakeWarning(f"unprotected-claim:{name}", f"{where}: no backup covers the claim {name}: {reason}. {remedy}")
+        for name, (where, reason) in uncovered.items()
+    ]
+
+
+def _claims(item: Object) -> Iterator[Object]:
+    """Yield the claims that an object is or creates. The name of a StatefulSet's claim has N for the pod's number."""
+    namespace = kinds.namespace(item)
+    if item["kind"] == "PersistentVolumeClaim":
+        yield {**item, "metadata": {**item["metadata"], "namespace": namespace}}
+    for name, template in _templates(item).items():
+        metadata = {**template["metadata"], "namespace": namespace, "name": _claim_name(item, name)}
+        yield {**template, "metadata": metadata}
+
+
+def _templates(item: Object) -> dict[str, Object]:
+    """Return name -> volumeClaimTemplate."""
+    templates = kinds.values_at(item, ("spec", "volumeClaimTemplates")) if item["kind"] == "StatefulSet" else ()
+    return {name: template for template in templates for name in kinds.texts_at(template, "metadata", "name")}
+
+
+def _claim_name(stateful_set: Object, template: str) -> str:
+    return f"{template}-{stateful_set['metadata']['name']}-N"
+
+
+def _pod(item: Object) -> Object | None:
+    """Return the pod template of a workload that keeps running, with the volumes that a StatefulSet adds."""
+    template = kinds.pod_template(item)
+    if not template.get("spec") or item["kind"] in ("CronJob", "Job"):
+        return None
+    volumes = [
+        {"name": name, "persistentVolumeClaim": {"claimName": _claim_name(item, name)}} for name in _templates(item)
+    ]
+    spec = {**template["spec"], "volumes": [*kinds.values_at(template, ("spec", "volumes")), *volumes]}
+    return {"metadata": template.get("metadata") or {}, "spec": spec}
+
+
+def _is_local(cluster: Cluster, claim: Object, objects: Sequence[Object]) -> bool:
+    """Return whether a claim will get a file system of the type `local`. Unknown provisioners count as remote."""
+    spec = claim.get("spec") or {}
+    if spec.get("volumeMode") == "Block":
+        return False
+    storage_class = spec.get("storageClassName")
+    if storage_class is None:
+        classes = [item for item in objects if item["kind"] == "StorageClass"]
+        defaults = [
+            item["metadata"]["name"] for item in classes if claims.annotations_of(item).get(_DEFAULT_CLASS) == "true"
+        ]
+        storage_class = next(iter(defaults), STORAGE_CLASS if cluster.local_storage else "")
+    volumes = [item for item in objects if item["kind"] == "PersistentVolume"]
+    named = [item for item in volumes if item["metadata"]["name"] == spec.get("volumeName")]
+    of_class = [
+        item for item in volumes if (kinds.texts_at(item, "spec", "storageClassName") or {""}) == {storage_class}
+    ]
+    if named or of_class:
+        return all(kinds.texts_at(item, "spec", "local", "path") for item in named or of_class)
+    return storage_class in cluster.storage_classes or bool(cluster.local_storage and storage_class == STORAGE_CLASS)
