@@ -528,6 +528,8 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
             raise PluginError("cannot follow the rollout: another command has replaced it. See kubectl nodebake update")
         if state not in WORKING_STATES and not rollout["assignments"]:
             break
+    if rollout.get("advice"):
+        print(rollout["advice"], flush=True)
     if state not in ("finished", "rolled-back") or rollout["counts"].keys() & {"refused", "failed"}:
         log("the rollout has not succeeded. For the next steps, run: kubectl nodebake update")
         return 1

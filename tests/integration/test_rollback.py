@@ -26,7 +26,7 @@ from nodebake.agent.controller.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update.command import node_files, removal_plan
+from nodebake.agent.update.command import node_files, removal_plan, volume_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import removals, transitions
 from nodebake.builder.artifacts.node import any_images
@@ -163,6 +163,42 @@ def deployment(name: str, label: str = "a", image: str = "app:1", **fields: obje
     pod = {"metadata": {"labels": {"app": label}}, "spec": {"containers": [container]}}
     spec = {"selector": {"matchLabels": {"app": label}}, "template": pod, **fields}
     return resource("apps/v1", "Deployment", name, spec=spec)
+
+
+def test_a_plan_finds_the_namespaces_in_which_data_may_change(site: Site) -> None:
+    def changed(*entries: HelmChart | Json) -> set[str]:
+        folder = site.build(*entries)
+        build = charts.build_of(folder)
+        target = ClusterTarget(build, build, site.target.last_finished, next(charts.SEQUENCES))
+        return removal_plan.create(System(), target, files_of(folder), None).namespaces
+
+    settings = json.dumps(resource("v1", "ConfigMap", "settings"))
+    release = site.chart("changing", settings)
+    server = deployment("changing")
+    site.update(release, server)
+    passive = [
+        resource(f"{RBAC}/v1", "Role", "reader", namespace="changing", rules=[]),
+        resource("v1", "ServiceAccount", "reader"),
+        resource("v1", "Namespace", "unrelated"),
+    ]
+    assert changed(release, server, *passive) == set()
+    assert changed(release, deployment("changing", image="app:2")) == {"default"}
+    assert changed(release, server, resource("new.test/v1", "Database", "db", namespace="later")) == {"later"}
+    assert changed(server) == {"changing"}
+    hook = job("migrate, namespace: kube-public", "app:1", "helm.sh/hook: pre-upgrade")
+    assert changed(site.chart("changing", settings, hook), server) == {"changing", "kube-public"}
+
+
+def test_the_records_of_copies_outlast_the_rollback(site: Site) -> None:
+    site.update()
+    first = site.target.build
+    checkpoint = Checkpoint(site.stand.admin, first)
+    checkpoint.save(Kind.COPY, "default/data", {"id": "ab12", "text": "copy ab12", "stop": [], "start": []})
+    site.update(deployment("copied"))
+    site.roll_back()
+    assert volume_plan.rollback_advice(System(), first).endswith("restore default/data --copy ab12 --yes")
+    checkpoint.forget_all(Kind.COPY)
+    assert volume_plan.rollback_advice(System(), first) == "" and checkpoint.has(Kind.BASE, "")
 
 
 def test_a_key_stays_with_its_claim_through_rollbacks_and_updates(site: Site) -> None:

@@ -16,13 +16,15 @@ from nodebake.agent.content.index import Entry
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.update.command import control
 from nodebake.agent.update.command import main as command
+from nodebake.agent.volumes.survey import Claim
 from nodebake.builder.formats.archive import Blob
 from nodebake.protocol import paths, update_round
 from nodebake.protocol.descent import Head
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.rollout import MachineReport, Phase, RolloutState
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.types import Json
 from tests.support.coordinator import MACHINES, MANIFEST, Cluster, reconcile
 from tests.support.follower import VERSIONS
 from tests.support.generations import FIRST
@@ -41,17 +43,21 @@ class Site:
         save_build: Replaces node_files.save().
         readiness: Replaces the module readiness.py.
         facts: Generation number -> the facts in its node files.
+        claims: The cluster's claims.
+        records: Generation number -> claim -> the undo record of its copy.
     """
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
         self.cluster = cluster
         self.manifest = replace(MANIFEST, versions={**VERSIONS, "runc": "v1.5.2"})
         self.entries: dict[str, Entry] = {}
-        self.objects = MagicMock(lines=[], announced={}, returning=[], repairs={}, revision=5)
+        self.objects = MagicMock(lines=[], announced={}, returning=[], repairs={}, revision=5, namespaces=set())
         self.backups = Mock()
         self.save_build = Mock()
         self.readiness = Mock(unstable=Mock(return_value=[]))
         self.facts: dict[int, Facts] = {}
+        self.claims: list[Claim] = []
+        self.records: dict[int, dict[str, Json]] = {}
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}
@@ -120,12 +126,23 @@ class Site:
             "update.command.preflight.check_cluster": lambda *_, **__: [],
             "update.command.removal_plan.create": Mock(return_value=self.objects),
             "update.command.stored_bundles.verify_manifest": lambda system, blob: update_round.parse(blob),
+            "update.command.volume_plan.masters": MagicMock(),
+            "update.command.volume_plan.survey.read": lambda api, has_target: self.claims,
+            "update.command.volume_plan.Checkpoint": self._checkpoint,
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,
         }
         for name, replacement in replacements.items():
             self._patch.setattr(f"nodebake.agent.{name}", replacement)
         self._patch.setattr("os.fsync", Mock())
+
+    def _checkpoint(self, _: object, build: Build) -> Mock:
+        records = self.records.setdefault(build.number, {})
+        return Mock(
+            read=lambda kind: records,
+            save=lambda kind, title, content: records.setdefault(title, content),
+            forget_all=lambda kind: records.clear(),
+        )
 
     def _call_etcd(self, method: str, body: Any, **options: object) -> object:
         if method == "kv/range":

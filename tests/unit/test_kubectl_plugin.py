@@ -48,6 +48,16 @@ def test_a_rollout_ends_with_the_agents_exit_code(is_rollback: bool) -> None:
     assert follow(replace(finished, state=RolloutState.PAUSED, assignments={"a": Assignment.ACTIVATE}), finished) == 0
 
 
+@pytest.mark.parametrize("state", [RolloutState.FINISHED, RolloutState.PAUSED])
+def test_a_rollback_ends_with_the_commands_that_restore_volumes(
+    state: RolloutState, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rollback = replace(RUNNING, is_rollback=True, advice="stop\nrestore")
+    follow(rollback, replace(rollback, state=state))
+    output = capsys.readouterr().out
+    assert output.endswith("\nstop\nrestore\n") and output.count("restore") == 1
+
+
 def test_an_aborted_rollback_is_not_another_rollout() -> None:
     rollback = replace(RUNNING, is_rollback=True)
     assert follow(rollback, replace(rollback, state=RolloutState.ABORTED)) == 1

@@ -140,6 +140,12 @@ def revoked_after(before: Facts, after: Facts) -> dict[str, str]:
     return {name: " ".join(fingerprints) for name, fingerprints in values.items()}
 
 
+def revokes(before: Facts, after: Facts) -> bool:
+    """Return whether a change removes or replaces a credential, a key or a login, or denies a machine."""
+    denies = any(is_denied(after, name) and not is_denied(before, name) for name in after.get(Topic.MACHINES, ()))
+    return denies or bool(_secrets(before) - _secrets(after) or {*before.get(LOGINS, ())} - {*after.get(LOGINS, ())})
+
+
 def is_revoked(facts: Facts, name: str, fingerprint: str) -> bool:
     """Return whether a value of Topic.CREDENTIALS is revoked."""
     return fingerprint in facts.get(REVOKED, {}).get(name, "").split()

@@ -206,6 +206,7 @@ class Rollout:
             machines go before the objects and releases, also in a rollback unless that removes Helm.
         absent: The machines other than workers that the operator has allowed to be offline.
         is_outdated: Whether the rollout was aborted because etcd had an old copy.
+        advice: The commands that restore volumes after a rollback, for the end of the operator's command.
     """
 
     manifest: str
@@ -251,6 +252,7 @@ class Rollout:
     images: Mapping[str, Sequence[str]] = field(default_factory=dict)
     absent: Sequence[str] = ()
     is_outdated: bool = False
+    advice: str = ""
 
     def document(self) -> Json:
         """Return the JSON object for parse(). Its "state" is the name that operators and the plug-in know."""

@@ -45,6 +45,7 @@ class Kind(StrEnum):
 
     BASE = "base"
     BUILD = "build"  # see update/command/node_files.py
+    COPY = "copy"  # of a claim, see update/command/volume_plan.py
     OBJECT = "object"  # the live object, or {} if the update has added it
     RELEASE = "release"  # see charts/release_rollback.py
 
@@ -149,6 +150,10 @@ class Checkpoint:
         name = self._name(kind, title)
         try_call(self.api, "DELETE", f"{_SECRETS}/{name}", tolerated=(HTTPStatus.NOT_FOUND,))
         self._delete_all(f"{_RECORD_LABEL}={name}")
+
+    def forget_all(self, kind: Kind) -> None:
+        """Delete all undo records of a kind."""
+        self._delete_all(f"{LABEL}={self._label},{_KIND_LABEL}={kind}")
 
     def command_to_forget(self, kind: Kind, title: str) -> str:
         """Return the command with which an administrator leaves a thing out of the rollback."""

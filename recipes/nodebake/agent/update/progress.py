@@ -138,7 +138,7 @@ def follow(system: System, started: Rollout) -> bool:
         if rollout is None or rollout.sequence <= started.sequence:
             continue
         if not rollout.is_running:
-            print(*as_lines(system, rollout), sep="\n")
+            print(*as_lines(system, rollout), *started.advice.splitlines(), sep="\n")
             return _has_succeeded(rollout)
         if rollout.summary != last_summary and rollout.counts:
             print(f"{rollout.summary} (machine updates left: {_remaining_activations(rollout)})")

@@ -63,7 +63,7 @@ def test_the_plan_names_the_tag_and_the_workloads_with_other_content(
     monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
     bake(system, paths.CURRENT_PAYLOAD, OLD)
     bake(system, "/staged", OLD)
-    assert image_plan.create(system, Phase.READY, None) == ({}, []) and not api.items.called
+    assert image_plan.create(system, Phase.READY, None) == image_plan.ImagePlan({}, []) and not api.items.called
 
     index = bake(system, "/staged", NEW)
     api.items.return_value = [
@@ -80,6 +80,7 @@ def test_the_plan_names_the_tag_and_the_workloads_with_other_content(
         f"keeps its old content until you replace it: Job shop/report ({TAG})",
         f"pods are replaced: StatefulSet shop/db ({TAG})",
     ]
+    assert plan.namespaces == {"shop"}
 
     bake(system, paths.CURRENT_PAYLOAD, NEW)  # the update has paused after this control plane
     paused = Rollout("", 2, 1.0, 10, 60, provisional_generation=2, images=plan.images)

@@ -57,6 +57,13 @@ def test_an_update_that_stops_at_a_drain_has_no_rows_for_the_earlier_workloads(
     assert {title: row.status for title, row in rows.items()} == {"nodebake update": status}
 
 
+@pytest.mark.parametrize(("word", "answer"), [("update-2.tar", "continue"), ("rollback", "restore")])
+def test_neither_failed_copies_nor_returning_secrets_stop_a_rehearsal(word: str, answer: str) -> None:
+    stage = Mock(**{"snapshot.return_value": Mock(rollout=None)})
+    steps.Steps(stage, [], [], 600).roll_out(SiteState(samples.ha(), ()), [word])
+    assert stage.start.call_args.kwargs == {"answer": answer}
+
+
 def test_the_probes_are_awaited_from_the_end_of_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1234)
     finished = replace(WAITING, state=RolloutState.FINISHED)

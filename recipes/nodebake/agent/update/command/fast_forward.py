@@ -52,6 +52,13 @@ class FastForward:
         installed = generations.last_finished(self._system) or generations.of_node_files(self._system)
         return descent.describe(self._offered, self._cluster, installed)
 
+    @property
+    def revokes(self) -> bool:
+        """True if the bundle takes away a credential or a login, or denies a machine. plan() has to run first."""
+        if self._cluster is None or not self._offered.facts:  # unknown facts must not count as removed credentials
+            return False
+        return facts.revokes(self._cluster.facts, self._offered.facts)
+
     def commit(self, typed_id: str) -> None:
         """Make the bundle's generation the cluster's. The cluster may have changed while the operator read the plan."""
         on_disks = _find(self._system)

@@ -22,10 +22,11 @@ _DIGITS = 16  # of a digest, because the rollout has to fit into a ConfigMap
 
 
 class ImagePlan(NamedTuple):
-    """Rollout.images, and the text for the operator."""
+    """Rollout.images, the text for the operator, and the namespaces of the pods that run other content."""
 
     images: dict[str, list[str]]
     lines: list[str]
+    namespaces: frozenset[str] = frozenset()
 
 
 def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
@@ -58,7 +59,8 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
     for owner, pods in sorted(outdated.items()):
         verb = "pods are replaced" if owner.is_restartable else "keeps its old content until you replace it"
         lines.append(f"{verb}: {owner} ({pods[0].image})")
-    return ImagePlan({name: images[name] for name in sorted(changed)}, lines)
+    namespaces = frozenset(owner.namespace for owner in outdated)
+    return ImagePlan({name: images[name] for name in sorted(changed)}, lines, namespaces)
 
 
 def removes_helm(system: System) -> bool:

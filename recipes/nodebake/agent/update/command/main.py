@@ -7,7 +7,7 @@ The commands print their progress to standard output, and return whether the rol
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -33,11 +33,24 @@ from ..bundle import open_bundle
 from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from ..machine import catch_up
-from . import control, image_plan, machine_list, node_files, plan, preflight, removal_plan, stored_bundles, way_back
+from . import (
+    control,
+    image_plan,
+    machine_list,
+    node_files,
+    plan,
+    preflight,
+    removal_plan,
+    stored_bundles,
+    volume_plan,
+    way_back,
+)
 from .fast_forward import FastForward
-from .offer import check_may_replace, offered, remaining_rounds, require_offer, wait_until_prepared
+from .offer import check_may_replace, kept_open, offered, remaining_rounds, require_offer, wait_until_prepared
 
 _RESTORE = "restore"
+_MAX_ADVICE = 20_000  # characters, because the rollout has to fit into a ConfigMap
+_LONG_ADVICE = "For the commands that restore volumes, see the plan, or run: kubectl nodebake update rollback --dry-run"
 
 
 @dataclass(frozen=True)
@@ -273,7 +286,10 @@ def _propose(
         images = image_plan.create(system, reports[offer.leader].phase, config_map.confirmed)
         obstacle = way_back.obstacle(target, proposal.objects, reports, partial(node_files.facts, system, content))
         has_records = target.way_back is None or removal_plan.has_checkpoint(system, target.way_back)
-        for line in (*images.lines, *way_back.describe(target, obstacle, has_records=has_records)):
+        volumes = _volume_plan(system, proposal, offer, objects.namespaces | images.namespaces)
+        advice = "" if volumes else volume_plan.rollback_advice(system, target.build)
+        volume_lines = volumes.describe() if volumes else advice.splitlines()
+        for line in (*images.lines, *volume_lines, *way_back.describe(target, obstacle, has_records=has_records)):
             print(line)
         if options.dry_run:
             print("The checks have passed. This was a dry run, so no machine was updated.")
@@ -286,6 +302,11 @@ def _propose(
         elif not (options.yes or needs_id or has_agreed):
             _ask_for_confirmation(action)
         require_offer(config_map.read(), offer)
+        if volumes:
+            with kept_open(config_map, offer):
+                volumes.copy(target)
+            require_offer(config_map.read(), offer)
+            volumes.conclude(_current_target(system, config_map), target)
         readiness.record_baseline(system, _current_target(system, config_map), target)
         print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
         if proposal.fast_forward:
@@ -299,7 +320,8 @@ def _propose(
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 
         def begin(stored: Rollout | None) -> Rollout:
-            confirmed = replace(require_offer(stored, offer), images=images.images)
+            result = advice if len(advice) <= _MAX_ADVICE else _LONG_ADVICE
+            confirmed = replace(require_offer(stored, offer), images=images.images, advice=result)
             begun = transitions.start(confirmed, keys_begun, removes_helm=image_plan.removes_helm(system))
             return transitions.confirm(begun, objects.announced, objects.revision)
 
@@ -307,6 +329,17 @@ def _propose(
         with suppress(EtcdError):  # for control planes without an API server. The others repeat this write
             cluster_record.synchronize(system, started.target)
         return started
+
+
+def _volume_plan(
+    system: System, proposal: _Proposal, offer: Rollout, namespaces: Collection[str]
+) -> volume_plan.VolumePlan | None:
+    """Return None for a rollback, which takes no copies."""
+    if offer.is_rollback:
+        return None
+    rotates_keys = offer.has_bundle and list(proposal.rounds.values())[-1].keys.number > offer.keys_finished
+    revokes = proposal.fast_forward is not None and proposal.fast_forward.revokes
+    return volume_plan.VolumePlan(system, namespaces, is_urgent=rotates_keys or revokes)
 
 
 def _ask_for_confirmation(action: str) -> None:

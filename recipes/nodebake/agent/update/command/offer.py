@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -25,6 +26,7 @@ from .control import halt, modify
 
 _NOT_STARTED = "the machines were checked, but the rollout was not started"
 _RETRY_S = 60
+_RENEWAL_S = 60
 
 
 def check_may_replace(previous: Rollout | None, *, is_reboot: bool = False) -> None:
@@ -106,6 +108,25 @@ def offered(
         except SystemExit:  # a closed terminal ends the input, and then sends a signal. Only the first signal exits
             withdraw()
             raise
+
+
+@contextmanager
+def kept_open(config_map: RolloutConfigMap, offer: Rollout) -> Iterator[None]:
+    """Keep an offer from expiring during work that may take hours. The block must not use `config_map`."""
+    is_done = threading.Event()
+
+    def renew() -> None:
+        while not is_done.wait(_RENEWAL_S):
+            with suppress(UpdateError, ApiError, OSError):  # the command checks the offer again afterwards
+                modify(config_map, lambda stored: replace(require_offer(stored, offer), waited=0))
+
+    thread = threading.Thread(target=renew, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
 
 
 def require_offer(stored: Rollout | None, offer: Rollout) -> Rollout:

@@ -23,7 +23,7 @@ from ...install import cluster_record
 from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
-from . import node_files, object_changes, release_plan
+from . import changed_namespaces, node_files, object_changes, release_plan
 from .definition_plan import DefinitionPlan
 from .release_plan import ReleasePlan
 from .rollback_plan import RollbackPlan
@@ -41,6 +41,7 @@ class RemovalPlan:
         returning: Titles of the Secrets and permissions that a rollback brings back. They need their own confirmation.
         repairs: Title -> object, for the repairs of a rollback. See save_repairs().
         revision: etcd's revision before the comparison.
+        namespaces: The namespaces in which an update may change data.
     """
 
     def __init__(self, api: Api) -> None:
@@ -49,6 +50,7 @@ class RemovalPlan:
         self.returning: list[str] = []
         self.repairs: dict[str, Json] = {}
         self.revision = stored_consent.revision(api)
+        self.namespaces: set[str] = set()
         self._api = api
 
     def add_members(self, members: Mapping[str, str], staying: Collection[str]) -> None:
@@ -184,4 +186,5 @@ def create(
             plan.add_lines(object_changes.describe(api, desired, target))
             plan.add_definitions(DefinitionPlan(api, desired, target, renderer, accepted_losses))
             release_plan.check_keys(api, files[paths.INVENTORY], renderer)
+            plan.namespaces = changed_namespaces.find(api, desired, target, renderer, plan.announced)
     return plan

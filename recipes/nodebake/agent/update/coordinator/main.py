@@ -53,7 +53,7 @@ def publish(content: Client, rollout: Rollout) -> None:
 
 
 def _for_machines(rollout: Rollout) -> Json:
-    return replace(rollout, consent={}).document()  # only control planes need consent
+    return replace(rollout, consent={}, advice="").document()  # only control planes need these fields
 
 
 def fetch_reports(content: Client, rollout: Rollout) -> dict[str, MachineReport]:

@@ -57,7 +57,9 @@ class Steps:
         """Run `nodebake update WORDS`, and judge the result, even if the rollout does not finish."""
         before = self.stage.snapshot(state).rollout
         options = ["--yes", "--canary=1", "--batch=100", f"--timeout={self.timeout}"]
-        command = self.stage.start(["nodebake", "update", *words, *options], answer="restore")
+        # The lab cannot reach the site's backup target, so an update has to go on without copies of volumes.
+        answer = "restore" if "rollback" in words else "continue"
+        command = self.stage.start(["nodebake", "update", *words, *options], answer=answer)
         settling = Settling(self.stage.log)
         blockers: Rows = {}
 

@@ -1,0 +1,145 @@
+"""Copy the claims that an update may change, and tell a rollback's operator how to get their data back.
+
+Each copy gets an undo record with the commands that restore it. So a rollback needs no answer from the backup target,
+and the commands name the workloads and replicas to which the rollback returns.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+
+from nodebake.protocol import paths
+from nodebake.protocol.claims import Method, is_active
+from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.types import Json
+
+from ...controller.checkpoint import Checkpoint, Kind
+from ...host.log import printable
+from ...host.system import System
+from ...kube import masters
+from ...volumes import restore, save, survey
+from . import control
+
+log = logging.getLogger(__name__)
+
+_CONTINUE = "continue"
+
+
+class VolumePlan:
+    """The part of an update's plan that is about volumes. All methods raise ApiError or OSError.
+
+    Args:
+        namespaces: The namespaces in which the update may change data.
+        is_urgent: The update revokes credentials or rotates keys, so it must not wait for a copy.
+    """
+
+    def __init__(self, system: System, namespaces: Collection[str], *, is_urgent: bool) -> None:
+        self._system = system
+        self._is_urgent = is_urgent
+        with masters.connect(system) as api:
+            self._claims = survey.read(api, bool(system.exists(paths.BACKUP_TARGET)))
+        self._affected = [claim for claim in self._claims if claim.name.partition("/")[0] in namespaces]
+        self._chosen = [claim for claim in self._affected if claim.is_covered]
+        self._outcomes: dict[str, save.Outcome] = {}
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines of the plan."""
+        uncovered = defaultdict(list)
+        for claim in self._claims:
+            if claim.coverage.method == Method.NONE:
+                uncovered[claim.coverage.reason].append(claim.name)
+        for reason, names in uncovered.items():
+            yield f"warning: no backup covers {', '.join(names)}: {reason}"
+        if names := [claim.name for claim in self._affected if not claim.is_covered]:
+            yield f"WARNING: not copied, so nothing can undo what this update does to the data: {', '.join(names)}"
+        if self._is_urgent and self._chosen:
+            yield (
+                "WARNING: this update revokes credentials or rotates keys, so it does not wait for copies. To take them"
+                f" first, decline the plan, and run: kubectl nodebake backup volumes {' '.join(self._names)}"
+            )
+            return
+        for claim in self._chosen:
+            if claim.coverage.method == Method.COMMAND:
+                yield f"copied first, with its application's command: {claim.name}"
+            else:
+                yield f"copied first, as files, which are not consistent while a pod can write them: {claim.name}"
+
+    def copy(self, target: ClusterTarget) -> None:
+        """Take the copies, and print the outcomes."""
+        if self._is_urgent or not self._chosen:
+            return
+        for outcome in save.save(self._system, self._names, before=target.build.number):
+            self._outcomes[outcome.name] = outcome
+            print(printable(outcome.describe(), 2000))
+
+    def conclude(self, current: ClusterTarget, target: ClusterTarget) -> None:
+        """Ask the operator if a copy has failed, and record the copies for a rollback.
+
+        Raises:
+            UpdateError: The operator does not go on.
+        """
+        if failed := [name for name, outcome in self._outcomes.items() if outcome.problem]:
+            prompt = f"To update without a new copy of these claims, type {_CONTINUE}: "
+            if control.ask(prompt) != _CONTINUE:
+                raise UpdateError(
+                    f"cannot start the update: there is no new copy of {', '.join(failed)}",
+                    f"Nothing was updated. Fix the cause, and run the command again. Or type {_CONTINUE} when it asks:"
+                    " --yes is not enough",
+                )
+        if target.way_back is None:
+            return
+        try:
+            self._record(current, target.way_back)
+        except (AgentError, OSError) as error:  # the update may repair a webhook that refuses Secrets
+            log.warning("cannot record the copies, so a rollback may not name them: %s", error)
+
+    @property
+    def _names(self) -> list[str]:
+        return [claim.name for claim in self._chosen]
+
+    def _record(self, current: ClusterTarget, way_back: Build) -> None:
+        """Record each chosen claim, also without a copy: after a failed update, a later copy may have migrated data."""
+        with masters.connect(self._system) as api:
+            checkpoint = Checkpoint(api, way_back)
+            if current.build.generation == way_back.generation:  # the cluster has run on since an earlier attempt
+                checkpoint.forget_all(Kind.COPY)
+            for claim in self._chosen:
+                if copy := claim.name in self._outcomes and self._outcomes[claim.name].copy:
+                    stop, start = restore.stop_commands(api, list(filter(is_active, claim.pods)))
+                    record: Json = {"id": copy.id, "text": f"copy {copy.describe()}", "stop": stop, "start": start}
+                else:
+                    record = {"text": f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}"}
+                checkpoint.save(Kind.COPY, claim.name, record)
+
+
+def rollback_advice(system: System, build: Build) -> str:
+    """Return the copies that belong to a build, with the commands that restore them, or "" if there are none.
+
+    Raises:
+        ApiError: The API server refuses to list the undo records.
+        OSError: The API server does not answer.
+    """
+    with masters.connect(system) as api:
+        records = Checkpoint(api, build).read(Kind.COPY)
+    if not records:
+        return ""
+    by_workloads: dict[tuple[str, ...], dict[str, Json]] = defaultdict(dict)
+    for name, record in sorted(records.items()):
+        by_workloads[tuple(record.get("stop") or [name])][name] = record
+    lines = [
+        "A rollback restores no volume. To return one to its data from before the update, run its commands after the"
+        " rollback has finished or paused. They set the present data aside, with all changes since the copy:"
+    ]
+    for group in by_workloads.values():
+        first = next(iter(group.values()))
+        lines += [f"  # {name}: {record['text']}" for name, record in group.items()]
+        restores = [
+            f"kubectl nodebake restore {name} --copy {record['id']} --yes"
+            for name, record in group.items()
+            if "id" in record
+        ]
+        lines += [f"  {command}" for command in (*first.get("stop", ()), *restores, *first.get("start", ()))]
+    return "\n".join(lines)
