@@ -9,9 +9,9 @@ common:
     - usr/lib/python3/dist-packages/jaraco/functools/*.py
     - usr/lib/python3/dist-packages/more_itertools/*.py
 etcd: {}
-backup: {}
-backup-target:
-  rclone: [usr/bin/rclone]
+backup:
+  rclone: [usr/bin/rclone] # even without a target, so that an old ISO can restore the site
+backup-target: {}
 volume-backup:
   restic: [usr/bin/restic]
 kubelet:

@@ -56,6 +56,11 @@ The backup target or its key is compromised:
   - integration/test_backup_target.py::test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster
   - unit/builder/render/test_backup_target.py::test_only_machines_with_backups_get_the_client_and_the_password
 
+A site is restored from a hostile target:
+  - integration/test_site_restore.py::test_only_the_machines_own_index_and_intact_blobs_are_accepted
+  - integration/test_catch_up.py::test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lost_etcd
+  - unit/agent/helpers/test_cluster_guard.py::test_a_worker_leaves_only_a_cluster_that_a_site_restore_has_replaced
+
 An endorsement is abused:
   - integration/test_endorsements.py::test_the_root_verifies_real_servers_and_authenticates_no_client
   - integration/test_endorsements.py::test_a_stolen_ca_key_serves_only_the_clusters_names

@@ -379,6 +379,11 @@ class Request:
         self.may_ask = arguments.command in ("update", "reboot", "restore") and self.control not in ("pause", "abort")
         self.may_ask |= self.words == ["backup", "start-over"]
         self._uploads: dict[str, Path] = {}
+        if self.words == ["restore", "site"]:
+            raise PluginError(
+                "cannot restore a site through the API server, which the restore replaces."
+                " Log in on a control plane, and run: sudo nodebake restore site"
+            )
         if arguments.command == "update" and len(self.words) == 2 and not self.control:
             self.words[1] = self._add_upload(Path(self.words[1]))
         elif self.words[:2] == ["images", "add"]:

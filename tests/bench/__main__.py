@@ -7,7 +7,20 @@ import platform
 import subprocess
 
 from nodebake.builder.util.workers import CORES
-from tests.bench import boot, build, bundles, compare_scale, first_build, flood, loop, pulls, rollout, scale, updates
+from tests.bench import (
+    boot,
+    build,
+    bundles,
+    compare_scale,
+    first_build,
+    flood,
+    loop,
+    pulls,
+    restore,
+    rollout,
+    scale,
+    updates,
+)
 from tests.conftest import ROOT
 
 # Name -> the module, and the optional number that its main() takes
@@ -23,6 +36,7 @@ BENCHMARKS = {
     "rollout": (rollout, "machines"),
     "pulls": (pulls, "nodes"),
     "flood": (flood, None),
+    "restore": (restore, "scale"),
 }
 
 

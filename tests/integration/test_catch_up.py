@@ -17,6 +17,7 @@ import pytest
 
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.content.index import FINISHED, OFFERED, parse_entries
+from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs, generation_store
 from nodebake.agent.update.bundle import Bundle
@@ -57,6 +58,7 @@ def install(machine: Layout, secrets: store.Secrets, lineage: Lineage) -> None:
         paths.SIGNING_PUBLIC_KEY: secrets.signing.public_pem.decode(),
         paths.VERSIONS: json.dumps(payload.versions(machine.cluster)),
         "/bin/mount": "#!/bin/sh\n",
+        "/bin/networkctl": "#!/bin/sh\n",
         "/bin/sync": "#!/bin/sh\n",
         "/bin/systemctl": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
         "/bin/systemd-run": f'#!/bin/sh\necho "$@" >>{machine.root}/commands\n',
@@ -180,6 +182,33 @@ def test_a_control_plane_with_retired_cas_says_what_to_do_until_an_update_repair
         assert reconcile(site.old) == ""
         assert_is_being_installed(site.old, bundle)
         assert start.process.poll() is None
+
+
+def test_a_control_plane_of_an_abandoned_cluster_catches_up_even_after_it_has_lost_etcd(
+    binaries: Path, tmp_path: Path
+) -> None:
+    with rotated(tmp_path, binaries, [ENCRYPTION]) as site:
+        old = site.old
+        write_atomic(old.path(paths.INSTALLED), "digest")
+        write_atomic(old.path(paths.KUBELET_CERTIFICATE), "of the empty cluster")
+        assert reconcile(old) == "" and not old.path(paths.NEW_MACHINE).exists()
+        call(
+            site.peer,
+            "from nodebake.agent.restore.control_planes import *;"
+            "from nodebake.protocol.record import ClusterRecord;"
+            "abandon_other_cluster(System(), Index('site', ClusterRecord(), {}, 0), Progress('backup'))",
+        )
+        with starting_api_server(old) as start:
+            start.until("has replaced this empty cluster")
+        assert "restore site" in reconcile(old)
+        assert not old.path(paths.KUBELET_CERTIFICATE).exists()
+
+        bundle = finish_update(site)
+        # etcd refuses this machine once the other members have new CAs.
+        refused = "def refuse(*_): raise etcd.EtcdError('refused')"
+        catch_up = "CatchUp(System(), identity(System()), lambda: None).reconcile()"
+        call(old, f"exec({refused!r}); cluster_record.synchronize = refuse; {catch_up}")
+        assert_is_being_installed(old, bundle)
 
 
 def test_a_generation_that_all_control_planes_got_by_hand_is_finished(binaries: Path, tmp_path: Path) -> None:

@@ -1,140 +1,151 @@
-"""Data leaves the cluster by itself, and brings the cluster back after the loss of all control planes."""
+"""Data leaves the cluster by itself, and one command brings the site back after the loss of all disks."""
 
 from __future__ import annotations
 
 import json
-import re
 from contextlib import closing
-from dataclasses import dataclass
+from functools import partial
 
 from nodebake.protocol import paths
-from tests.lab import checks, log_steps
-from tests.lab.lab import Lab
-from tests.lab.machine import Machine
-from tests.lab.operators import Operator, Procedure
-from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on, wait_healthy
+from nodebake.protocol.choices import Choices
+from tests.lab import bank, checks, log_steps, lost_site, updates
+from tests.lab.lost_site import MOUNT_POINT, UPLOAD, Site
+from tests.lab.scenario import Baker, report, run_steps, status
 from tests.support import cluster_files, s3
-from tests.support.log_collector import Collector
 
-# Without the stop, the start would only wait for a run that the timer has begun earlier.
-UPLOAD = "systemctl reset-failed; systemctl stop nodebake-upload.service; systemctl start nodebake-upload.service"
-MOUNT = "[Mount]\nWhat=tmpfs\nType=tmpfs\nWhere=/mnt/backups\n[Install]\nWantedBy=multi-user.target\n"
+SERIAL = "LOST-0001"  # in clusters/offsite.yaml
 
 
-@dataclass(frozen=True)
-class Site:
-    lab: Lab
-    bake: Baker
-    server: s3.Server
-    collector: Collector
-
-    @property
-    def plane(self) -> Machine:
-        return self.lab.machine("control-1")
-
-    @property
-    def operator(self) -> Operator:
-        return Operator(self.lab, self.bake.project)
-
-    def copies(self) -> list[str]:
-        """Return the names of the backups at the target, the oldest first."""
-        return re.findall(r"\S+\.age", self.plane.run("nodebake backup list").stdout)
-
-    def warnings(self) -> str:
-        return "\n".join(status(self.plane)["warnings"])
+def test_one_machine_is_restored_from_its_backup_disk_on_other_hardware(bake: Baker) -> None:
+    with lost_site.installed(bake, "offsite") as site:
+        site.plane.run(f"test ! -e {paths.PROGRAMS}/restic -a ! -e {paths.PROGRAMS}/rsyslogd")
+        bank.create(site.lab)
+        with log_steps.stopped_collector(site.lab) as collector:
+            lost_site.set_up_disk(site, log_steps.procedure(site.lab, collector))
+            log_steps.check_delivery(site.lab, collector)
+        run_steps(
+            site,
+            lost_site.add_image_and_secret,
+            lost_site.back_up,
+            lost_site.lose_all_disks,
+            replace_the_hardware,
+            restore_with_an_interruption,
+            lost_site.check_restored,
+            repeat_the_command,
+            unmount_the_target,
+        )
 
 
-def test_a_site_is_restored_from_what_has_left_the_cluster(bake: Baker) -> None:
-    with switched_on(bake, "offsite") as lab:
-        [address] = lab.switch.addresses.values()
-        with (
-            closing(s3.Server(lab.folder / "s3", str(address), lab.namespaces.command([]))) as server,
-            log_steps.stopped_collector(lab) as collector,
-        ):
-            install(lab)
-            site = Site(lab, bake, server, collector)
-            run_steps(site, set_up, deliver_the_logs, interrupt_the_uploads, restore, move_to_a_mounted_path)
+def replace_the_hardware(site: Site) -> None:
+    """Write what the installer writes after the operator's confirmation. Containers have no installer."""
+    (site.lab.folder / "control-1/serial").write_text("SPARE-0002\n")
+    for path, content in Choices(replaced=[SERIAL]).files().items():
+        site.plane.write(f"/{path}", content.decode())
 
 
-def set_up(site: Site) -> None:
-    def edit() -> None:
-        file = site.lab.cluster.file
-        file.with_name("s3.password").write_text(s3.PASSWORD)
-        target = json.dumps({"url": site.server.url, "username": s3.USER, "passwordFile": "s3.password"})
-        trust = f"operatingSystem: {{trustedCAs: [{site.server.ca}]}}"
-        cluster_files.edit(file, f"kubernetes: {{etcd: {{backupTarget: {target}}}}}", trust)
+def restore_with_an_interruption(site: Site) -> None:
+    """The machine serves an empty database first. The first run ends when its output is closed."""
+    empty_cluster = lost_site.bootstrap_empty_cluster(site)
+    bank.wait_ready(site.lab)
+    assert not bank.sql(site.lab, "SELECT to_regclass('pgbench_history')")
+    lost_site.attach_disk(site)
+    refused = site.plane.run("nodebake restore site --yes", stdin=f"{MOUNT_POINT}\ny\n", check=False)
+    assert "Nothing was changed" in refused.stderr and f"ENDS the etcd cluster {empty_cluster}" in refused.stdout
 
-    site.plane.run(f"test ! -e {paths.PROGRAMS}/rclone -a ! -e {paths.PROGRAMS}/rsyslogd")
-    logs = log_steps.procedure(site.lab, site.collector)
-    site.operator.follow_together(Procedure("set-up-a-backup-target", by_hand={1: None, 2: edit}), logs)
-    wait_healthy(site.plane)
-    assert any("before-update" in name for name in site.copies())
-    assert "the newest upload is" in site.plane.run("nodebake status").stdout
+    command = "nodebake restore site 2>&1 | sed '/etcd is recovered/q'"
+    output = site.plane.run(command, stdin=f"{MOUNT_POINT}\n{empty_cluster}\n", timeout=updates.WHOLE).stdout
+    print(output)
+    assert "etcd is recovered" in output and f"{bank.CLAIM}: " in output
+    site.plane.run("test", "-e", paths.SITE_RESTORE)
+    assert f"{bank.CLAIM}: restored the copy" in lost_site.follow_the_runbook(site, None)
+    assert updates.releases(site.lab) == updates.built_releases(site.lab)
+
+
+def repeat_the_command(site: Site) -> None:
+    """A working site keeps its newer data, and writes to the target again."""
+    with bank.under_load(site.lab):
+        pass
+    transactions = bank.transactions(site.lab)
+    assert f"{bank.CLAIM}: its data is in place" in lost_site.follow_the_runbook(site, None, "y")
+    assert bank.transactions(site.lab) >= transactions
+    earlier = lost_site.etcd_backups(site)
+    lost_site.back_up(site)
+    assert set(earlier) < set(lost_site.etcd_backups(site))
+
+
+def unmount_the_target(site: Site) -> None:
+    """The unit's sandbox must not make a plain directory look mounted."""
+    site.plane.run(f"umount --lazy {MOUNT_POINT}; {UPLOAD}", check=False)
+    assert f"{MOUNT_POINT} is not mounted" in warnings(site)
+
+
+def test_four_machines_are_restored_from_a_bucket_after_a_key_rotation_and_a_rollback(bake: Baker) -> None:
+    with lost_site.installed(bake, "lifecycle", "worker-1") as site:
+        [address] = site.lab.switch.addresses.values()
+        with closing(s3.Server(site.lab.folder / "s3", str(address), site.lab.namespaces.command([]))) as server:
+            bank.create(site.lab)
+            set_up_the_bucket(site, server)
+            interrupt_the_uploads(site, server)
+            run_steps(site, rotate_the_keys_and_roll_back, lost_site.add_image_and_secret, lost_site.back_up)
+            releases = updates.releases(site.lab)
+            lost_site.lose_all_disks(site)
+            restore_from_the_bucket(site, server)
+            run_steps(site, lost_site.check_restored, check_the_generation, lost_site.back_up)
+            assert updates.releases(site.lab) == releases
+
+
+def set_up_the_bucket(site: Site, server: s3.Server) -> None:
+    site.lab.cluster.file.with_name("s3.password").write_text(s3.PASSWORD)
+    target = json.dumps({"url": server.url, "username": s3.USER, "passwordFile": "s3.password"})
+    trust = f"operatingSystem: {{trustedCAs: [{server.ca}]}}"
+    lost_site.set_up_target(site, [f"kubernetes: {{etcd: {{backupTarget: {target}}}}}", trust])
+    assert any("before-update" in name for name in lost_site.etcd_backups(site))
     last_run = "systemctl show --value --property=LastTriggerUSec nodebake-upload.timer | grep :"
     site.plane.wait(lambda: site.plane.run(last_run), 180, "the timer has started an upload")
 
 
-def deliver_the_logs(site: Site) -> None:
-    log_steps.check_delivery(site.lab, site.collector)
-
-
-def interrupt_the_uploads(site: Site) -> None:
+def interrupt_the_uploads(site: Site, server: s3.Server) -> None:
     """The machine must warn but stay healthy, and catch up after the outage."""
-    earlier = site.copies()
-    site.server.set_reachable(False)
-    site.lab.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
+    earlier = lost_site.etcd_backups(site)
+    server.set_reachable(False)
     site.plane.run("nodebake backup")
     assert site.plane.run(UPLOAD, check=False).returncode != 0
-    assert "cannot list the backup target" in site.warnings()
+    assert "cannot list the backup target" in warnings(site)
 
-    site.server.set_reachable(True)
+    server.set_reachable(True)
     site.plane.run(UPLOAD)
-    assert "backup" not in site.warnings()
-    assert set(earlier) < set(site.copies())
-    assert s3.PASSWORD not in site.plane.journal
+    assert "nodebake backup upload" not in warnings(site)
+    assert set(earlier) < set(lost_site.etcd_backups(site))
 
 
-def restore(site: Site) -> None:
-    """Without a worker, the reinstalled control plane bootstraps an empty cluster, which uploads backups too."""
-    lab = site.lab
-    earlier = site.copies()
-    site.plane.crash()
-    site.bake.run("offsite")
-    lab.reinstall("control-1")
-    install(lab)
-    assert checks.items(lab, "secrets") == []
-    site.plane.run(f"nodebake backup; {UPLOAD}")
-    assert set(earlier) < set(site.copies())
-
-    output = site.operator.follow("fetch-a-backup-from-the-target", NAME=earlier[-1])
-    [file] = re.findall(r"Downloaded (\S+)", output)
-    empty_cluster = site.plane.read(paths.ETCD_JOINED_CLUSTER).strip()
-    by_hand = dict.fromkeys((1, 2, 4))
-    site.operator.follow("restore-etcd-from-a-backup", by_hand=by_hand, FILE=f"{file} --end-cluster {empty_cluster}")
-
-    secret = lab.wait(lambda: checks.get(lab, "secret", "kept"), BOOT, "the Secret is back")
-    assert secret["data"] == {"key": "dmFsdWU="}
-    wait_healthy(site.plane)
+def rotate_the_keys_and_roll_back(site: Site) -> None:
+    """One update brings new keys and a setting. Its rollback withdraws the setting, and keeps the keys."""
+    cluster_files.edit(site.lab.cluster.file, "kubelet: {maxPods: 90}")
+    site.operator.follow("replace-the-clusters-keys")
+    site.plane.run("nodebake update rollback --yes --canary=10", stdin="restore\n", timeout=updates.WHOLE)
+    bank.wait_ready(site.lab)
 
 
-def move_to_a_mounted_path(site: Site) -> None:
-    """The unit's sandbox must allow writes to the mount, and must not make a plain directory look mounted."""
+def restore_from_the_bucket(site: Site, server: s3.Server) -> None:
+    """The first ISOs have retired CAs, and know neither the bucket nor its CA. The worker's ISO has the setting."""
+    clock = checks.Clock()
+    empty_cluster = lost_site.bootstrap_empty_cluster(site)
+    site.plane.write("/usr/local/share/ca-certificates/s3.crt", server.ca.read_text())
+    trust = partial(site.plane.run, "update-ca-certificates")
+    output = lost_site.follow_the_runbook(site, trust, server.url, s3.USER, s3.PASSWORD, "", empty_cluster)
+    clock.mark("restored")
+    report(f"seconds from empty disks to the restored site: {clock.reached['restored']}")
+    assert "machines: generation 2 " in output and "After a rollback" in output
+    assert s3.PASSWORD not in output + site.plane.journal
 
-    def edit() -> None:
-        file = site.lab.cluster.file
-        file.with_name("backups.mount").write_text(MOUNT)
-        cluster_files.edit(
-            file,
-            "kubernetes: {etcd: {backupTarget: null}}",
-            "kubernetes: {etcd: {backupTarget: {path: /mnt/backups}}}",
-            "operatingSystem: {files: [{path: /etc/systemd/system/mnt-backups.mount, source: backups.mount}]}",
-            "operatingSystem: {units: [mnt-backups.mount]}",
-        )
 
-    site.operator.follow("set-up-a-backup-target", by_hand={1: None, 2: edit})
-    earlier = site.copies()
-    site.plane.run(f"nodebake backup; {UPLOAD}")
-    [added] = set(site.copies()) - set(earlier)
-    site.plane.run(f"test -s /mnt/backups/offsite/{added}")
-    site.plane.run(f"systemctl stop mnt-backups.mount; {UPLOAD}", check=False)
-    assert "/mnt/backups is not mounted" in site.warnings()
+def check_the_generation(site: Site) -> None:
+    """All Nodes lack the withdrawn setting, and have the pod subnet that the restored cluster has given them."""
+    for node in checks.items(site.lab, "nodes"):
+        assert node["status"]["capacity"]["pods"] != "90", node["metadata"]["name"]
+        assert node["spec"]["podCIDR"] in site.lab.machine(node["metadata"]["name"]).read(paths.CNI_CONFIGURATION)
+    checks.wait_pods(site.lab, "app=bank", 1)
+
+
+def warnings(site: Site) -> str:
+    return "\n".join(status(site.plane)["warnings"])

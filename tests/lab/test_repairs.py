@@ -71,8 +71,10 @@ def recover_before_applying_the_bundle(operator: Operator) -> None:
 def restore_the_site(operator: Operator) -> None:
     lab = operator.lab
     plane, bundle, backup = replace_the_control_plane(lab)
-    by_hand = {1: None, 2: None, 5: lambda: wait_healthy(plane), 7: None}
-    operator.follow("restore-a-site", PLANE, by_hand, BUNDLES=bundle, BACKUP=backup, FILE=bundle)
+    plane.run("nodebake", "apply", bundle, timeout=BOOT)
+    operator.follow("restore-etcd-from-a-backup", PLANE, dict.fromkeys((1, 2, 4)), FILE=backup)
+    wait_healthy(plane)
+    plane.run(f"nodebake update {bundle} --yes --canary=10", timeout=WHOLE)
     assert_is_current(lab, plane)
     assert checks.get(lab, "secret/kept")["data"] == {"key": "dmFsdWU="}
     checks.wait_ready(lab, BOOT)

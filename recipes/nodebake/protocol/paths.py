@@ -59,6 +59,7 @@ KUBELET_PKI = "/var/lib/kubelet/pki"
 CONTAINERD_DATA = "/var/lib/containerd"
 IMPORTED_IMAGES = f"{CONTAINERD_DATA}/nodebake-images"  # name -> digest of the images that the agent has pinned
 FLANNEL_SUBNET = "/run/flannel/subnet.env"  # flanneld writes this machine's part of the pod network there
+CNI_CONFIGURATION = "/etc/cni/net.d/10-nodebake.conflist"  # has the subnet from FLANNEL_SUBNET
 ENCRYPTION_CONFIGURATION = "/etc/kubernetes/encryption.yaml"  # only on control planes
 JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system in the cluster that they have joined
 
@@ -80,6 +81,8 @@ ETCD_BACKUP_KEY = f"{ETCD_PKI}/backup.key"
 RETIRED_BACKUP_KEYS = f"{ETCD_PKI}/backup-retired.key"  # one per line, the newest first; absent before a replacement
 ETCD_BACKUPS = "/var/lib/nodebake-backups"
 BACKUP_TARGET = "/etc/nodebake/rclone.conf"
+TYPED_BACKUP_TARGET = "/run/nodebake-target.conf"  # overrides BACKUP_TARGET during `nodebake restore site`
+SITE_RESTORE = "/var/lib/nodebake/site-restore.json"  # exists from its confirmation until its last step
 UPLOAD_RESULT = "/var/lib/nodebake-upload/result.json"
 ETCD_JOINED_CLUSTER = "/var/lib/nodebake-heal/cluster"  # ID of the etcd cluster that the machine has joined last
 ETCD_PROBLEM = "/run/nodebake-heal/problem"  # why the member makes the machine unhealthy; empty if it does not

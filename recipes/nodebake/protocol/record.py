@@ -42,12 +42,14 @@ class ClusterRecord:
         target: Decides about software, settings, objects and Helm releases. See target.py.
         finished: A control plane that is behind this state must not serve. A rollback does not lower the state.
         installed_by_hand: Name of a control plane -> the unfinished generation from its ISO or from `nodebake apply`.
+        is_abandoned: Whether `nodebake restore site` is about to replace this cluster. Only etcd's copy has this part.
     """
 
     newest: Head | None = None
     target: ClusterTarget | None = None
     finished: Finished | None = None
     installed_by_hand: Mapping[str, Generation] = field(default_factory=dict)
+    is_abandoned: bool = False
 
     def merge(self, other: ClusterRecord) -> ClusterRecord:
         """Return the later of each part. The order matters only if the copies contradict each other: this copy wins."""
@@ -61,7 +63,8 @@ class ClusterRecord:
             if finished is None or generation.number > finished.generation.number
         }
         newest = combine([self.newest, other.newest])
-        return ClusterRecord(newest, latest([self.target, other.target]), finished, unfinished)
+        target = latest([self.target, other.target])
+        return ClusterRecord(newest, target, finished, unfinished, self.is_abandoned or other.is_abandoned)
 
     def with_installation(self, name: str, installed: Finished, control_planes: Iterable[str]) -> ClusterRecord:
         """Add what a control plane has got without a rollout. The state is finished once all control planes have it.
@@ -93,6 +96,7 @@ class ClusterRecord:
                 ClusterTarget.parse(fields["target"]),
                 _finished(fields["finished"]) if fields["finished"] else None,
                 {name: Generation(*values) for name, values in fields["installed_by_hand"].items()},
+                bool(fields.get("is_abandoned")),
             )
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             return cls()

@@ -15,13 +15,13 @@ from ..host import identity
 from ..host.system import System
 from ..kube.client import ApiError
 from ..volumes import repository
-from .requirements import require_root
+from .requirements import local_content_service, require_root
 
 log = logging.getLogger(__name__)
 
 
 def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
-    """Copy the named claims, or all, and print each outcome."""
+    """Copy the named claims, or all claims and the added images, and print each outcome."""
     system = _control_plane()
     from ..kube import masters  # these modules need `cryptography`, which only control planes have
     from ..volumes import save, session, survey
@@ -42,6 +42,8 @@ def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
         print(outcome.describe())
     if not claims:
         print("The cluster has no claim with a volume.")
+    if not names:
+        _save_images(system)
     has_failed = any(outcome.problem for outcome in outcomes) or (names and left_out)
     return ExitCode.FAILURE if has_failed else ExitCode.OK
 
@@ -53,11 +55,26 @@ def _save_due(system: System) -> ExitCode:
     try:
         for outcome in save.save_due(system):
             log.log(logging.WARNING if outcome.problem else logging.INFO, "%s", outcome.describe())
+        _save_images(system)
     except ApiError:
         raise
     except AgentError as error:
         log.warning("%s", error)
     return ExitCode.OK
+
+
+def _save_images(system: System) -> None:
+    """Copy the images from `nodebake images add`, if the cluster has ever had one. Status shows a failure."""
+    from ..volumes import added_images, session
+
+    content = local_content_service()
+    if added_images.exist(content):
+        with session.writing(system) as (api, destination):
+            try:
+                added_images.save(content, destination)
+            except AgentError as error:
+                session.note(api, problem=f"cannot copy the added container images: {error}")
+                raise
 
 
 def list_backups() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -12,6 +13,7 @@ from ..etcd import client as etcd
 from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
 from ..host.system import System
+from ..restore import bundles
 from .requirements import require_etcd_key, require_root
 
 
@@ -28,7 +30,9 @@ def backup() -> None:
 def upload_backups() -> None:
     """Bring the backup target up to date."""
     require_root()
-    if newest := backup_target.upload(System()):
+    system = System()
+    is_control_plane = identity.identity(system).role == "control-plane"
+    if newest := backup_target.upload(system, partial(bundles.upload, system) if is_control_plane else None):
         print(f"The backup target is up to date. The newest backup is {newest.name}.")
     else:
         print("This machine has no backup yet. To write one: sudo nodebake backup")
@@ -46,7 +50,14 @@ def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:
     if Path(paths.ETCD_MOUNT_UNIT).exists() and not Path(paths.ETCD_DATA).is_mount():
         problem = f"cannot recover etcd: {paths.ETCD_DATA} is not mounted, and its disk may have the newest data"
         raise etcd.EtcdError(problem, f"Follow {paths.RUNBOOK}/replace-a-data-disk.md")
-    recover_cluster(identity.environment(System())["NODE_NAME"], candidate, yes=yes, ended=ended)
+    if recover_cluster(identity.environment(System())["NODE_NAME"], candidate, yes=yes, ended=ended):
+        print(
+            "The backup may be older than the last update, and revoked credentials may work again. "
+            "Apply the newest update bundle, unless you want to undo it or have rolled it back. "
+            "Run on a control plane: sudo nodebake update FILE\n"
+            f"For the other cases, see {paths.RUNBOOK}/restore-etcd-from-a-backup.md\n"
+            "If the API server is out of service, first run there: sudo nodebake apply FILE"
+        )
 
 
 def repair() -> None:

@@ -327,17 +327,26 @@ def _add_restore_command(commands: _Commands) -> None:
         "restore",
         "cli.restore:restore",
         "restore the data",
-        help="on a control plane: restore a claim's volume from the backup target",
-        description="Show a plan, prompt, and replace the data of a claim. The replaced data is set aside on its node.",
+        help="on a control plane: restore a claim's volume, or a lost site, from the backup target",
+        description="Show a plan, prompt, and replace the data of a claim. The replaced data is set aside on its node."
+        " With `site`, bring back the generation, etcd, added images and volumes on newly installed machines.",
     )
     add = restore.add_argument
-    add("subject", metavar="NAMESPACE/CLAIM", help="a name from `nodebake backup list`")
+    add("subject", metavar="NAMESPACE/CLAIM|site", help="a name from `nodebake backup list`, or `site`")
     source = restore.add_mutually_exclusive_group().add_argument
-    source("--copy", dest="copy_id", default="", metavar="ID", help="default: the newest copy that is not empty")
+    source(
+        "--copy",
+        dest="copy_id",
+        default="",
+        metavar="ID",
+        help="default: the newest copy that is not empty. With site: the name of a backup of etcd",
+    )
     source("--empty", action="store_true", help="continue with an empty volume")
     place = restore.add_mutually_exclusive_group().add_argument
     place("--as", dest="other_name", default="", metavar="NAME", help="restore into this claim, which may be new")
     place("--output", type=Path, metavar="FILE", help="only write the copy to a file, as a tar archive")
+    add("--target", default="", metavar="PATH|URL", help="with site: use this backup target, and ask for its key")
+    add("--without", dest="absent", action="append", default=[], metavar="NAME", help="with site: leave out a machine")
     add("--dry-run", action="store_true", help="show the plan, but change nothing")
     add("--yes", action="store_true", help="continue without asking")
 

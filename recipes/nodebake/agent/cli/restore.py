@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
@@ -19,14 +21,32 @@ from ..volumes import restore as volumes
 from ..volumes.on_node import REPLACED
 from ..volumes.repository import Copy
 from .requirements import local_content_service
+from .update import exit_on_signals
 
 _NAME = "[a-z0-9][a-z0-9.-]*"
 
 
-def restore(
+def restore(subject: str, target: str, absent: Sequence[str], **options: Any) -> None:
+    """Restore the site or a claim. The parser's help describes the options."""
+    if subject != "site":
+        if target or absent:
+            raise UsageError("only `nodebake restore site` accepts --target and --without", "Remove the option")
+        _restore_claim(subject, **options)
+        return
+    if options["empty"] or options["other_name"] or options["output"]:
+        raise UsageError("`nodebake restore site` has no --empty, --as or --output", "Remove the option")
+    content = local_content_service()
+    from ..restore import site  # needs `cryptography`, which only control planes have
+
+    exit_on_signals()
+    site.restore(
+        System(), content, site.Options(target, options["copy_id"], absent, options["dry_run"], options["yes"])
+    )
+
+
+def _restore_claim(
     subject: str, copy_id: str, other_name: str, output: Path | None, *, empty: bool, dry_run: bool, yes: bool
 ) -> None:
-    """Restore the claim NAMESPACE/CLAIM. The parser's help describes the options."""
     if not re.fullmatch(f"{_NAME}/{_NAME}", subject) or not re.fullmatch(f"({_NAME})?", other_name):
         raise UsageError("the claim's name is invalid", "Write NAMESPACE/CLAIM, and only CLAIM after --as")
     is_earlier = copy_id.startswith(REPLACED)

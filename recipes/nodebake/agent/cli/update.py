@@ -45,7 +45,7 @@ def update(
     from ..update.command import control  # needs the package cryptography, which only control planes have
     from ..update.command import main as command
 
-    _exit_on_signals()
+    exit_on_signals()
     system = System()
     options = command.Options(
         dry_run, yes, batch_percent, timeout, canary_time, absent, accepted_losses, accepted_workloads
@@ -77,12 +77,12 @@ def reboot(
     content = local_content_service()
     from ..update.command import main as command  # needs the package cryptography, which only control planes have
 
-    _exit_on_signals()
+    exit_on_signals()
     options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent)
     return ExitCode.OK if command.reboot(System(), content, options) else ExitCode.FAILURE
 
 
-def _exit_on_signals() -> None:
+def exit_on_signals() -> None:
     """Let the first signal raise SystemExit, which withdraws an unconfirmed plan. Ignore later signals."""
     is_exiting = False
 

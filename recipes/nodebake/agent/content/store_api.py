@@ -21,7 +21,7 @@ class StoreApi:
             Route(r"PUT /blobs/(\w+)", AccessLevel.CONTROL_PLANE, self._put_blob),
             Route("GET /entries", AccessLevel.CONTROL_PLANE, self._get_entries),
             Route("POST /entries", AccessLevel.CONTROL_PLANE, self._pull_entries),
-            Route(r"PUT /entries/([\w./-]+)", AccessLevel.CONTROL_PLANE, self._put_entry),
+            Route(r"PUT /entries/([\w./:-]+)", AccessLevel.CONTROL_PLANE, self._put_entry),
             Route("POST /room", AccessLevel.ADMINISTRATOR, self._check_room),  # as for uploads of images
             Route("GET /usage", AccessLevel.CONTROL_PLANE, self._get_usage),
         ]

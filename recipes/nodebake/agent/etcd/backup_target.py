@@ -12,6 +12,7 @@ import logging
 import re
 import shutil
 import tempfile
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from pathlib import Path
@@ -57,18 +58,23 @@ class _Result:
     problem: str = ""
 
 
-def upload(system: System) -> Backup | None:
+def upload(system: System, further: Callable[[str, Path], None] | None = None) -> Backup | None:
     """Upload the backups that the target lacks, and then delete expired copies. Return the newest backup.
+
+    Args:
+        further: Uploads further files after the backups. Gets the installation, and a temporary directory.
 
     Raises:
         AgentError: The target cannot be used. Nothing is deleted unless all uploads have succeeded.
     """
     record = system.path(paths.UPLOAD_RESULT)
-    with backups.workspace(record.parent):  # the timer may run at the same time as an administrator
+    with backups.workspace(record.parent) as workspace:  # the timer may run at the same time as an administrator
         result = _last_result(system)
         try:
             newest = _upload(system)
             result = _Result(newest.name if newest else "")
+            if newest and further:
+                further(backups.installation(backups.written_here(system)[newest]), workspace)
         except AgentError as error:
             result = replace(result, problem=error.problem)
             raise
@@ -100,7 +106,7 @@ def _upload(system: System) -> Backup | None:
 
 def require(system: System) -> None:
     """Raise UsageError unless this machine has a backup target."""
-    if not system.exists(paths.BACKUP_TARGET):
+    if not _configuration(system).exists():
         raise UsageError("this machine has no backup target", _REMEDY)
 
 
@@ -141,10 +147,14 @@ def find(system: System, pattern: str) -> list[str]:
 
 
 def settings(system: System) -> configparser.ConfigParser:
-    """Return rclone's configuration, which is empty without a target. See builder/render/backup_target.py."""
+    """Return rclone's configuration, which is empty without a target. See protocol/rclone.py."""
     configuration = configparser.ConfigParser(interpolation=None)
-    configuration.read(system.path(paths.BACKUP_TARGET), encoding="utf-8")
+    configuration.read(_configuration(system), encoding="utf-8")
     return configuration
+
+
+def _configuration(system: System) -> Path:
+    return system.path(paths.TYPED_BACKUP_TARGET if system.exists(paths.TYPED_BACKUP_TARGET) else paths.BACKUP_TARGET)
 
 
 def mount_point(system: System) -> str | None:
@@ -210,7 +220,7 @@ def rclone(system: System, action: str, *arguments: str) -> str:
         raise AgentError(f"cannot use the backup target: {location} is not mounted", _REMEDY)
     # Variables of root's shell could set a proxy, or any option of rclone.
     program = ["env", "-i", "HOME=/", str(system.path(f"{paths.PROGRAMS}/rclone"))]
-    configuration = f"--config={system.path(paths.BACKUP_TARGET)}"
+    configuration = f"--config={_configuration(system)}"
     result = run([*program, configuration, *_OPTIONS, *arguments], seconds=_TRANSFER_S, errors=True)
     if result.code != 0 or result.error:
         last_error = re.split(r"Failed to [^:]*: (?:last error was: )?(?:error in ListJSON: )?", result.text)[-1]

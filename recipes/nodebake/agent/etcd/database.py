@@ -19,7 +19,7 @@ from .client import EtcdError
 
 ABOUT_KEY = b"/nodebake/etcd/about"  # JSON: the ID of the cluster, and its version of Kubernetes
 _SECRETS = b"/registry/secrets/"
-_KUBE_SYSTEM = b"/registry/namespaces/kube-system"
+KUBE_SYSTEM = b"/registry/namespaces/kube-system"
 _UID = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _ENCRYPTED = re.compile(rb"k8s:enc:\w+:v\d:([\w-]+):")
 _PAGE = struct.Struct("<QHHI")  # ID, flags, number of elements, number of further pages
@@ -86,7 +86,12 @@ def installation(path: Path) -> str:
     """Return the UID of the namespace kube-system in an intact database, or "" if Kubernetes has not started yet."""
     with path.open("rb") as file:
         entries = (_key_value(message) for _, message in _Tree(file.fileno()).bucket(b"key"))
-        uid = _UID.search(next((value for key, value in entries if key == _KUBE_SYSTEM), b""))
+        return uid_in(next((value for key, value in entries if key == KUBE_SYSTEM), b""))
+
+
+def uid_in(stored_object: bytes) -> str:
+    """Return the UID of an object as the API server has stored it, or ""."""
+    uid = _UID.search(stored_object)
     return uid[0].decode() if uid else ""
 
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 import logging
 import select
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTROLLER
+from nodebake.protocol.daemons import CONTROLLER, NETWORK_POLICIES
 
 from ..host.files import write_atomic
 from ..host.system import System, run
@@ -22,7 +22,8 @@ from ..kube.client import ApiError
 
 log = logging.getLogger(__name__)
 
-_NAMESPACE = "/api/v1/namespaces/kube-system"
+KUBE_SYSTEM = "/api/v1/namespaces/kube-system"
+REPLACES = "nodebake.local/replaces"  # its annotation with the UIDs of the empty clusters that a site restore has ended
 _PAUSE_S = 3
 _IDLE_S = 60  # an API server closes a connection that is idle for 90 seconds
 _CACHING_UNITS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy", CONTROLLER)
@@ -39,7 +40,10 @@ def _watch_api() -> float:
         return _PAUSE_S
     try:
         with connect_as_node(System()) as connection:
-            while accept(json.loads(connection.exchange("GET", _NAMESPACE).checked())["metadata"]["uid"]):
+            while True:
+                metadata = json.loads(connection.exchange("GET", KUBE_SYSTEM).checked())["metadata"]
+                if not accept(metadata["uid"], metadata.get("annotations", {}).get(REPLACES, "").split()):
+                    break
                 if connection.sock is None or select.select([connection.sock], [], [], _IDLE_S)[0]:
                     break
     except (OSError, ApiError) as error:  # `nodebake status` reports an API that does not answer
@@ -47,10 +51,17 @@ def _watch_api() -> float:
     return _PAUSE_S
 
 
-def accept(uid: str) -> bool:
-    """Return whether this worker works for the cluster with this UID. Stop or start its kubelet accordingly."""
+def accept(uid: str, replaced: Collection[str] = ()) -> bool:
+    """Return whether this worker works for the cluster with this UID. Stop or start its kubelet accordingly.
+
+    Args:
+        replaced: The UIDs of the clusters whose workers become new workers of this cluster.
+    """
     joined = Path(paths.JOINED_CLUSTER)
     problem = Path(paths.OTHER_CLUSTER_PROBLEM)
+    if joined.exists() and joined.read_text() in replaced:
+        write_atomic(Path(paths.NEW_MACHINE), "")
+        forget_cluster([joined])
     if not joined.exists():
         write_atomic(joined, uid, mode=0o644)
     if joined.read_text() == uid:
@@ -69,6 +80,20 @@ def accept(uid: str) -> bool:
         log.error("%s", message)
         write_atomic(problem, message, mode=0o644)
     return False
+
+
+def forget_cluster(files: Iterable[Path]) -> None:
+    """Delete this node's pods, its pod network and some files. In the next cluster, the Node has another subnet."""
+    log.warning("a site restore has ended the empty cluster that this machine had joined; removing its pods")
+    run(["systemctl", "stop", "kubelet.service"], seconds=120)
+    run([str(paths.PROGRAMS / "crictl"), "rmp", "--all", "--force"], seconds=300)
+    for link in ("cni0", "flannel.1", "flannel-v6.1"):
+        run(["networkctl", "delete", link])
+    for file in (Path(paths.CNI_CONFIGURATION), Path(paths.FLANNEL_SUBNET), *files):
+        file.unlink(missing_ok=True)
+    run(["systemctl", "--no-block", "start", "kubelet.service"])
+    for unit in ("flanneld", "kube-proxy", NETWORK_POLICIES):
+        run(["systemctl", "--no-block", "try-restart", unit])
 
 
 class _MemberWatcher:

@@ -9,13 +9,15 @@ import pytest
 from nodebake.agent.helpers import cluster_guard
 from nodebake.protocol import paths
 
+SUBNET_FILES = ("CNI_CONFIGURATION", "FLANNEL_SUBNET")
+
 
 @pytest.fixture
 def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return the list that gets the verb and the unit of each call of systemctl."""
     calls: list[str] = []
-    monkeypatch.setattr(cluster_guard, "run", lambda words: calls.append(" ".join(words[2:])))
-    for name in ("JOINED_CLUSTER", "OTHER_CLUSTER_PROBLEM", "ETCD_JOINED_CLUSTER"):
+    monkeypatch.setattr(cluster_guard, "run", lambda words, **_: calls.append(" ".join(words[2:])))
+    for name in ("JOINED_CLUSTER", "OTHER_CLUSTER_PROBLEM", "ETCD_JOINED_CLUSTER", *SUBNET_FILES, "NEW_MACHINE"):
         monkeypatch.setattr(paths, name, str(tmp_path / name))
     return calls
 
@@ -29,6 +31,19 @@ def test_a_worker_only_works_for_the_cluster_that_it_has_joined(commands: list[s
 
     assert cluster_guard.accept("first")
     assert commands[1:] == ["start kubelet.service"] and not problem.exists()
+
+
+def test_a_worker_leaves_only_a_cluster_that_a_site_restore_has_replaced(commands: list[str]) -> None:
+    subnet = Path(paths.CNI_CONFIGURATION)
+    subnet.touch()
+    assert cluster_guard.accept("empty")
+    assert not cluster_guard.accept("restored", ["another"])
+    assert subnet.exists() and "--all --force" not in commands
+
+    assert cluster_guard.accept("restored", ["another", "empty"])
+    assert not subnet.exists() and Path(paths.NEW_MACHINE).exists() and not Path(paths.OTHER_CLUSTER_PROBLEM).exists()
+    assert commands.index("--all --force") < commands.index("start kubelet.service")
+    assert not cluster_guard.accept("empty")
 
 
 def test_kubernetes_restarts_only_when_the_member_has_changed_clusters(commands: list[str]) -> None:

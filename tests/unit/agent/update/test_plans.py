@@ -81,7 +81,7 @@ def test_the_plan_gets_the_accepted_losses_and_stops_before_any_offer(
     monkeypatch.setattr("nodebake.agent.update.command.removal_plan.create", create)
     monkeypatch.setattr(cli, "System", lambda: cluster.system)
     monkeypatch.setattr(cli, "local_content_service", lambda: cluster.content)
-    monkeypatch.setattr(cli, "_exit_on_signals", Mock())
+    monkeypatch.setattr(cli, "exit_on_signals", Mock())
     for name in ("signal", "configure"):  # they would change the whole test process
         monkeypatch.setattr(f"nodebake.agent.cli.main.{name}", Mock())
     options = ["--yes", "--accept-loss=a.test", "--accept-loss=b.test"]
@@ -156,7 +156,7 @@ def test_no_signal_prevents_the_withdrawal_of_a_plan(
     handlers: dict[int, Callable[[int, None], None]] = {}
     monkeypatch.setattr(cli, "signal", Mock(signal=handlers.__setitem__, **signal.Signals.__members__))
     monkeypatch.setattr("sys.stdin", Mock(readline=leave))
-    cli._exit_on_signals()
+    cli.exit_on_signals()
     with pytest.raises(SystemExit) as raised:
         site.update(NEWEST, yes=False)
     assert raised.value.code == 128 + (at_prompt or number)
@@ -164,7 +164,7 @@ def test_no_signal_prevents_the_withdrawal_of_a_plan(
 
 
 def test_a_command_under_nohup_keeps_ignoring_hangups() -> None:
-    code = f"import signal, {cli.__name__} as cli; cli._exit_on_signals(); signal.raise_signal(signal.SIGHUP)"
+    code = f"import signal, {cli.__name__} as cli; cli.exit_on_signals(); signal.raise_signal(signal.SIGHUP)"
     assert subprocess.run(["nohup", sys.executable, "-c", code], capture_output=True).returncode == 0
 
 

@@ -65,7 +65,7 @@ def test_backup_target_and_syslog_need_no_new_export(tmp_path: Path, exported: d
     variants: list[dict[str, Any]] = [{}, TARGET, COLLECTOR, TARGET | COLLECTOR]
     for changes in variants:
         versions = shipped(site(tmp_path, **changes))
-        assert ("amd64/rclone" in versions) == ("backup_target" in changes)
+        assert ("amd64/restic" in versions) == ("backup_target" in changes)
         assert ("amd64/rsyslog" in versions) == ("log_collector" in changes)
 
 

@@ -64,7 +64,7 @@ def test_only_machines_with_backups_get_the_client_and_the_password(tmp_path: Pa
         audit.node_files(files, node)
         assert (configuration(target) in files) == (role in ("control-plane", "etcd"))
         assert (configuration(target) in files) == ("rclone" in overlays.packages(cluster, role))
-        assert "rclone" not in overlays.packages(samples.external_etcd(), role)
+        assert (configuration(target) in files) == ("rclone" in overlays.packages(samples.external_etcd(), role))
     with pytest.raises(BakeErrors, match="password of the backup target"):
         audit.node_files([File("/etc/a", data=PASSWORD.encode())], cluster.workers[0])
     system = System(tmp_path / "machine")

@@ -330,7 +330,10 @@ def _begin(local: MemberState, answers: Mapping[str, Answer]) -> Step:
             return Wait(f"{local.name} has no etcd data, but {machine.name} has. {no_majority(local, answers)}")
     for machine in machines:
         if objection := machine.record.objection or machine.objection:
-            return Wait(f"no member has data, but {objection}. To restore a backup, or to start over, run: {RECOVER}")
+            return Wait(
+                f"no member has data, but {objection}. With a backup target, run on a control plane:"
+                f" sudo nodebake restore site. To restore a file, or to start over, run: {RECOVER}"
+            )
     founders = [machine for machine in machines if machine.url in urls]
     for machine in founders:
         if machine.roster != local.roster:

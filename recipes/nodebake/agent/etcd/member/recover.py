@@ -29,8 +29,8 @@ _STOP_S = 120
 _JOIN_S = 600
 
 
-def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str]) -> None:
-    """List the candidates, ask, and continue with one of them.
+def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str]) -> bool:
+    """List the candidates, ask, and continue with one of them. Return whether that was a backup.
 
     Args:
         name: Name of this machine.
@@ -60,7 +60,7 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
             print(f"Warning: {silence}. Such a machine may have newer data, or may be part of a working majority.")
     if choice is None and recommended is None and any(machine.quorum for machine in machines):
         print(f"etcd is working and needs no recovery. To return to earlier data: {RECOVER} CANDIDATE")
-        return
+        return False
     with ExitStack() as stack:
         chosen = _choose(name, choice, candidates, recommended)
         snapshot = None
@@ -82,14 +82,7 @@ def recover(name: str, choice: str | None, *, yes: bool, ended: Collection[str])
         f"cannot finish the recovery: the etcd cluster {cluster} runs, but not all etcd machines have joined it",
     )
     print(f"etcd is recovered, and has the cluster ID {cluster}. Machines that are off join when they are powered on.")
-    if snapshot:
-        print(
-            "The backup may be older than the last update, and revoked credentials may work again. "
-            "Apply the newest update bundle, unless you want to undo it or have rolled it back. "
-            "Run on a control plane: sudo nodebake update FILE\n"
-            f"For the other cases, see {paths.RUNBOOK}/restore-etcd-from-a-backup.md\n"
-            "If the API server is out of service, first run there: sudo nodebake apply FILE"
-        )
+    return snapshot is not None
 
 
 def _is_wanted(machine: MemberState, machines: Sequence[MemberState]) -> bool:

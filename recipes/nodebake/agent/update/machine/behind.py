@@ -34,6 +34,7 @@ from . import early_keys
 log = logging.getLogger(__name__)
 
 ADVICE = f"See {paths.RUNBOOK}/bring-a-machine-up-to-date.md"
+ABANDONED = "the API server is out of service until `nodebake restore site` has replaced this empty cluster"
 _REFUSED_S = 10  # the longest time between two questions of a waiting worker
 _MAX_RETRY_S = 0.5  # the API server of a new cluster must start soon after etcd
 
@@ -72,6 +73,8 @@ def reason(local: Installed, cluster: Finished | None) -> str:
 
 def obstacle(system: System, local: Installed, record: ClusterRecord) -> str:
     """Return why a control plane must not serve although it may not be behind, with the remedy, or ""."""
+    if record.is_abandoned:
+        return ABANDONED
     return (
         refusal(system, record.newest)
         or (too_far_ahead(system, record.target, record.finished) if record.target else "")

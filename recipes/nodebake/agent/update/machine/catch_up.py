@@ -19,6 +19,7 @@ from nodebake.protocol.update_round import UpdateRound
 from ...content.client import ContentError, client_context, local_client
 from ...content.index import FINISHED, STARTED
 from ...etcd import client as etcd
+from ...helpers import cluster_guard
 from ...host import files, generations
 from ...host.identity import Machine, identity
 from ...host.system import System, run
@@ -192,6 +193,10 @@ class CatchUp:
         except etcd.EtcdError as error:
             self._continue_without_etcd(local, error)
             return
+        if record.is_abandoned:
+            self._become_new()
+            self._catch_up(local, None, None, "", otherwise=behind.ABANDONED)
+            return
         if obstacle := behind.obstacle(self._system, local, record):
             self._stop_serving()
             self._report(obstacle)
@@ -204,10 +209,18 @@ class CatchUp:
         new_machine.finish(self._system)
         record_installation(self._system, record)
 
+    def _become_new(self) -> None:
+        """Undo the bootstrap of an empty cluster. A new machine catches up even if etcd no longer answers."""
+        if not self._system.exists(paths.NEW_MACHINE):
+            files.write_atomic(self._system.path(paths.NEW_MACHINE), "")
+        self._stop_serving()
+        if self._system.exists(paths.KUBELET_CERTIFICATE):  # the site may have replaced the CAs of these certificates
+            cluster_guard.forget_cluster(sorted(self._system.path(paths.KUBELET_PKI).glob("kubelet-*"), reverse=True))
+
     def _continue_without_etcd(self, local: behind.Installed, error: etcd.EtcdError) -> None:
         """Ask the other control planes during an installation: etcd may refuse the certificates of an old ISO."""
         log.debug("cannot read the finished generation: %s", error)
-        if generation_store.installed_digest(self._system):
+        if generation_store.installed_digest(self._system) and not self._system.exists(paths.NEW_MACHINE):
             self._report("")
             return
         reason = ""
@@ -215,8 +228,10 @@ class CatchUp:
             reason = "this control plane does not trust the cluster, probably because the CAs were replaced"
         self._catch_up(local, None, None, reason)
 
-    def _catch_up(self, local: behind.Installed, cluster: Finished | None, head: Head | None, reason: str) -> None:
-        """Install a suitable bundle. Without one, report the reason why the machine is out of service, if any."""
+    def _catch_up(
+        self, local: behind.Installed, cluster: Finished | None, head: Head | None, reason: str, otherwise: str = ""
+    ) -> None:
+        """Install a suitable bundle. Without one, report the reason why the machine needs a bundle, or `otherwise`."""
         obstacle = "No other control plane has newer files for this machine"
         try:
             available = offers.find(self._system, self._machine) or []
@@ -234,7 +249,7 @@ class CatchUp:
             "Copy the newest update bundle to this machine, and run: sudo nodebake apply BUNDLE."
             " If the machine was removed from the cluster or denied, power it off"
         )
-        self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else "")
+        self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else otherwise)
 
     def _install(self, installation: Installation, available: Sequence[Offer]) -> None:
         def node_files(manifest: UpdateRound) -> bytes:

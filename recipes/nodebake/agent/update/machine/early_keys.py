@@ -40,7 +40,8 @@ def problem(system: System, keys: Keys, cluster: Finished | None) -> str:
     return ""
 
 
-def _serves_api(peer: Client) -> bool:
+def serves_api(peer: Client) -> bool:
+    """Return whether a control plane's API server accepts connections."""
     try:
         with socket.create_connection((peer.address, API_PORT), timeout=3):
             return True
@@ -53,6 +54,6 @@ def _may_reject(peer: Client, keys: Keys, recorded: Keys, *, is_bootstrap: bool)
         number = int(peer.call("GET", "/update/key-round"))
     except ContentError as error:
         log.debug("cannot ask the control plane %s for its round of the key rotation: %s", peer.address, error)
-        return not is_bootstrap or _serves_api(peer)  # a new cluster may start with a missing machine
+        return not is_bootstrap or serves_api(peer)  # a new cluster may start with a missing machine
     # A stopped API server can start at any moment, unless etcd's record holds it back.
-    return keys.number > number + 1 and (number >= recorded.number or _serves_api(peer))
+    return keys.number > number + 1 and (number >= recorded.number or serves_api(peer))

@@ -121,6 +121,8 @@ def _can_change_os(system: System, name: str, offer: Offer) -> bool:
     new_os = offer.manifest.new_os(name, os_trial.running_version(system))
     if current is None or new_os is None or not system.exists(paths.NEW_MACHINE):
         return False
+    if system.exists(paths.SITE_RESTORE):  # a restart would end that command, whose last step updates the system
+        return False
     # No bundle carries the image from which the cluster was installed. This machine's image may be the newer one.
     parts = () if current.version == new_os.image.version else new_os.image.parts
     if any(prepare.lacks(offer.source, part) for part in parts):

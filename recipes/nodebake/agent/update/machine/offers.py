@@ -59,7 +59,7 @@ class _Failure(Enum):
 
 
 def control_planes(system: System, machine: Machine, context: ssl.SSLContext | None = None) -> list[Client]:
-    """Return clients for the other control planes."""
+    """Return clients for the other control planes. One that restores the site has the bundles itself."""
     token = ""
     if machine.role == "worker":  # the kubelet's certificate survives a reinstallation if it is on a data disk
         certificate = [paths.KUBELET_CERTIFICATE] if wait_for_api.has_valid_kubelet_certificate() else []
@@ -69,7 +69,8 @@ def control_planes(system: System, machine: Machine, context: ssl.SSLContext | N
         context = unverified_context()
         context.load_cert_chain(system.path(paths.MACHINE_CERTIFICATE))
     servers = api_servers.listed(system.path(paths.API_SERVERS).read_text())
-    return [Client(server.host, context, 30, token) for server in servers if server.name != machine.node]
+    left_out = "" if system.exists(paths.SITE_RESTORE) else machine.node
+    return [Client(server.host, context, 30, token) for server in servers if server.name != left_out]
 
 
 def find(system: System, machine: Machine) -> list[Offer] | None:

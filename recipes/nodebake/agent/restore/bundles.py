@@ -1,0 +1,190 @@
+"""Keep the cluster's update bundles at the backup target, as plain files that a machine from any ISO can fetch.
+
+Each control plane writes CLUSTER/MACHINE/bundles/, with the bundles' blobs under their digests, and with an index.
+Bundles are signed, and their secrets are encrypted. The index says which bundle the cluster runs, so its name has an
+HMAC. The key is the machine's update key, because that is the only secret of an old ISO that no rotation replaces.
+All functions raise AgentError or OSError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import logging
+import re
+import tempfile
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodebake.protocol import paths, update_round
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.record import ClusterRecord
+
+from ..content.client import Client, local_client, parts_of
+from ..content.index import FINISHED, OFFERED, PREVIOUS, STARTED, Entry, parse_entries
+from ..etcd import backup_target
+from ..host import generations
+from ..host.identity import identity
+from ..host.system import System
+
+log = logging.getLogger(__name__)
+
+REMEDY = f"Read {paths.RUNBOOK}/restore-a-site.md"
+_ENTRIES = (PREVIOUS, STARTED, FINISHED)  # FINISHED is last, because machines begin to install when it appears
+_INDEX = re.compile(r"[^/]+/([a-z0-9.-]+)/bundles/index-([0-9a-f]{64})\.json")
+_MAX_INDEXES = 100
+
+
+@dataclass(frozen=True)
+class Index:
+    """One control plane's description of the site.
+
+    Attributes:
+        installation: UID of the namespace kube-system.
+        record: The cluster's record, without facts.
+        entries: The entries of the content store that have the bundles.
+        generation: Number of the generation in the entry FINISHED, or 0 if there is no such entry.
+    """
+
+    installation: str
+    record: ClusterRecord
+    entries: Mapping[str, Entry]
+    generation: int
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        """Digest -> bytes, for all blobs."""
+        return {digest: size for entry in self.entries.values() for digest, size in entry.blobs.items()}
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Greater for a later state of the site."""
+        sequence = self.record.target.sequence if self.record.target else 0
+        return sequence if isinstance(sequence, int) else 0, self.generation  # other machines' indexes are unverified
+
+    def to_json(self) -> str:
+        """Serialize the index."""
+        return json.dumps(vars(self) | {"record": self.record.to_json()}, sort_keys=True)
+
+    @classmethod
+    def parse(cls, text: str) -> Index:
+        """Parse the result of to_json(). Raise ValueError, LookupError, TypeError or AttributeError."""
+        fields = json.loads(text)
+        entries = {name: Entry(*values) for name, values in fields["entries"].items()}
+        return cls(fields["installation"], ClusterRecord.parse(fields["record"]), entries, int(fields["generation"]))
+
+
+def upload(system: System, installation: str, workspace: Path) -> None:
+    """Upload the blobs that the target lacks, then the index, and only then delete what the index does not list."""
+    content = local_client(600)
+    index = _describe(system, content, installation)
+    folder = _folder(system)
+    present = _sizes_at_target(system)
+    if not index.entries and not all(name.startswith("index-") for name in present):
+        raise AgentError("cannot upload the update bundles: this control plane has none, so the earlier ones stay")
+    text = index.to_json()
+    index_name = f"index-{_authenticate(system, text)}.json"
+    wanted = index.sizes | {index_name: len(text)}
+    file = workspace / "part"
+    for name, size in wanted.items():
+        if present.get(name) != size:
+            with file.open("wb") as part:
+                part.writelines([text.encode()] if name == index_name else content.stream("GET", f"/blobs/{name}"))
+            backup_target.rclone(system, "upload to", "copyto", "--ignore-times", str(file), f"{folder}/{name}")
+    for name in sorted(present.keys() - wanted.keys(), key=lambda name: not name.startswith("index-")):
+        backup_target.rclone(system, "delete from", "deletefile", f"{folder}/{name}")
+
+
+def read_index(system: System) -> Index:
+    """Return this control plane's verified index. Refuse if another control plane claims to know a later state."""
+    node = identity(system).node
+    indexes: list[tuple[str, Index]] = []
+    names = filter(None, map(_INDEX.fullmatch, backup_target.find(system, "*/bundles/index-*.json")))
+    for match in list(names)[:_MAX_INDEXES]:
+        text = backup_target.rclone(system, "read from", "cat", f"target:{match[0]}")
+        if match[1] != node or hmac.compare_digest(match[2], _authenticate(system, text)):
+            with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+                indexes.append((match[1], Index.parse(text)))
+    if not indexes:
+        raise AgentError(
+            f"cannot restore the site: the backup target has no intact index that the key of {node} has signed",
+            f"Check that the target is this cluster's, and that {node} is installed from its newest ISO. {REMEDY}",
+        )
+    writer, newest = max(indexes, key=lambda pair: (pair[1].rank, pair[0] == node))
+    if writer != node:
+        raise AgentError(
+            f"cannot restore the site on {node}: {writer} has saved a later state, which only {writer} can verify",
+            f"Run the command on {writer}. If that is impossible, move its directory `bundles` away at the target",
+        )
+    return newest
+
+
+def download(system: System, content: Client, index: Index) -> None:
+    """Put the blobs into the content store, which compares them with their digests."""
+    stored = content.stored_blobs()
+    missing = {digest: size for digest, size in index.sizes.items() if digest not in stored}
+    if not missing:
+        return
+    log.info("downloading the update bundles (%.0f MB)", sum(missing.values()) / 1e6)
+    content.call("POST", "/room", missing)
+    present = _sizes_at_target(system)
+    with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_FOLDER)) as temporary:
+        for digest, size in missing.items():
+            file = Path(temporary, digest)
+            if present.get(digest) == size:
+                backup_target.rclone(system, "download from", "copyto", f"{_folder(system)}/{digest}", str(file))
+            if not file.exists() or _digest_of(file) != digest:
+                raise AgentError(
+                    f"cannot restore the site: the file bundles/{digest} is missing or damaged at the backup target",
+                    "Nothing was changed. Run the command on another control plane, which has its own copy",
+                )
+            with file.open("rb") as blob:
+                content.send("PUT", f"/blobs/{digest}", parts_of(blob))
+            file.unlink()
+
+
+def publish(content: Client, index: Index, kept: Collection[str] = ()) -> None:
+    """Offer the downloaded bundles to all machines, but leave the entries with the names in `kept` alone."""
+    entries = {name: index.entries[name] for name in _ENTRIES if name in index.entries}
+    if STARTED in entries:  # without OFFERED, no control plane would coordinate a rollout
+        entries = {OFFERED: entries[STARTED], **entries}
+    for name, entry in entries.items():
+        if name not in kept:
+            content.call("PUT", f"/entries/{name}", [entry.top, *entry.blobs])
+
+
+def _describe(system: System, content: Client, installation: str) -> Index:
+    stored = parse_entries(content.send("GET", "/entries"))
+    entries = {name: stored[name] for name in _ENTRIES if name in stored}
+    generation = 0
+    if FINISHED in entries:
+        generation = update_round.parse(content.send("GET", f"/blobs/{entries[FINISHED].top}")).generation.number
+    record = generations.record(system)
+    head = Head(record.newest.lineage) if record.newest else None
+    return Index(installation, ClusterRecord(head, record.target, record.finished), entries, generation)
+
+
+def _folder(system: System) -> str:
+    machine = identity(system)
+    return f"target:{machine.cluster}/{machine.node}/bundles"
+
+
+def _sizes_at_target(system: System) -> dict[str, int]:
+    """Return name -> bytes for the files in this machine's directory, which may be missing."""
+    selection = f"--include=/{_folder(system).removeprefix('target:')}/*"
+    listing = backup_target.rclone(system, "list", "lsf", "-R", "--files-only", "--format=sp", selection, "target:")
+    return {name: int(size) for size, name in re.findall(r"^(\d+);.*/([\w.-]+)$", listing, re.MULTILINE)}
+
+
+def _authenticate(system: System, text: str) -> str:
+    key = system.path(paths.UPDATE_KEY).read_bytes()
+    return hmac.new(key, f"index of the backup target\n{text}".encode(), "sha256").hexdigest()
+
+
+def _digest_of(file: Path) -> str:
+    with file.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()

@@ -1,0 +1,57 @@
+"""Remember a confirmed restore across interruptions, and wait for other machines."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
+
+from nodebake.protocol import paths
+
+from ..etcd.client import EtcdError
+from ..host.files import write_atomic
+from ..host.log import printable
+from ..host.system import System
+from ..kube.client import ApiError
+
+_POLL_S = 2
+
+
+@dataclass
+class Progress:
+    """The facts that a repeated restore cannot observe. The agent of a later generation reads them too.
+
+    Attributes:
+        backup: The confirmed backup of etcd, as `nodebake backup list` names it.
+        abandoned: ID of an etcd cluster that the restore ends -> UID of its namespace kube-system, or "".
+    """
+
+    backup: str
+    abandoned: dict[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def load(cls, system: System) -> Progress | None:
+        """Return the unfinished restore, if there is one."""
+        text = system.text(paths.SITE_RESTORE)
+        return cls(**json.loads(text)) if text else None
+
+    def store(self, system: System) -> None:
+        """Write the progress. From then on, this control plane also catches up from its own content store."""
+        write_atomic(system.path(paths.SITE_RESTORE), json.dumps(asdict(self)))
+
+
+def wait(obstacle: Callable[[], str]) -> None:
+    """Call a function until it returns "". Print what it waits for whenever that changes."""
+    last = ""
+    while True:
+        try:
+            current = obstacle()
+        except (ApiError, EtcdError, OSError) as error:  # services restart several times during a restore
+            current = f"for this control plane's services: {error}"
+        if not current:
+            return
+        if current != last:
+            print(f"waiting {printable(current, 600)}")
+        last = current
+        time.sleep(_POLL_S)
