@@ -22,6 +22,9 @@ Control plane media are stolen:
   - integration/test_artifacts.py::test_load_balancers_have_no_cluster_key_and_etcd_machines_no_token
   - integration/test_lost_iso.py::test_each_secret_file_is_attacked_here_or_listed_for_the_operator
   - integration/test_lost_iso.py::test_no_generated_secret_of_a_lost_iso_works_afterwards
+  - integration/test_lost_iso.py::test_machines_that_stay_in_the_cluster_keep_no_secret_of_their_lost_isos
+  - integration/test_machine_access.py::test_the_certificate_of_a_revoked_iso_gets_nothing_even_during_an_update
+  - integration/test_replaced_keys.py::test_a_rollback_in_any_round_keeps_the_new_keys_and_serves_workers_both_bundles
   - integration/test_replaced_keys.py::test_a_backup_gets_only_the_current_key_and_retired_keys_still_open_older_ones
 
 An ISO with a passphrase is stolen:

@@ -49,7 +49,7 @@ Iso = dict[str, bytes]  # path -> content
 
 
 class Site:
-    """One generation: the files of a surviving control plane, and a bundle with the rounds of all rotations."""
+    """One generation: the files of control-1, and a bundle with the rounds of all rotations."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         self.cluster = cluster
@@ -157,10 +157,11 @@ def has_a_bootstrap_token(iso: Iso, path: str, site: Site) -> bool:
 
 
 def is_a_current_machine(iso: Iso, path: str, site: Site) -> bool:
-    """No rotation replaces this certificate's CA, so the content service has to refuse its name."""
-    name = pki.load_certificate(iso[path]).subject.rfc4514_string().removeprefix("CN=")
+    """No rotation replaces this certificate's CA, so the content service has to refuse its name or its revision."""
+    subject = {part.rfc4514_attribute_name: str(part.value) for part in pki.load_certificate(iso[path]).subject}
     (site.folder / "users").write_bytes(site.files[paths.CONTENT_USERS])
-    return Membership(Mock(entries={}), NodeUsers(site.folder / "users")).has_machine(name, "")
+    membership = Membership(Mock(entries={}), NodeUsers(site.folder / "users"))
+    return membership.has_machine(subject["CN"], "", int(subject.get("OU", 0)))
 
 
 def is_a_known_host(iso: Iso, path: str, site: Site) -> bool:
@@ -194,7 +195,7 @@ def working(iso: Iso, site: Site) -> set[str]:
 
 def rekey(cluster: Cluster, folder: Path) -> None:
     """Replace the keys that the runbook's command names."""
-    [command] = [step.commands for step in runbook.steps(PAGE) if "rekey" in step.commands]
+    [command] = [step.commands for step in runbook.steps(PAGE) if "rekey ca" in step.commands]
     kinds = command.split()[2:]
     assert set(kinds) <= set(KINDS)
     store.rekey(folder / "store", cluster, (), now=NOW, kinds=kinds)
@@ -240,9 +241,42 @@ def test_no_generated_secret_of_a_lost_iso_works_afterwards(cluster: Cluster, is
 
     after = Site(reduced, tmp_path)
     assert working(iso, after) == set()
-    assert working(iso, Site(cluster, tmp_path)) == {paths.MACHINE_CERTIFICATE}, "if the name returns by mistake"
+    assert working(iso, Site(cluster, tmp_path)) == set(), "if the name returns"
     # A survivor's first ISO still catches up, and the survivor opens earlier bundles and backups.
     assert opens_part_of_the_bundle(first.files, paths.UPDATE_KEY, after)
     for earlier in (first, before):
         assert opens_part_of_the_bundle(after.files, paths.WORKERS_KEY, earlier)
         assert opens_a_new_backup(after.files, paths.RETIRED_BACKUP_KEYS, earlier)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_machines_that_stay_in_the_cluster_keep_no_secret_of_their_lost_isos(
+    cluster: Cluster, size: int, tmp_path: Path
+) -> None:
+    """The ISOs of all control planes are lost. No old key may fit a new certificate either, which is public."""
+    planes = cluster.control_planes[:size]
+    names = [node.name for node in planes]
+    cluster = replace(cluster, nodes=(*planes, *cluster.workers))
+    Site(cluster, tmp_path)
+    for _ in range(2):  # the second time, the lost ISOs have retired keys and a revision
+        rekey(cluster, tmp_path)
+        before = Site(cluster, tmp_path)
+        isos = [before.iso(name) for name in names]
+        assert all(working(iso, before) == ATTACKS.keys() - {paths.RETIRED_BACKUP_KEYS} for iso in isos)
+
+        store.rekey(tmp_path / "store", cluster, names, now=NOW, isos=names)
+        applied = Site(cluster, tmp_path).files
+        rekey(cluster, tmp_path)
+
+        after = Site(cluster, tmp_path)
+        for name, iso in zip(names, isos, strict=True):
+            assert working(iso, after) == set()
+            assert not private_keys(iso) & private_keys(after.iso(name))
+        for site in (before, after):  # for a rollback, and for control planes that have not got the update yet
+            assert opens_part_of_the_bundle(applied, paths.UPDATE_KEY, site)
+            assert is_a_current_machine(applied, paths.MACHINE_CERTIFICATE, site)
+
+
+def private_keys(iso: Iso) -> set[bytes]:
+    contents = [embedded(data, "key") if b"client-key-data" in data else data for data in iso.values()]
+    return set(re.findall(rb"BEGIN [A-Z ]*PRIVATE KEY-----([^-]+)", b"".join(contents)))

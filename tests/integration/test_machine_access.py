@@ -138,3 +138,17 @@ def test_old_thin_media_work_unless_the_token_was_replaced(tmp_path: Path, kind:
         offer(plane, 1)
         assert first_boot(accepted).returncode == 0
         assert "403 Forbidden. Add this machine with a cluster update, or use" in first_boot("worker-2").stdout
+
+
+@pytest.mark.slow
+def test_the_certificate_of_a_revoked_iso_gets_nothing_even_during_an_update(tmp_path: Path) -> None:
+    cluster = on_loopback(samples.ha())
+    old = Layout(tmp_path / "old", cluster, cluster.control_planes[0])
+    store.rekey(tmp_path / "secrets", cluster, ["control-2"], now=datetime.now(UTC), isos=["control-2"])
+    plane = Layout(tmp_path / "plane", cluster, cluster.control_planes[0])
+    with serving(plane):
+        install(plane, 1)
+        manifest = offer(plane, 2)
+        assert_gets_nothing(machine_client(old, "control-2"), manifest)
+        for asker in (machine_client(plane, "control-2"), machine_client(old, "control-3")):
+            assert asker.send("GET", PAYLOAD) == IMAGE

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shutil
+import tarfile
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -16,19 +18,30 @@ from nodebake.agent.etcd import backups
 from nodebake.agent.etcd.client import EtcdError
 from nodebake.agent.host import files
 from nodebake.agent.host.system import System
+from nodebake.agent.update.bundle import decrypt_node_files, unpack_node_files
 from nodebake.agent.update.machine import prepare
 from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import Bundles, LocalState, Software, Step
 from nodebake.builder.artifacts import node
+from nodebake.builder.artifacts.payload import NOT_BUILT, BuiltPayload
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.credentials import rotation, store
+from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.files import File
-from nodebake.protocol import paths
+from nodebake.protocol import archive, paths, update_round
+from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.payload import Payload
+from nodebake.protocol.rotation import BACKUP, KINDS, WORKER_FILES
 from nodebake.protocol.update_round import MachineEntry
+from tests.support import artifacts, samples
 from tests.support.follower import MANIFEST
 
 pytestmark = pytest.mark.needs("age")
 
 FIRST, OLD, NEW = (pyrage.x25519.Identity.generate() for _ in range(3))
+CLUSTER = samples.ha()
+NOW = datetime.now(UTC)
+AGE_KEYS = (paths.UPDATE_KEY, paths.WORKERS_KEY, paths.ETCD_BACKUP_KEY, paths.RETIRED_BACKUP_KEYS)
 
 
 @pytest.fixture(autouse=True)
@@ -56,10 +69,10 @@ def test_workers_get_their_files_once_a_control_plane_has_prepared_the_new_key(
 
     def serve(key: pyrage.x25519.Identity) -> bytes:
         size = (tmp_path / "blob").write_bytes(pyrage.encrypt(b"files", [key.to_public()]))
-        store = Mock(path=Mock(return_value=tmp_path / "blob"))
+        content = Mock(path=Mock(return_value=tmp_path / "blob"))
         with monkeypatch.context() as patch:
             patch.setattr(paths, "PREPARED_WORKERS_KEY", system.path(paths.PREPARED_WORKERS_KEY))
-            return read_node_files(store, Mock(), MachineEntry("worker", size=size), system.path(paths.WORKERS_KEY))
+            return read_node_files(content, Mock(), MachineEntry("worker", size=size), system.path(paths.WORKERS_KEY))
 
     assert serve(OLD) == serve(FIRST) == b"files"
     with pytest.raises(RequestError, match="has not prepared the update"):
@@ -95,3 +108,95 @@ def test_a_backup_gets_only_the_current_key_and_retired_keys_still_open_older_on
         remove_retired_keys()
         with pytest.raises(EtcdError, match="newer backup key"), backups.opened(tmp_path / "newer"):
             pass
+
+
+class Round:
+    """One round of a bundle, with the real node files of control-1 and worker-1."""
+
+    def __init__(self, secrets: store.Secrets, folder: Path) -> None:
+        update = Update(CLUSTER, secrets, Lineage(Generation(secrets.keys.number + 1)), {})
+        self.packed = {}
+        for machine in map(CLUSTER.node, ("control-1", "worker-1")):
+            own = artifacts.all_node_files(CLUSTER, machine, secrets, NOT_BUILT, image=node.any_images())
+            packed = node.pack(own, mtime=0)
+            self.packed[machine.name] = packed.data
+            update.add(machine, packed, BuiltPayload.of([Blob.of("layers/debian-0.img", b"layer")], "agent"))
+        update.write(folder / "update.tar")
+        with (folder / "update.tar").open("rb") as file:
+            manifest = update_round.parse(archive.read_manifest(file))
+        self.manifest = replace(manifest, payloads=dict.fromkeys(manifest.payloads, Payload([], "")))
+        self.encrypted = folder / manifest.node_files.digest
+        with tarfile.open(folder / "update.tar") as bundle:
+            [content] = [bundle.extractfile(member) for member in bundle if member.name.endswith(".age")]
+            assert content
+            self.encrypted.write_bytes(content.read())
+        self.digest = manifest.machines["control-1"].node_files
+        self.files = unpack_node_files(self.packed["control-1"])
+
+
+class ControlPlane:
+    """control-1 with the keys of a round."""
+
+    def __init__(self, installed: Round, root: Path) -> None:
+        self.system = System(root)
+        self.local = LocalState("control-1", "control-plane", Software(installed.digest, 1, {}), "", Activation())
+        for path in installed.files.keys() & AGE_KEYS:
+            files.write_atomic(self.system.path(path), installed.files[path])
+        for path in (paths.CONTENT_STORE, paths.UPDATE_RUNTIME):
+            self.system.path(path).mkdir(parents=True)
+
+    def prepare(self, software: Round, credentials: Round) -> dict[str, bytes | None]:
+        """Decrypt and stage a step, and return the age keys that its activation installs."""
+
+        def download(manifest: update_round.UpdateRound) -> bytes:
+            source = software if manifest is software.manifest else credentials
+            return decrypt_node_files(self.system, source.encrypted.read_bytes(), manifest, "control-1")
+
+        step = Step(Software(software.digest, 1, {}), credentials.digest)
+        bundles = Bundles(credentials.manifest, software.manifest)
+        staged = prepare.stage(self.system, self.local, step, bundles, download, [])
+        return {path: staged.node_files.read(path) for path in AGE_KEYS}
+
+    def serves_worker(self, source: Round) -> bool:
+        content = Mock(path=Mock(return_value=source.encrypted))
+        entry = source.manifest.machines["worker-1"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(paths, "PREPARED_WORKERS_KEY", self.system.path(paths.PREPARED_WORKERS_KEY))
+            served = read_node_files(content, source.manifest, entry, self.system.path(paths.WORKERS_KEY))
+        return served == source.packed["worker-1"]
+
+
+@pytest.fixture(scope="module")
+def history(module_path: Path) -> list[Round]:
+    """The first generation, the last round of one rotation, and the three rounds of a second rotation."""
+    first = store.open(module_path / "store", CLUSTER, now=NOW)
+    second = store.rekey(module_path / "store", CLUSTER, (), now=NOW, kinds=[BACKUP, WORKER_FILES])
+    third = store.rekey(module_path / "store", CLUSTER, (), now=NOW, kinds=KINDS)
+    return [Round(secrets, module_path) for secrets in (first, second, *rotation.rounds(third)[-3:])]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_activated", [False, True])
+@pytest.mark.parametrize("number", [1, 2, 3])
+def test_a_rollback_in_any_round_keeps_the_new_keys_and_serves_workers_both_bundles(
+    history: list[Round], number: int, has_activated: bool, tmp_path: Path
+) -> None:
+    before = history[1]
+    withdrawn = history[1 + number]
+    plane = ControlPlane(withdrawn if has_activated else history[number], tmp_path)
+
+    keys = plane.prepare(software=before, credentials=withdrawn)
+
+    assert keys == {path: history[-1].files[path] for path in AGE_KEYS}
+    assert plane.serves_worker(before) and plane.serves_worker(withdrawn)
+
+
+@pytest.mark.slow
+def test_machines_that_have_missed_two_rotations_need_only_the_last_round(history: list[Round], tmp_path: Path) -> None:
+    """The control plane was off, or is installed from its first ISO. A bundle with since= may lack earlier rounds."""
+    plane = ControlPlane(history[0], tmp_path)
+
+    keys = plane.prepare(software=history[-1], credentials=history[-1])
+
+    assert keys[paths.RETIRED_BACKUP_KEYS] == b"".join(history[i].files[paths.ETCD_BACKUP_KEY] for i in (1, 0))
+    assert all(map(plane.serves_worker, history))

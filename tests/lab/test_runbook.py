@@ -190,7 +190,7 @@ def restore_the_secret_store(operator: Operator) -> None:
 
 def test_the_procedures_for_control_planes(bake: Baker) -> None:
     with first_control_plane(bake) as operator:
-        run_steps(operator, add_two_control_planes, revoke_a_control_plane_iso)
+        run_steps(operator, add_two_control_planes, remove_a_control_plane)
 
 
 def add_two_control_planes(operator: Operator) -> None:
@@ -201,20 +201,6 @@ def add_two_control_planes(operator: Operator) -> None:
     operator.follow("add-a-control-plane", by_hand={1: None, 3: lambda: install(lab, "control-2", "control-3")})
     assert [state for _, state, _ in members(lab.machine("control-3"))] == ["started"] * 3
     lab.kubectl("get", "configmap/before", "--context=life-control-3")
-
-
-def revoke_a_control_plane_iso(operator: Operator) -> None:
-    lab = operator.lab
-    survivor = lab.machine("control-1")
-    stolen_key = lab.machine("control-3").read(paths.ETCD_BACKUP_KEY)
-    survivor.run("cat > /root/stolen.conf", stdin=lab.machine("control-3").read("/etc/kubernetes/scheduler.conf"))
-    use_stolen_config = f"{paths.PROGRAMS}/kubectl --kubeconfig=/root/stolen.conf get --raw=/api"
-    survivor.run(use_stolen_config)
-    by_hand = {1: None, 2: lambda: remove_a_control_plane(operator), 6: None, 7: None}
-    backup = re.findall(r"/\S+\.age", operator.follow("revoke-a-control-plane-iso", by_hand=by_hand))[-1]
-    assert "logged in" in survivor.run(use_stolen_config, check=False).stderr
-    decrypt = f"{paths.PROGRAMS}/age --decrypt -i - -o /dev/null {backup}"
-    assert "no identity matched" in survivor.run(decrypt, stdin=stolen_key, check=False).stderr
 
 
 def remove_a_control_plane(operator: Operator) -> None:
@@ -229,6 +215,28 @@ def remove_a_control_plane(operator: Operator) -> None:
     write_cluster(lab.cluster.file, "control-1", "control-2", "worker-1")
     operator.follow("remove-a-control-plane", by_hand={1: None, 3: retire}, NAME=leaving.name)
     assert {name for *_, name in members(lab.machine("control-1"))} == {"control-1", "control-2"}
+
+
+def test_the_iso_of_the_only_control_plane_is_revoked(bake: Baker) -> None:
+    with first_control_plane(bake) as operator:
+        plane = operator.lab.machine("control-1")
+        stolen_keys = plane.run("cat", paths.ETCD_BACKUP_KEY, paths.UPDATE_KEY, paths.WORKERS_KEY).stdout
+        plane.run(f"cp /etc/kubernetes/scheduler.conf {paths.MACHINE_CERTIFICATE} /root")
+        use_stolen_config = f"{paths.PROGRAMS}/kubectl --kubeconfig=/root/scheduler.conf get --raw=/api"
+        plane.run(use_stolen_config)
+
+        def apply_tarball() -> None:
+            apply(operator, "control-1")
+
+        by_hand = {1: None, 3: apply_tarball, 7: None, 8: None}
+        output = operator.follow("revoke-a-control-plane-iso", by_hand=by_hand, NAME="control-1")
+
+        assert "logged in" in plane.run(use_stolen_config, check=False).stderr
+        assert plane.read("/root/machine.pem") != plane.read(paths.MACHINE_CERTIFICATE)
+        assert plane.read(paths.UPDATE_KEY).split()[0] not in stolen_keys
+        backup = re.findall(r"/\S+\.age", output)[-1]
+        decrypt = f"{paths.PROGRAMS}/age --decrypt -i - -o /dev/null {backup}"
+        assert "no identity matched" in plane.run(decrypt, stdin=stolen_keys, check=False).stderr
 
 
 def apply(operator: Operator, name: str) -> str:

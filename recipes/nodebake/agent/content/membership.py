@@ -58,10 +58,12 @@ class Membership:
         """Return whether a kubelet's user name belongs to a current node."""
         return user in self._nodes
 
-    def has_machine(self, name: str, token_id: str) -> bool:
+    def has_machine(self, name: str, token_id: str, revision: int) -> bool:
         """Return whether a machine certificate is current. Only a worker's certificate has a token ID."""
         if token_id:
             return self._nodes.worker_with(token_id) == name
+        if revision < self._nodes.revision_of(name):  # a higher one is valid: the machine gets it before the others
+            return False
         return self._nodes.has_server(name) or any(
             bundle.has_server(name) and _is_pending(bundle) for bundle in self.bundles().values()
         )

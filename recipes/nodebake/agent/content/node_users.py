@@ -14,6 +14,7 @@ class _UserList(NamedTuple):
     pools: dict[str, str]  # by user name
     servers: dict[str, str]  # name of a machine that is not a worker -> its role
     workers: dict[str, str]  # ID of a bootstrap token -> name of its worker
+    revisions: dict[str, int]  # name of a machine with a revoked ISO -> the lowest valid revision of its certificate
 
 
 class NodeUsers:
@@ -24,7 +25,7 @@ class NodeUsers:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._cached: tuple[object, _UserList] = (None, _UserList({}, {}, {}))
+        self._cached: tuple[object, _UserList] = (None, _UserList({}, {}, {}, {}))
 
     def __contains__(self, user: object) -> bool:
         return user in self._current().pools
@@ -40,6 +41,10 @@ class NodeUsers:
         """Return whether a machine is listed with another role than worker."""
         return name in self._current().servers
 
+    def revision_of(self, name: str) -> int:
+        """Return the lowest revision of a machine's certificate that is not revoked."""
+        return self._current().revisions.get(name, 0)
+
     def worker_with(self, token_id: str) -> str:
         """Return the name of the worker whose bootstrap token has this public ID, or an empty string."""
         return self._current().workers.get(token_id, "")
@@ -52,9 +57,10 @@ class NodeUsers:
             if stamp != cached_stamp:
                 document = json.loads(self._file.read_bytes())
                 pools = {user: document["pools"].get(user, "") for user in document["nodes"]}
-                users = _UserList(pools, dict(document["servers"]), dict(document["workers"]))
+                revisions = dict(document.get("revisions", {}))
+                users = _UserList(pools, dict(document["servers"]), dict(document["workers"]), revisions)
                 self._cached = (stamp, users)
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             log.debug("cannot read the list of nodes in %s: %s", self._file, error)
-            return _UserList({}, {}, {})
+            return _UserList({}, {}, {}, {})
         return users

@@ -87,7 +87,8 @@ class ContentServer(HttpsServer):
         if issuer == "kubernetes-ca" and self._membership.has_node(subject):
             return Peer(address, subject, AccessLevel.NODE, machine=subject.removeprefix("system:node:"))
         token_id = _attribute(certificate.get("subject", ()), "organizationName")
-        if issuer == "machine-ca" and self._membership.has_machine(subject, token_id):
+        revision = _attribute(certificate.get("subject", ()), "organizationalUnitName") or "0"
+        if issuer == "machine-ca" and self._membership.has_machine(subject, token_id, int(revision)):
             kind = "thin-worker" if token_id else "server"
             return Peer(address, f"{kind}:{subject}", AccessLevel.MACHINE, machine=subject)
         if (issuer, subject) == ("front-proxy-ca", "nodebake-content"):

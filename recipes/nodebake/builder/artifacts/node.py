@@ -300,12 +300,15 @@ def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
     """Return the list of the machines that the content service accepts. It holds no secret.
 
     It has the nodes with their pools, the IDs of the workers' bootstrap tokens, and the roles of the other machines.
+    For machines with a revoked ISO, it also has the revision of the current machine certificate.
     """
     nodes = [f"system:node:{node.name}" for node in cluster.kubelets if not node.denied]
     pools = {f"system:node:{node.name}": node.pool for node in cluster.kubelets if node.pool}
     servers = {node.name: node.role for node in cluster.nodes if node.role != "worker" and not node.denied}
     workers = {secrets.tokens[node.name].id: node.name for node in cluster.workers if not node.denied}
     document = {"nodes": nodes, "pools": pools, "servers": servers, "workers": workers}
+    if revisions := {name: revision for name in servers if (revision := secrets.iso_revision(name))}:
+        document["revisions"] = revisions
     return File(agent_paths.CONTENT_USERS, data=json.dumps(document).encode() + b"\n")
 
 

@@ -61,14 +61,21 @@ def validate(build: Build) -> Result:
 def rekey(build: Build, names: Sequence[str]) -> None:
     """Generate new keys, tokens and dates for machines or administrators, or new keys for the whole cluster."""
     kinds = [kind for kind in KINDS if kind in names]
-    owners = dict.fromkeys(_owner(build.cluster, name.removeprefix("node:")) for name in names if name not in kinds)
+    words = [name.removeprefix("node:") for name in names if name not in kinds]
+    owners = dict.fromkeys(_owner(build.cluster, word) for word in words)
+    isos = [node.name for node in build.cluster.nodes if f"{node.name}.iso" in words and node.role != "worker"]
+    if isos and kinds:
+        raise BakeError(
+            f"cannot replace shared keys together with {isos[0]}.iso: the machine could not decrypt the update bundle",
+            remedy="follow recipes/docs/runbook/revoke-a-control-plane-iso.md",
+        )
     build = replace(build, generates=False)
     before = build.secrets
     has_keys = {owner for owner, _ in before.leaf_keys}  # a new administrator has none yet
     for name in build.cluster.admins:
         if admin_owner(name) in has_keys and (CA in kinds or admin_owner(name) in owners):
             _keep_kubeconfigs(build, name)
-    build.rekey(owners, kinds)
+    build.rekey(owners, kinds, isos)
     print(report.rekeyed(build, list(owners), before))
 
 
@@ -82,12 +89,12 @@ def _keep_kubeconfigs(build: Build, name: str) -> None:
 
 
 def _owner(cluster: Cluster, word: str) -> str:
-    """Return the owner of the keys that a word refers to: a machine, or an administrator (alice or alice.conf)."""
+    """Return the owner of the keys that a word refers to: a machine, its ISO, or an administrator (alice.conf)."""
     is_machine = any(node.name == word for node in cluster.nodes)
     name = word.removesuffix(".conf")
     if not is_machine and name in cluster.admins:
         return admin_owner(name)
-    return cluster.node(word).name
+    return cluster.node(word if is_machine else word.removesuffix(".iso")).name
 
 
 def verify(build: Build, names: Sequence[str]) -> None:

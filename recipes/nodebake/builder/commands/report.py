@@ -30,6 +30,7 @@ from nodebake.protocol.pieces import is_piece
 from nodebake.protocol.rotation import CA, WORKER_FILES
 from nodebake.protocol.tables import table
 
+_REVOKE_AN_ISO = "recipes/docs/runbook/revoke-a-control-plane-iso.md"
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
 
 
@@ -242,14 +243,19 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
             "Have your company revoke the old endorsements. Clients that trust only its root fail from round 2 on, "
             "until you install new endorsements: recipes/docs/how-to/use-your-company-root.md"
         )
+    revoked = [name for name in machines if build.secrets.iso_revision(name) > before.iso_revision(name)]
+    if revoked:
+        steps.insert(0, f"{', '.join(revoked)}: run doit node:NAME, and install the tarball with nodebake apply")
     lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     lines.append(f"Back up {_short(build.store_dir)} again, and commit {_short(build.ownership.history_path)}.")
+    if any(build.cluster.node(name).has_generation for name in revoked):
+        lines.append(f"The old ISOs control the cluster until you have replaced all shared keys: {_REVOKE_AN_ISO}")
     if WORKER_FILES in kinds:
         readers = [node.name for node in build.cluster.nodes if node.has_generation and not node.denied]
         lines.append(
-            f"The ISOs of {', '.join(readers)} can read the new keys in the bundle. If you have lost one of them, "
-            "do not build yet: recipes/docs/runbook/revoke-a-control-plane-iso.md"
+            f"The ISOs of {', '.join(readers)} can read the new keys in the bundle, except those from before "
+            f"doit rekey NAME.iso. If you have lost one that can, do not build yet: {_REVOKE_AN_ISO}"
         )
     if machines and CA not in kinds:
         lines.append("The machines' old certificates stay valid until they expire.")

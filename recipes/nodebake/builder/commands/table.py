@@ -181,8 +181,9 @@ _ROWS: Sequence[Command] = (
         "rekey",
         with_lock(main.rekey),
         "generate new keys, tokens and dates for machines, administrators or the whole cluster",
-        "A running cluster gets them with the next `doit update`.",
-        operands={"NODE|ADMIN.conf|ca|service-account|encryption|backup-key|workers-key": "+"},
+        "A running cluster gets them with the next `doit update`. "
+        "`NODE.iso` also replaces the key that opens bundles, so that machine first needs `nodebake apply`.",
+        operands={"NODE|NODE.iso|ADMIN.conf|ca|service-account|encryption|backup-key|workers-key": "+"},
         options=_STORE,
     ),
     Command(

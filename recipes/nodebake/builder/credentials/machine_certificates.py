@@ -3,7 +3,8 @@
 A machine from an old ISO has only expired certificates of retired CAs, and cannot verify the control planes. It must
 not send them a password, but it can use a client certificate, because TLS lets no impostor reuse one. So these
 certificates never expire, and no rotation replaces their CA. The content service accepts only those of current
-machines. All keys are derived from the secret store, and the CA's key never leaves the build host.
+machines. After `doit rekey NODE.iso`, the OU has a revision, and the service refuses lower ones. All keys are derived
+from the secret store, and the CA's key never leaves the build host.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         return []
     issuer = authority(secrets.serial_seed)
     key = pki.p256_key(private_number(node, secrets))
-    subject = pki.Subject(node.name, _token_id(node, secrets) or None, client=True)
+    subject = pki.Subject(node.name, _token_id(node, secrets) or None, client=True, units=_revision(node, secrets))
     certificate = pki.leaf(subject, key, issuer, start=_START, end=_END, serial_seed=secrets.serial_seed)
     files = [File(paths.MACHINE_CERTIFICATE, data=certificate + key, mode=0o600)]
     if node.role == "control-plane":
@@ -52,7 +53,14 @@ def authority(serial_seed: bytes) -> KeyPair:
 
 def private_number(node: Node, secrets: Secrets) -> bytes:
     """Return the secret number of a machine's key."""
-    return _derive(secrets.serial_seed, f"machine key {node.name} {_token_id(node, secrets)}")
+    label = " ".join(["machine key", node.name, _token_id(node, secrets), *_revision(node, secrets)])
+    return _derive(secrets.serial_seed, label)
+
+
+def _revision(node: Node, secrets: Secrets) -> tuple[str, ...]:
+    """Return the certificate's OUs. A machine's first certificate has none."""
+    revision = secrets.iso_revision(node.name)
+    return (str(revision),) if revision else ()
 
 
 def _token_id(node: Node, secrets: Secrets) -> str:

@@ -12,8 +12,8 @@
       retired/<id>/                    the files above that one rotation has replaced (rotation.py)
       backup.key                       encrypts backups (an age identity); backup-retired.key: those before it
       recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
-      update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers,
-                                       with one line for each key so far, the newest first
+      update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers.
+                                       Both have one line for each key so far, the newest first
       sni/<fingerprint>.key            copies of the operator's keys for publicCertificate
       serial.seed                      derives serial numbers and the keys of machine certificates (32 bytes, base64)
       tokens.json                      node -> bootstrap token
@@ -173,6 +173,10 @@ class Secrets:
         key = self.leaf_keys[admin_owner(name), "admin"]
         return f"{ADMIN_USER}{name}:{hmac.digest(self.serial_seed, key, 'sha256').hex()[:12]}"
 
+    def iso_revision(self, name: str) -> int:
+        """Return how often a machine's update key was replaced. The result is 0 for a worker, which has none."""
+        return len(self.update_keys.get(name, b"").split()[1:])
+
     @cached_property
     def _first(self) -> Life:
         return Life(self.generated, self.install_by)
@@ -306,6 +310,7 @@ def rekey(
     *,
     now: datetime,
     kinds: Collection[str] = (),
+    isos: Collection[str] = (),
     key: Key | None = None,
 ) -> Secrets:
     """Replace all secrets that belong to these owners alone: keys, bootstrap tokens and SSH host keys.
@@ -318,6 +323,7 @@ def rekey(
         owners: Names of machines, or results of profiles.admin_owner().
         now: The start of the new certificates' lifetime and of the time to join.
         kinds: Shared keys that are replaced too, from keys.KINDS.
+        isos: The owners that also get a new update key, so that their earlier ISOs open no later bundle.
         key: Decrypts an encrypted store. If None, the user is asked for the passphrase of an encrypted store.
 
     Raises:
@@ -330,7 +336,7 @@ def rekey(
         _check_authorities(directory, cluster, stored.record, now, are_kept=CA not in kinds)
         kept = _without(_rotated(cluster, stored, kinds, now) if kinds else stored, owners)
         record = replace(kept.record, later={**kept.record.later, **dict.fromkeys(owners, now.isoformat())})
-        complete = _complete(cluster, replace(kept, record=record), now)
+        complete = _complete(cluster, _with_new_update_keys(replace(kept, record=record), isos), now)
         return _secrets(cluster, _commit(files, stored, complete))
 
 
@@ -506,22 +512,25 @@ def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now:
     if BACKUP in kinds:
         files[_RETIRED_BACKUP] = files[_BACKUP] + files.get(_RETIRED_BACKUP, b"")
         files[_BACKUP] = _new_age_identity()
-    if WORKER_FILES in kinds:
-        files[_update_file(WORKERS)] = _new_age_identity() + files[_update_file(WORKERS)]
     rotated = replace(contents, record=record, files=files, tokens=tokens)
-    return _without_omitted_machines(rotated, cluster) if WORKER_FILES in kinds else rotated
+    return _with_new_workers_key(rotated, cluster) if WORKER_FILES in kinds else rotated
 
 
-def _without_omitted_machines(contents: _Contents, cluster: Cluster) -> _Contents:
-    """Delete all secrets of the denied and removed machines that have an update key.
+def _with_new_workers_key(contents: _Contents, cluster: Cluster) -> _Contents:
+    """Replace the workers' key, and revoke the ISOs of the denied and removed machines that have an update key.
 
     Otherwise, if such a name returned, the machine's lost ISO would open the next bundle and so get the new keys.
     """
     current = {WORKERS, *(node.name for node in cluster.nodes if not node.denied)}
     omitted = _update_keys(contents.files).keys() - current
-    kept = _without(contents, omitted)
-    update_files = set(map(_update_file, omitted))
-    return replace(kept, files={name: data for name, data in kept.files.items() if name not in update_files})
+    return _with_new_update_keys(_without(contents, omitted), {WORKERS, *omitted})
+
+
+def _with_new_update_keys(contents: _Contents, owners: Collection[str]) -> _Contents:
+    """Replace these owners' update keys. The old keys stay, because a rollback reads an earlier bundle."""
+    names = contents.files.keys() & map(_update_file, owners)
+    new = {name: _new_age_identity() + contents.files[name] for name in names}
+    return replace(contents, files={**contents.files, **new})
 
 
 def _before_last_rotation(contents: _Contents) -> _Contents:

@@ -101,10 +101,12 @@ class Build:
         """Raise BakeError unless the cluster's ID and history vouch for a secret store."""
         self.ownership.check_store(self.host.accepted | ({NO_HISTORY} if self.after else set()), summary)
 
-    def rekey(self, owners: Collection[str], kinds: Collection[str] = ()) -> None:
+    def rekey(self, owners: Collection[str], kinds: Collection[str] = (), isos: Collection[str] = ()) -> None:
         """Replace secrets as store.rekey() does. From now on, the history refuses the store from before."""
         _ = self.newest_secrets  # checks the store
-        self.newest_secrets = store.rekey(self.store_dir, self.cluster, owners, now=self.now, kinds=kinds, key=self.key)
+        self.newest_secrets = store.rekey(
+            self.store_dir, self.cluster, owners, now=self.now, kinds=kinds, isos=isos, key=self.key
+        )
         vars(self).pop("secrets", None)
         self.ownership.claim(self.newest_secrets, [*map(owner_word, owners), *kinds])
 

@@ -8,6 +8,7 @@ import pytest
 
 from nodebake.builder.commands import main
 from nodebake.builder.credentials.certificates import admin_conf, rotation_conf
+from nodebake.builder.util.errors import BakeError
 from tests.support.build_host import Host
 
 
@@ -33,6 +34,22 @@ def test_a_new_workers_key_names_the_isos_that_can_read_it(tmp_path: Path, capsy
     host = Host(tmp_path)
     main.rekey(host.record(host.file("ha.yaml")), ["backup-key", "workers-key"])
     assert "The ISOs of control-1 can read the new keys" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_only_the_name_of_an_iso_replaces_the_update_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    host = Host(tmp_path)
+    file = host.file("ha.yaml")
+    with pytest.raises(BakeError, match="could not decrypt the update bundle"):
+        main.rekey(host.record(file), ["control-1.iso", "ca"])
+    for word, revision in (("control-1", 0), ("control-1.iso", 1)):
+        before = host.record(file).secrets
+        main.rekey(host.create_build(file), [word])
+        after = host.record(file).secrets
+        assert after.iso_revision("control-1") == revision
+        assert after.tokens["control-1"] != before.tokens["control-1"]
+        output = capsys.readouterr().out
+        assert ("nodebake apply" in output) == ("old ISOs control the cluster" in output) == bool(revision)
 
 
 @pytest.mark.slow
