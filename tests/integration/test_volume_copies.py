@@ -41,7 +41,7 @@ from tests.support import backup_programs, s3, samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 
-pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "ip", "nft")]
+pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "ip", "nft", "pgrep")]
 
 KEY = "AGE-SECRET-KEY-1FIRST\n"
 KUBECTL = ("sh", "-c", 'while [ "$1" != -- ]; do shift; done; shift; exec "$@"', "kubectl")
@@ -89,7 +89,8 @@ class Site:
         source = local if is_local else {"nfs": {"server": "192.0.2.1", "path": "/"}}
         shared = {"accessModes": ["ReadWriteOnce"]}
         spec = {**shared, **source, "capacity": {"storage": "1Gi"}}
-        api.call("POST", survey.VOLUMES, {"metadata": {"name": volume}, "spec": spec})
+        metadata = {"name": volume, "annotations": {save._PROVISIONER: "test"}}
+        api.call("POST", survey.VOLUMES, {"metadata": metadata, "spec": spec})
         collection = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
         spec = {**shared, "volumeName": volume, "resources": {"requests": {"storage": "1Gi"}}}
         api.call("POST", collection, {"metadata": {"name": short_name}, "spec": spec})
@@ -334,10 +335,14 @@ def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(
         time.sleep(6)  # longer than a turn lasts without renewals
         assert site.files("*/locks/*")
         assert session._try_to_take_turn(site.plane.control_plane, "control-2") == "control-1"
+        with monkeypatch.context() as patch:
+            patch.setattr(session, "_PATIENCE_S", 0)
+            assert "control-1 is still working there" in site.fail("shop/files")
         (os.killpg if kills_restic else os.kill)(process.pid, signal.SIGKILL)
         process.join()
         if not kills_restic:
-            eventually(lambda: not site.files("*/locks/*"), "restic has seen the end of its input")
+            find_restic = ["pgrep", "--pgroup", str(process.pid), "--full", "shop_slow.tar"]
+            eventually(lambda: subprocess.run(find_restic).returncode == 1, "restic has seen the end of its input", 30)
         with caplog.at_level("INFO"):
             second = site.save("shop/files")
     finally:
@@ -348,7 +353,7 @@ def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(
     assert repository.copies(site.system) == [first, second]
 
 
-def test_damage_is_reported_until_a_repair_and_nothing_expires(site: Site) -> None:
+def test_damage_is_reported_until_a_new_start_and_nothing_expires(site: Site) -> None:
     site.claim("shop/damaged")
     damaged = site.save("shop/damaged")
     sizes = site.rclone("lsf", "-R", "--files-only", "--format=sp", f"--include=/{site.cluster}/*/data/**", "target:")
@@ -420,6 +425,17 @@ def test_a_pod_that_starts_during_a_copy_of_idle_files_fails_the_copy(
     monkeypatch.setattr(node, "command", pack)
     assert "a pod has begun to use the claim" in disk_site.fail("shop/files")
     assert repository.copies(disk_site.system) == []
+
+
+def test_an_application_on_a_lost_volume_makes_no_copy(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk_site.claim("shop/database", "tar -C {} -c .")
+    declared = {"metadata": {"annotations": {save._PROVISIONER: None}}}
+    disk_site.plane.admin.call("PATCH", f"{survey.VOLUMES}/shop.database", declared, kind=MERGE)
+    answers = iter([False, True])
+    monkeypatch.setattr(node, "run", lambda *_: {"is_lost": next(answers)})
+    first = disk_site.save("shop/database")
+    assert "data is gone" in disk_site.fail("shop/database")
+    assert repository.copies(disk_site.system) == [first]
 
 
 def test_only_the_known_repository_of_this_installation_is_written(disk_site: Site) -> None:

@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 
 _INTERVAL_S = 6 * 3600
 _RETRY_S = 3600
+_PROVISIONER = "pv.kubernetes.io/provisioned-by"
 _NAMESPACE_SHARE = 3  # times the limit of one claim, after which a namespace's other claims are left out
 
 
@@ -45,8 +46,8 @@ class Outcome:
 
     def describe(self) -> str:
         """Return one line for the operator."""
-        if self.copy and not self.problem:
-            return f"{self.name}: copy {self.copy.describe()}"
+        if self.copy:
+            return f"{self.name}: copy {self.copy.describe()}{f', but {self.problem}' if self.problem else ''}"
         fallback = f"The last good copy is {self.last_good}" if self.last_good else "No earlier copy is known"
         return f"cannot copy {self.name}: {self.problem}. {fallback}"
 
@@ -106,7 +107,8 @@ def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], befor
             limits = Limits.of(api.call("GET", f"/api/v1/namespaces/{namespace}"))
             if spent_s[namespace] > _NAMESPACE_SHARE * limits.seconds:
                 raise AgentError("the other claims of its namespace have used up the time")
-            snapshot = _copy(api, destination, survey.refreshed(api, claim), limits, before)
+            claim = survey.refreshed(api, claim)  # the other claims, or the wait for the turn, may have taken hours
+            snapshot = _copy(api, destination, claim, limits, before)
         except (AgentError, OSError) as error:
             survey.record(api, claim, replace(claim.result, attempted=time.time(), problem=str(error)))
             if isinstance(error, RepositoryError):
@@ -137,6 +139,10 @@ def _copy(api: Api, destination: Repository, claim: Claim, limits: Limits, befor
 
     log.info("copying %s", claim.name)
     if command:
+        # A pod may run on a volume of the cluster file that an empty cluster has filled before etcd was restored.
+        is_declared = _PROVISIONER not in claims.annotations_of(claim.volume)
+        if volume and is_declared and node.run(api, volume, "inspect")["is_lost"]:
+            raise AgentError("the volume's data is gone", f"To restore it: sudo nodebake restore {claim.name}")
         tags |= {"kind": Kind.APPLICATION, "directory": command.directory}
         place = [f"--namespace={claim.manifest['metadata']['namespace']}", f"--container={command.container}"]
         words = [*node.KUBECTL, "exec", *place, f"pod/{command.pod}", "--", *command.words]

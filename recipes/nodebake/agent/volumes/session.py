@@ -32,6 +32,7 @@ USER = "nodebake:backup"  # the admission policy own-objects.yaml names it
 _RENEWAL_S = 10
 _TAKEOVER_S = 45
 _POLL_S = 2
+_PATIENCE_S = 1800  # an update must be able to continue without its copies
 _WRITER_S = 3600  # for so long after a machine has used the target, the problems of other machines do not count
 _START_OVER = "To begin new backups at this target instead, run: sudo nodebake backup start-over"
 
@@ -51,6 +52,7 @@ def writing(system: System) -> Iterator[tuple[Api, Repository]]:
         except RepositoryError as error:
             note(api, problem=f"{identity(system).node} {error}")
             raise
+        note(api, written=time.time())  # the machines that have waited must not take the target for missing
 
 
 def start_over(system: System) -> str:
@@ -112,7 +114,11 @@ def _guarded(system: System, api: Api, known_ids: Mapping[str, str]) -> Reposito
 def _turn(system: System, api: Api) -> Iterator[None]:
     node = identity(system).node
     awaited = ""
+    deadline = time.monotonic() + _PATIENCE_S
     while holder := _try_to_take_turn(api, node):
+        if time.monotonic() > deadline:
+            remedy = "Try again later. To see the progress, run there: journalctl -u nodebake-copies"
+            raise AgentError(f"cannot write to the backup target: {holder} is still working there", remedy)
         if holder != awaited:
             log.info("waiting until %s has finished its work at the backup target", holder)
         awaited = holder

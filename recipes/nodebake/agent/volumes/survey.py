@@ -32,7 +32,7 @@ class Record:
         holder: The machine that has taken the last turn to write.
         renewed: The time at which the holder was last at work.
         writer: The last machine that could open the repository.
-        written: The time of that.
+        written: The time at which that machine last used the repository.
         problem: Why the repository cannot be used, or "".
         checked: The time of the last check.
         damage: The finding of that check, or "".
@@ -120,8 +120,9 @@ def read(api: Api, has_target: bool) -> list[Claim]:
 
 
 def refreshed(api: Api, claim: Claim) -> Claim:
-    """Return a claim with its present pods."""
-    return _claim(claim.manifest, claim.volume, _pods_by_claim(api, claim.manifest["metadata"]["namespace"]), True)
+    """Return a claim with its present volume and pods."""
+    volume = api.call("GET", f"{VOLUMES}/{claim.volume['metadata']['name']}")
+    return _claim(claim.manifest, volume, _pods_by_claim(api, claim.manifest["metadata"]["namespace"]), True)
 
 
 def record(api: Api, claim: Claim, result: Result) -> None:
