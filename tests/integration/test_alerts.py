@@ -20,6 +20,7 @@ HOUR = 3600
 DAY = 24 * HOUR
 EXPIRY = "nodebake_certificate_expiry_timestamp_seconds"
 UPLOADED = "nodebake_uploaded_backup_timestamp_seconds"
+COPIED = 'nodebake_claim_copy_timestamp_seconds{claim="a/b"}'
 # An alert, a series, values that raise no alert, and values that raise this alert. One value stands for a minute.
 CASES = [
     ("NodebakeMetricsMissing", 'up{job="nodebake"}', "1+0x10 0+0x10", "0+0x20"),
@@ -30,6 +31,10 @@ CASES = [
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"-{12 * HOUR}+0x20", f"-{13 * HOUR}+0x20"),
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"{HOUR}+0x20", f"{DAY}+0x20"),
     ("NodebakeBackupNotUploaded", UPLOADED, f"-{12 * HOUR}+0x20", f"-{14 * HOUR}+0x20"),
+    ("NodebakeClaimCopyOverdue", COPIED, f"-{12 * HOUR}+0x20", f"-{14 * HOUR}+0x20"),
+    ("NodebakeClaimCopyFailed", 'nodebake_claim_copy_failed{claim="a/b"}', "0+0x10 1+0x10", "1+0x20"),
+    ("NodebakeClaimsUnprotected", "nodebake_unprotected_claims", "0+0x20", "2+0x20"),
+    ("NodebakeRepositoryFailed", "nodebake_repository_failed", "0+0x10 1+0x10", "1+0x20"),
     ("NodebakeBootMirrorDegraded", "nodebake_boot_mirror_degraded", "0+0x20", "1+0x20"),
     ("NodebakeEtcdNearlyFull", "nodebake_etcd_size_bytes", "69+0x20", "70+0x20"),
     ("NodebakeCertificateExpiring", EXPIRY + '{renewal="manual"}', f"{91 * DAY}+0x20", f"{90 * DAY}+0x20"),

@@ -102,6 +102,34 @@ additionalPrometheusRulesMap:
             annotations:
               summary: "The backup target has no backup of {{ $labels.instance }} from the last 13 hours."
               runbook_url: file:///opt/nodebake/runbook/set-up-a-backup-target.md
+          - alert: NodebakeClaimCopyOverdue
+            expr: abs(time() - max by (claim) (nodebake_claim_copy_timestamp_seconds)) > 13 * 3600
+            for: 15m
+            labels: {severity: critical}
+            annotations:
+              summary: "The claim {{ $labels.claim }} has no copy from the last 13 hours."
+              runbook_url: file:///opt/nodebake/runbook/back-up-volumes.md
+          - alert: NodebakeClaimCopyFailed
+            expr: max by (claim) (nodebake_claim_copy_failed) == 1
+            for: 15m
+            labels: {severity: warning}
+            annotations:
+              summary: "The last copy of the claim {{ $labels.claim }} has failed."
+              runbook_url: file:///opt/nodebake/runbook/back-up-volumes.md
+          - alert: NodebakeClaimsUnprotected
+            expr: max(nodebake_unprotected_claims) > 0
+            for: 15m
+            labels: {severity: warning}
+            annotations:
+              summary: "No backup covers {{ $value }} of the claims."
+              runbook_url: file:///opt/nodebake/runbook/back-up-volumes.md
+          - alert: NodebakeRepositoryFailed
+            expr: max(nodebake_repository_failed) == 1
+            for: 15m
+            labels: {severity: critical}
+            annotations:
+              summary: "The repository for copies of claims is damaged or cannot be used."
+              runbook_url: file:///opt/nodebake/runbook/back-up-volumes.md
           - alert: NodebakeBootMirrorDegraded
             expr: nodebake_boot_mirror_degraded == 1
             for: 5m

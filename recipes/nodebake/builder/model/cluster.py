@@ -258,7 +258,7 @@ class Registry:
 
 @dataclass(frozen=True, slots=True)
 class BackupTarget:
-    """The place outside the cluster for backups of etcd: either a mount point, or an S3 bucket with its login."""
+    """The place outside the cluster for backups: either a mount point, or an S3 bucket with its login."""
 
     path: str | None = None
     url: str | None = None  # https://HOST/BUCKET[/PREFIX]

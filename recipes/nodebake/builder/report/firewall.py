@@ -114,7 +114,7 @@ def outbound(cluster: Cluster) -> Iterator[Rule]:
     if cluster.payload_server and cluster.fetching:
         yield _to_web_server(cluster.payload_server, "payloads", _groups_of(cluster.fetching))
     if cluster.backup_target and cluster.backup_target.url:
-        yield _to_web_server(cluster.backup_target.url, "etcd backups", _with_tree(cluster, "backup-target"))
+        yield _to_web_server(cluster.backup_target.url, "backups", _with_tree(cluster, "backup-target"))
     for registry in cluster.registries:
         for url in (*registry.mirrors, f"https://{server_of(registry.host)}"):
             yield _to_web_server(url, f"images of {registry.host}", kubelets)
