@@ -138,6 +138,14 @@ A user abuses the kubectl plug-in:
   - integration/test_kubectl_plugin.py::test_an_editor_of_a_namespace_gets_nothing
   - integration/test_kubectl_plugin.py::test_root_on_a_control_plane_needs_no_kubeconfig
 
+A tenant attacks the node through its volume:
+  - unit/agent/volumes/test_tree.py::test_a_pod_that_swaps_entries_for_links_gets_no_file_of_the_node
+  - unit/agent/volumes/test_tree.py::test_dangerous_entries_are_left_out
+  - unit/agent/volumes/test_tree.py::test_nothing_is_written_through_a_link
+  - unit/agent/volumes/test_on_node.py::test_a_tenant_cannot_direct_a_restore_out_of_its_volume
+  - unit/agent/volumes/test_on_node.py::test_a_tenant_cannot_redirect_the_replaced_data
+  - unit/agent/volumes/test_on_node.py::test_a_copy_cannot_fill_the_disk
+
 A tenant escalates through Helm:
   - integration/test_chart_installer.py::test_an_editor_of_release_records_does_not_gain_the_rights_of_helm
   - integration/test_chart_installer.py::test_only_administrators_write_the_records_of_a_managed_release

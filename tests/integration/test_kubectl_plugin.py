@@ -135,6 +135,7 @@ def test_only_complete_downloads_are_saved(workstation: Workstation) -> None:
     backup = 'seq 500000 >~/etcd.age; echo "Wrote $HOME/etcd.age. Copy it"'
     workstation.run("kubectl nodebake backup --output copy; cmp copy etcd.age; [ $(stat -c %a copy) = 600 ]", backup)
     workstation.run("kubectl nodebake diagnose; grep logs nodebake-*.tar.gz", 'echo logs >"${2#--output=}"')
+    workstation.run("kubectl nodebake restore a/b --output b.tar; grep a/b b.tar", 'echo "$2" >"${3#--output=}"')
     assert "connection has ended" in workstation.run("kubectl nodebake diagnose --output cut", "kill $PPID", 1)
     assert "No such file" in workstation.run("kubectl nodebake backup --output cut", "echo Wrote /gone.age", 1)
     assert not [*workstation.folder.glob("cut"), *workstation.folder.glob(".nodebake*")]

@@ -16,7 +16,7 @@ from ..host.log import printable
 from ..host.system import System
 from ..kube.client import Api, get_object
 from ..update.command.control import ask
-from ..volumes import repository
+from ..volumes import repository, tree
 from ..volumes import restore as volumes
 from ..volumes.on_node import REPLACED
 from ..volumes.repository import Copy
@@ -127,6 +127,8 @@ def _create_claim(api: Api, name: str, copy: Copy) -> Json:
 def _write_archive(copy: Copy, output: Path, *, dry_run: bool) -> None:
     if output.exists():
         raise UsageError(f"{output} exists", "Choose another file")
+    if copy.size > tree.usable_bytes(output.parent):
+        raise AgentError(f"the disk has no room for {copy.size / 1e6:.0f} MB", "Log in, and write to a larger disk")
     print(f"The copy {copy.describe()}, belongs in the volume's directory /{printable(copy.directory)}")
     if dry_run:
         return

@@ -68,7 +68,7 @@ class Watcher:
         """Write the problems. Return True if all volumes are known and in place."""
         query = urlencode({"fieldSelector": f"spec.nodeName={self._node}", "resourceVersion": "0"})
         with connect_as_node(self._system) as connection:
-            response = connection.exchange("GET", f"/api/v1/pods?{query}")
+            response = connection.exchange("GET", f"/api/v1/pods?{query}", limit=None)
             clock_offset = parsedate_to_datetime(response.date).timestamp() - time.monotonic()
             uses = [use for pod in json.loads(response.checked())["items"] for use in _claims_of(pod)]
             self._volumes = {use: self._volumes[use] for use in uses if use in self._volumes}

@@ -1,0 +1,269 @@
+"""`nodebake restore` and a node's check of its volumes, with restic, the API server and the controller-manager.
+
+There is no kubelet, scheduler or provisioner. A thread stands for them, and the programs of a node run on this host.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, nullcontext, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from nodebake.agent.cli import parser
+from nodebake.agent.cli import restore as command
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.kube import masters
+from nodebake.agent.kube.client import MERGE, Api, ApiError
+from nodebake.agent.kube.client_certificates import Identity, issue
+from nodebake.agent.volumes import node, repository, restore, tree, watch
+from nodebake.agent.volumes.directory import Directory
+from nodebake.agent.volumes.repository import Copy
+from nodebake.builder.model.cluster import BackupTarget
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+from tests.support import backup_programs, samples
+from tests.support.layout import on_loopback
+from tests.support.plane import Stand, begun, eventually, is_ready
+
+pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
+
+NODE = "worker-1"
+SHOP = "/api/v1/namespaces/shop"
+RESTRICTED = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+ON_NODE = f"""
+import pathlib, sys
+from nodebake.agent.cli.main import main
+from nodebake.agent.volumes import on_node
+system = on_node.System(pathlib.Path(sys.argv[1]))
+on_node.System = lambda: system
+sys.exit(main([word.replace("$$", "$") for word in sys.argv[sys.argv.index("{paths.NODEBAKE}") + 1 :]]))
+"""
+
+
+@dataclass
+class Site:
+    """One directory stands for both the control plane and the worker."""
+
+    stand: Stand
+    system: System
+
+    def directory(self, claim: str) -> Path:
+        return self.system.path(f"/srv/claims/{claim}")
+
+    def provision(self, api: Api, claim: str) -> None:
+        self.directory(claim).mkdir(parents=True, exist_ok=True)
+        rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}
+        spec = {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "1Gi"},
+            "storageClassName": "local-path",
+            "claimRef": {"namespace": "shop", "name": claim},
+            "local": {"path": f"/srv/claims/{claim}"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}},
+        }
+        api.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": claim}, "spec": spec})
+
+    def claim(self, name: str) -> Copy:
+        """Create a bound claim, copy it, and change its file."""
+        self.provision(self.stand.admin, name)
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": name}
+        self.stand.admin.call("POST", f"{SHOP}/persistentvolumeclaims", {"metadata": {"name": name}, "spec": spec})
+        eventually(lambda: restore.is_bound(self.stand.found(restore.claim_path(f"shop/{name}")) or {}), "it is bound")
+        (self.directory(name) / "file").write_text("saved")
+        archive = subprocess.run(tree.pack_command(self.directory(name), ()), capture_output=True, check=True).stdout
+        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE}
+        repository.of_keys(self.system)[-1].save([archive], repository.file_name(f"shop/{name}"), tags)
+        (self.directory(name) / "file").write_text("changed")
+        return repository.copies(self.system)[-1]
+
+    def deploy(self, claim: str) -> Json:
+        """Create a Deployment with two pods that use the claim, and return a pod."""
+        labels = {"app": claim}
+        pod = {
+            "nodeName": NODE,
+            "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
+            "containers": [{"name": "main", "image": "none", "securityContext": RESTRICTED}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
+        }
+        template = {"metadata": {"labels": labels}, "spec": pod}
+        spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": template}
+        deployment = {"metadata": {"name": claim}, "spec": spec}
+        self.stand.admin.call("POST", "/apis/apps/v1/namespaces/shop/deployments", deployment)
+        eventually(lambda: len(self.pods(claim)) == 2, "the pods exist")
+        return self.pods(claim)[0]
+
+    def pods(self, claim: str) -> list[Json]:
+        return list(self.stand.admin.items(f"{SHOP}/pods", labelSelector=f"app={claim}"))
+
+    def mount(self, claim: str, pod: Json) -> Path:
+        target = self.system.path(f"/pods/{pod['metadata']['uid']}/volumes/kubernetes.io~local-volume/{claim}")
+        subprocess.run(["mount", "--mkdir", "--bind", self.directory(claim), target], check=True)
+        return target
+
+    def text(self, claim: str) -> str:
+        return (self.directory(claim) / "file").read_text()
+
+    def connect(self, thread: str) -> Api:
+        identity = Identity(self.stand.authority, self.stand.folder / f"{thread}.pem", "tester", "system:masters")
+        return Api(self.stand.server, self.stand.authority.certificate, identity)
+
+    def run_pods(self, stop: threading.Event) -> None:
+        with closing(self.connect("pods")) as api:
+            while not stop.wait(0.2):
+                for pod in api.items("/api/v1/pods", fieldSelector="status.phase=Pending"):
+                    path = "/api/v1/namespaces/{namespace}/pods/{name}/status".format(**pod["metadata"])
+                    with suppress(ApiError):
+                        api.call("PATCH", path, {"status": {"phase": "Running"}}, kind=MERGE)
+                    if pod["metadata"]["name"].startswith("nodebake-restore-"):
+                        self.provision(api, pod["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"])
+
+
+@pytest.fixture(scope="module")
+def running(binaries: Path, module_path: Path) -> Iterator[Site]:
+    system = System(module_path / "machine")
+    subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "--make-private", "machine", system.root], check=True)
+    try:
+        write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "site", "node": "control-1"}))
+        write_atomic(system.path(paths.ETCD_BACKUP_KEY), "AGE-SECRET-KEY-1\n")
+        backup_programs.configure(system, BackupTarget(str(system.root)), backup_programs.unpack(module_path))
+        repository.of_keys(system)[-1].run("init")
+        with begun(module_path, binaries, on_loopback(samples.single())) as (stand, server):
+            server.until_true(lambda: is_ready(stand.admin), "ready")
+            with stand.daemon(stand.artifact(1)):
+                stand.applied(1)
+            stand.register(NODE, ready=True)
+            labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+            stand.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": labels}})
+            site = Site(stand, system)
+            stop = threading.Event()
+            thread = threading.Thread(target=site.run_pods, args=[stop])
+            controllers = "--controllers=*,-nodelifecycle,-daemonset"
+            with stand.machine.running("kube-controller-manager.service", controllers, "--leader-elect=false"):
+                thread.start()
+                yield site
+                stop.set()
+                thread.join()
+    finally:
+        subprocess.run(["umount", "--lazy", system.root], check=True)
+
+
+@pytest.fixture
+def site(running: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setattr(node, "KUBECTL", (sys.executable, "-c", ON_NODE, str(running.system.root)))
+    monkeypatch.setattr(masters, "connect", lambda *_: nullcontext(running.stand.admin))
+    monkeypatch.setattr(command, "System", lambda: running.system)
+    monkeypatch.setattr(command, "local_content_service", lambda: None)
+    yield running
+    assert not list(running.stand.admin.items("/apis/batch/v1/jobs"))
+
+
+def run(*words: str) -> None:
+    parameters = vars(parser.build().parse_args(["restore", *words]))
+    del parameters["command"], parameters["debug"]
+    command.restore(**parameters)
+
+
+def test_a_restore_needs_stopped_pods_and_a_confirmation_and_can_be_undone(
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    copy = site.claim("db")
+    mount = site.mount("db", site.deploy("db"))
+    with pytest.raises(AgentError, match=r"(?s)scale deployment/db --replicas=0.*scale deployment/db --replicas=2"):
+        run("shop/db", "--yes")
+    subprocess.run(["umount", mount], check=True)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("n\n"))
+    with pytest.raises(AgentError, match="not confirmed"):
+        run("shop/db")
+    assert site.text("db") == "changed"
+    assert f"the copy {copy.describe()}" in capsys.readouterr().out
+
+    run("shop/db", "--yes", f"--copy={copy.id}")
+    assert site.text("db") == "saved"
+    [way_back] = re.findall("To get it back: kubectl nodebake restore (.*)", capsys.readouterr().out)
+    run(*way_back.split(), "--yes")
+    assert site.text("db") == "changed"
+
+
+def test_a_copy_goes_to_a_new_claim_in_a_restricted_namespace_or_to_a_file(site: Site, tmp_path: Path) -> None:
+    site.claim("original")
+    run("shop/original", "--as=trial", "--yes")
+    assert (site.text("original"), site.text("trial")) == ("changed", "saved")
+    run("shop/original", f"--output={tmp_path}/copy.tar")
+    assert subprocess.check_output(["tar", "-xOf", tmp_path / "copy.tar", "./file"]) == b"saved"
+    assert (tmp_path / "copy.tar").stat().st_mode & 0o077 == 0
+
+
+def test_a_damaged_repository_changes_nothing(site: Site) -> None:
+    data = site.system.path(f"/site/{repository.of_keys(site.system)[-1].name}/data")
+    earlier = set(data.glob("*/*"))
+    copy = site.claim("damaged")
+    packs = {pack: pack.read_bytes() for pack in set(data.glob("*/*")) - earlier}
+    for pack, content in packs.items():
+        pack.write_bytes(bytes(len(content)))
+    try:
+        with pytest.raises(AgentError, match="restic dump failed"):
+            run("shop/damaged", "--yes", f"--copy={copy.id}")
+    finally:
+        for pack, content in packs.items():
+            pack.write_bytes(content)
+    assert site.text("damaged") == "changed"
+
+
+def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None:
+    """The node has only the permissions of its kubelet."""
+    system = site.system
+    now = datetime.now(UTC)
+    day = timedelta(days=1)
+    pem = issue(site.stand.authority, f"system:node:{NODE}", "system:nodes", now - day, now + day)
+    write_atomic(system.path(paths.KUBELET_CERTIFICATE), pem)
+    write_atomic(system.path(paths.KUBERNETES_CA), site.stand.authority.certificate.read_bytes())
+    write_atomic(system.path(paths.KUBE_PROXY_KUBECONFIG), f'    server: "{site.stand.server}"\n')
+    changes: list[None] = []
+    watcher = watch.Watcher(system, NODE, lambda: changes.append(None))
+
+    def problems() -> str:
+        system.path(f"{paths.KUBELET_DATA}/pods/{time.monotonic_ns()}").mkdir(parents=True)
+        watcher.reconcile()
+        return "\n".join(watch.problems(system))
+
+    copy = site.claim("lost")
+    site.deploy("lost")
+    assert restore.restore_lost(site.stand.admin, copy) == "shop/lost: its data is in place"
+    assert not problems()
+    subprocess.run(["rm", "-r", site.directory("lost")], check=True)
+    eventually(lambda: "the data of the claim shop/lost is gone" in problems(), "the node reports the claim", 20)
+
+    assert "restored the copy" in restore.restore_lost(site.stand.admin, copy)
+    assert site.text("lost") == "saved"
+    assert not problems()
+    assert len(changes) == 2
+
+
+def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(site: Site) -> None:
+    copy = site.claim("interim")
+    Directory(site.system, "/srv/claims/interim").release(int(time.time()) + 3600)
+    pod = site.deploy("interim")
+    mount = site.mount("interim", pod)
+
+    def unmount_when_deleted() -> None:
+        with closing(site.connect("unmount")) as api:
+            path = f"{SHOP}/pods/{pod['metadata']['name']}"
+            eventually(lambda: "deletionTimestamp" in api.call("GET", path)["metadata"], "the pod is deleted")
+        subprocess.run(["umount", mount], check=True)
+
+    threading.Thread(target=unmount_when_deleted, daemon=True).start()
+    assert "The replaced data is on worker-1" in restore.restore_lost(site.stand.admin, copy)
+    assert site.text("interim") == "saved"

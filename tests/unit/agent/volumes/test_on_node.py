@@ -1,0 +1,264 @@
+"""Holding and replacing a volume's directory, with real mounts. `mount --bind` stands for the kubelet."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodebake.agent.host.system import System
+from nodebake.agent.volumes import on_node
+from nodebake.agent.volumes.directory import BusyError, Directory
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+
+pytestmark = pytest.mark.needs("root")
+
+PATH = "/srv/data"
+LONG_AGO = 1_700_000_000
+OLD = {"config": "old", "db/table": "old", "db/index": "old"}
+NEW = {"db/table": "new", "other": "new"}
+
+
+@dataclass
+class Volume:
+    system: System
+    monkeypatch: pytest.MonkeyPatch
+    capfd: pytest.CaptureFixture[str]
+
+    @property
+    def directory(self) -> Directory:
+        return Directory(self.system, PATH)
+
+    @property
+    def in_pod(self) -> Path:
+        return self.system.path("/var/lib/kubelet/pods/uid-1/volumes/kubernetes.io~local-volume/pv")
+
+    def mount(self) -> bool:
+        self.in_pod.mkdir(parents=True, exist_ok=True)
+        command = ["mount", "--bind", str(self.system.path(PATH)), str(self.in_pod)]
+        return subprocess.run(command, capture_output=True).returncode == 0
+
+    def seen_by_a_pod(self) -> dict[str, str] | None:
+        """Return the files that a new pod finds, or None if it has to wait."""
+        if not self.mount():
+            return None
+        try:
+            return read(self.in_pod)
+        finally:
+            subprocess.run(["umount", self.in_pod], check=True)
+
+    def fill(self, files: dict[str, str]) -> None:
+        for name, text in files.items():
+            path = self.system.path(PATH) / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+
+    def reboot(self) -> None:
+        subprocess.run(["rm", "-rf", self.system.path("/run")], check=True)
+        if self.directory.is_mount:
+            subprocess.run(["mount", "--make-shared", self.directory.path], check=True)
+        on_node.hold_new()
+
+    def replace(
+        self, files: dict[str, str] | None, subdirectory: str = "", earlier: str = "", end: bytes = b"e"
+    ) -> Any:
+        stream = io.BytesIO()
+        with tarfile.open(fileobj=stream, mode="w") as tar:
+            for name, text in (files or {}).items():
+                member = tarfile.TarInfo(name)
+                member.size = len(text)
+                tar.addfile(member, io.BytesIO(text.encode()))
+        self.monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stream.getvalue() + end)))
+        on_node.replace("pv", PATH, LONG_AGO, subdirectory, "e" if files else "", earlier)
+        return json.loads(self.capfd.readouterr().out)
+
+
+def read(directory: Path) -> dict[str, str]:
+    files = {str(path.relative_to(directory)): path for path in directory.rglob("*") if path.is_file()}
+    return {name: path.read_text() for name, path in files.items() if not name.startswith("lost+found")}
+
+
+@pytest.fixture(params=["directory", "mount point"])
+def volume(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> Iterator[Volume]:
+    """A volume of the cluster file on a new machine."""
+    system = System(tmp_path)
+    subprocess.run(["mount", "-t", "tmpfs", "--make-private", "machine", tmp_path], check=True)
+    try:
+        system.path(paths.DECLARED_VOLUMES).parent.mkdir(parents=True)
+        system.path(paths.DECLARED_VOLUMES).write_text(f"RequiresMountsFor={PATH}\n")
+        if request.param == "mount point":
+            subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=1m", "disk", system.path(PATH)], check=True)
+            system.path(f"{PATH}/lost+found").mkdir()
+        monkeypatch.setattr(on_node, "System", lambda: system)
+        monkeypatch.setattr(on_node, "_UNMOUNT_S", 0)
+        yield Volume(system, monkeypatch, capfd)
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+
+
+def test_a_new_claim_gets_a_new_volume_and_keeps_it_while_it_is_empty(volume: Volume) -> None:
+    volume.reboot()
+    assert volume.seen_by_a_pod() is None
+    volume.directory.review(LONG_AGO, now=LONG_AGO)  # the machine's own date does not matter
+    assert volume.seen_by_a_pod() == {}
+    volume.reboot()
+    assert volume.seen_by_a_pod() == {}
+    assert not volume.directory.is_lost(LONG_AGO)
+
+
+def test_an_earlier_claim_waits_until_the_operator_accepts_an_empty_volume(volume: Volume) -> None:
+    for _ in range(2):
+        volume.reboot()
+        volume.directory.review(LONG_AGO, now=LONG_AGO + 60)
+        assert volume.directory.is_lost(LONG_AGO)
+        assert volume.seen_by_a_pod() is None
+    with pytest.raises(AgentError, match="is gone"):
+        on_node.pack("pv", PATH, LONG_AGO)
+
+    assert volume.replace(None)["replaced"] == ""
+    volume.reboot()
+    assert volume.seen_by_a_pod() == {}
+    assert not volume.directory.is_lost(LONG_AGO)
+
+
+def test_data_that_the_operator_brings_is_accepted(volume: Volume) -> None:
+    volume.reboot()
+    volume.fill(OLD)
+    on_node.hold_new()
+    volume.directory.review(LONG_AGO, now=time.time())
+    assert volume.seen_by_a_pod() == OLD
+    assert not volume.directory.is_lost(LONG_AGO)
+
+
+def test_after_a_restore_of_etcd_the_data_of_a_later_claim_is_held(volume: Volume) -> None:
+    volume.reboot()
+    volume.directory.review(LONG_AGO + 3600, now=LONG_AGO + 3600)
+    volume.fill(OLD)
+    volume.directory.review(LONG_AGO, now=LONG_AGO + 7200)
+    assert volume.seen_by_a_pod() is None
+    assert read(Path(volume.replace(NEW)["replaced"])) == OLD
+    assert not volume.directory.is_lost(LONG_AGO)
+
+
+@pytest.mark.parametrize(
+    ("subdirectory", "expected"), [("", NEW), ("db", {"config": "old", "db/db/table": "new", "db/other": "new"})]
+)
+def test_replaced_data_can_return(volume: Volume, subdirectory: str, expected: dict[str, str]) -> None:
+    volume.fill(OLD)
+    os.chown(volume.system.path(PATH) / subdirectory, 70, 70)
+    replaced = Path(volume.replace(NEW, subdirectory)["replaced"])
+    assert volume.seen_by_a_pod() == expected
+    assert (volume.system.path(PATH) / subdirectory).stat().st_uid == 70
+
+    assert read(Path(volume.replace(None, earlier=replaced.name)["replaced"])) == NEW
+    assert volume.seen_by_a_pod() == OLD
+
+
+def test_a_copy_of_one_directory_fills_a_lost_volume(volume: Volume) -> None:
+    volume.reboot()
+    volume.replace({"table": "new"}, "postgresql/17")
+    assert volume.seen_by_a_pod() == {"postgresql/17/table": "new"}
+
+
+def test_a_failure_leaves_the_old_data_in_use(volume: Volume) -> None:
+    volume.fill(OLD)
+    with pytest.raises(AgentError, match="has not finished"):
+        volume.replace(NEW, end=b"")
+    assert volume.seen_by_a_pod() == OLD
+    assert read(volume.directory.work) == {}
+
+
+def test_a_failure_does_not_release_a_lost_volume(volume: Volume) -> None:
+    volume.reboot()
+    with pytest.raises(AgentError, match="has not finished"):
+        volume.replace(NEW, end=b"")
+    assert volume.seen_by_a_pod() is None
+
+
+def test_a_mounted_volume_and_a_second_restore_are_refused(volume: Volume) -> None:
+    volume.fill(OLD)
+    with volume.directory.locked(), pytest.raises(BusyError):
+        volume.replace(NEW)
+    assert volume.mount()
+    on_node.inspect("pv", PATH, LONG_AGO)
+    assert json.loads(volume.capfd.readouterr().out)["pods"] == ["uid-1"]
+    with pytest.raises(AgentError, match="still has the volume mounted"):
+        volume.replace(NEW)
+    assert read(volume.in_pod) == read(volume.directory.path) == OLD
+
+
+@pytest.mark.parametrize("subdirectory", ["link", "link/below", "../../etc", "{etc}"])
+def test_a_tenant_cannot_direct_a_restore_out_of_its_volume(volume: Volume, subdirectory: str) -> None:
+    volume.fill(OLD)
+    etc = volume.system.path("/etc")
+    before = read(etc)
+    volume.system.path(f"{PATH}/link").symlink_to(etc)
+    with pytest.raises(AgentError, match=r"symbolic link|not inside"):
+        volume.replace(NEW, subdirectory.format(etc=etc))
+    assert read(etc) == before
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+@pytest.mark.parametrize("name", ["lost+found", "lost+found/nodebake", "lost+found/nodebake/moving"])
+def test_a_tenant_cannot_redirect_the_replaced_data(volume: Volume, name: str) -> None:
+    volume.fill(OLD)
+    outside = volume.system.path(f"{PATH}/db")  # a rename works only within the file system
+    link = volume.system.path(PATH) / name
+    volume.system.path(f"{PATH}/lost+found").rmdir()
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.symlink_to(outside)
+    with pytest.raises(AgentError, match="symbolic link"):
+        volume.replace(NEW)
+    assert sorted(path.name for path in outside.iterdir()) == ["index", "table"]
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+def test_a_copy_cannot_fill_the_disk(volume: Volume) -> None:
+    volume.fill(OLD)
+    with pytest.raises(AgentError, match="not enough free space"):
+        volume.replace({str(number): "x" * 4096 for number in range(1000)})
+    assert volume.seen_by_a_pod() == OLD
+
+
+@pytest.mark.slow
+def test_a_kill_at_any_step_loses_nothing_and_shows_no_mixture(volume: Volume) -> None:
+    rename = os.rename
+    for fatal_step in itertools.count():
+        volume.replace(OLD)
+        subprocess.run(["rm", "-rf", *volume.directory.work.glob("replaced-*")], check=True)
+        steps = itertools.count()
+
+        def rename_or_die(*names: Path, steps: Iterator[int] = steps, fatal_step: int = fatal_step) -> None:
+            if next(steps) == fatal_step:
+                os._exit(9)
+            rename(*names)
+
+        if not (child := os.fork()):
+            try:
+                volume.monkeypatch.setattr(os, "rename", rename_or_die)
+                volume.replace(NEW)
+            finally:
+                os._exit(0)
+        if not os.waitpid(child, 0)[1]:
+            break
+        volume.reboot()
+        volume.directory.review(LONG_AGO, now=time.time())
+        assert volume.seen_by_a_pod() in (OLD, None)
+        volume.replace(NEW)
+        assert volume.seen_by_a_pod() == NEW
+        assert OLD in map(read, volume.directory.work.glob("replaced-*"))
+    assert fatal_step >= 4

@@ -1,0 +1,181 @@
+"""Packing with the real GNU tar, and unpacking of hostile archives."""
+
+from __future__ import annotations
+
+import io
+import os
+import stat
+import subprocess
+import tarfile
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodebake.agent.volumes import tree
+from nodebake.protocol.errors import AgentError
+
+END = b"end-of-transfer"
+
+
+@pytest.fixture(autouse=True)
+def without_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree, "run_checked", lambda *command: "")  # it would wait for all writes of this host
+
+
+def entry(name: str, kind: bytes = tarfile.REGTYPE, **fields: Any) -> tarfile.TarInfo:
+    member = tarfile.TarInfo(name)
+    for key, value in {"type": kind, "mode": 0o755, "uid": os.getuid(), "gid": os.getgid(), **fields}.items():
+        setattr(member, key, value)
+    return member
+
+
+def link(name: str, target: object) -> tarfile.TarInfo:
+    return entry(name, tarfile.SYMTYPE, linkname=str(target))
+
+
+def archive(*members: tarfile.TarInfo) -> bytes:
+    output = io.BytesIO()
+    with tarfile.open(fileobj=output, mode="w") as tar:
+        for member in members:
+            tar.addfile(member, io.BytesIO(b"x" * member.size))
+    return output.getvalue()
+
+
+def unpack(data: bytes, destination: Path) -> list[str]:
+    return tree.unpack(io.BytesIO(data + END), END, destination)
+
+
+def pack(directory: Path, *excluded: str) -> bytes:
+    return subprocess.run(tree.pack_command(directory, excluded), capture_output=True).stdout
+
+
+def listing(directory: Path) -> list[str]:
+    """Return names, types, modes, owners, link counts, targets and times."""
+    command = [
+        "find",
+        str(directory),
+        "-type",
+        "l",
+        "-printf",
+        "%P %U %l\n",
+        "-o",
+        "-printf",
+        "%P %y %m %U:%G %n %Ts\n",
+    ]
+    return sorted(subprocess.run(command, capture_output=True, check=True).stdout.decode("latin-1").splitlines())
+
+
+@pytest.mark.needs("root")
+def test_a_directory_returns_as_it_was(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    deep = source / ("long" * 40) / "lost+found"
+    deep.mkdir(parents=True)
+    content = os.urandom(tree.CHUNK_BYTES + 7)
+    (deep / os.fsdecode(b"\xff.db")).write_bytes(content)
+    (source / ".hard").hardlink_to(next(deep.iterdir()))
+    (deep / "up").symlink_to("../../.hard")
+    for path in (source, *source.rglob("*")):
+        os.chown(path, 70, 3_000_000, follow_symlinks=False)
+    deep.chmod(0o2770)
+    (source / "lost+found").mkdir()
+    for path in (source, *source.rglob("*")):
+        os.utime(path, (1_000_000_000, 1_000_000_000))
+
+    assert unpack(pack(source, "lost+found"), tmp_path / "copy") == []
+
+    (source / "lost+found").rmdir()
+    os.utime(source, (1_000_000_000, 1_000_000_000))
+    assert listing(tmp_path / "copy") == listing(source)
+    assert (tmp_path / "copy/.hard").read_bytes() == content
+
+
+@pytest.mark.needs("root")
+def test_an_archive_of_pg_basebackup_gets_a_top_that_postgresql_accepts(tmp_path: Path) -> None:
+    unpack(archive(entry("backup_label", uid=999, gid=998)), tmp_path / "new")
+    status = (tmp_path / "new").stat()
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (999, 998, 0o750)
+
+
+def test_a_pod_that_swaps_entries_for_links_gets_no_file_of_the_node(tmp_path: Path) -> None:
+    secret = tmp_path / "node"
+    volume = tmp_path / "volume"
+    for directory, text in ((secret, "the node's key"), (volume / "directory", "harmless")):
+        directory.mkdir(parents=True)
+        (directory / "key").write_text(text)
+    (volume / "link").symlink_to(secret)
+    stop = threading.Event()
+
+    def swap() -> None:
+        while not stop.is_set():
+            for name in ("directory", "link"):
+                (volume / name).rename(volume / "bait").rename(volume / name)
+
+    swapper = threading.Thread(target=swap)
+    swapper.start()
+    try:
+        archives = b"".join(pack(volume) for _ in range(50))
+    finally:
+        stop.set()
+        swapper.join()
+    assert b"harmless" in archives
+    assert b"the node's key" not in archives
+
+
+def test_dangerous_entries_are_left_out(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("secret")
+    dangerous = [
+        entry("../outside"),
+        entry("disk", tarfile.BLKTYPE, devmajor=8),
+        entry("pipe", tarfile.FIFOTYPE),
+        entry("hard", tarfile.LNKTYPE, linkname="../key"),
+        entry("absolute-hard", tarfile.LNKTYPE, linkname=str(tmp_path / "key")),
+        link("absolute", tmp_path / "key"),
+        link("relative", "../key"),
+        link("back-in", "../new/program"),
+        link("chain", "here/.."),
+    ]
+    left_out = unpack(archive(*dangerous, link("here", "."), entry("/program", mode=0o6755)), tmp_path / "new")
+
+    assert [line.split()[0] for line in left_out] == [member.name for member in dangerous]
+    assert sorted(os.listdir(tmp_path / "new")) == ["here", "program"]  # noqa: PTH208
+    assert stat.S_IMODE((tmp_path / "new/program").stat().st_mode) == 0o755
+    assert not (tmp_path / "outside").exists()
+
+
+@pytest.mark.parametrize("second", [entry("way/key", size=1), entry("way", size=1), link("way/other", "x")])
+def test_nothing_is_written_through_a_link(tmp_path: Path, second: tarfile.TarInfo) -> None:
+    node = tmp_path / "node"
+    node.mkdir()
+    (node / "key").write_text("secret")
+    with suppress(FileExistsError):
+        unpack(archive(link("way", node if "/" in second.name else node / "key"), second), tmp_path / "new")
+    assert {path.name: path.read_text() for path in node.iterdir()} == {"key": "secret"}
+
+
+GOOD = archive(entry("a", size=600), entry("b", size=1))
+
+
+@pytest.mark.parametrize(
+    "stream",
+    [
+        pytest.param(b"", id="nothing"),
+        pytest.param(GOOD[:800], id="cut in a file"),
+        pytest.param(GOOD[:1536], id="cut between files"),
+        pytest.param(GOOD, id="not confirmed"),
+        pytest.param(GOOD[:1536] + b"damaged!" + GOOD[1544:] + END, id="damaged header"),
+        pytest.param(archive(entry("n" * 100_000)) + END, id="huge header"),
+    ],
+)
+def test_an_incomplete_archive_is_refused(tmp_path: Path, stream: bytes) -> None:
+    with pytest.raises(AgentError, match="incomplete or damaged"):
+        tree.unpack(io.BytesIO(stream), END, tmp_path / "new")
+
+
+def test_a_file_larger_than_the_free_space_is_not_begun(tmp_path: Path) -> None:
+    header = entry("huge", size=tree.usable_bytes(tmp_path) * 2).tobuf(tarfile.GNU_FORMAT)
+    with pytest.raises(AgentError, match="not enough free space"):
+        unpack(header, tmp_path / "new")
+    assert not (tmp_path / "new/huge").exists()
