@@ -26,6 +26,7 @@ from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol import image_catalog
 from nodebake.protocol.image_archive import check_architectures
 from nodebake.protocol.image_names import containerd_names
+from nodebake.protocol.paths import DECLARED_VOLUMES
 from nodebake.protocol.untrusted import InvalidArchive
 
 MACHINES: dict[Arch, int] = {"amd64": 62, "arm64": 183}  # ELF's e_machine
@@ -159,6 +160,8 @@ def _contents_of(files: Sequence[File]) -> CheckedPayload:
         names.update((file.path, *folders_of(file.path)))
         if file.path.startswith("/etc/tmpfiles.d/"):  # systemd-tmpfiles creates these paths
             names.update(path.decode() for path in _CREATED_PATH.findall(file.data or b""))
+        elif file.path == DECLARED_VOLUMES:  # the agent creates these paths
+            names.update(re.findall("RequiresMountsFor=(.+)", (file.data or b"").decode()))
         elif file.path == f"{CURRENT}/{image_catalog.FILE}":
             catalog = image_catalog.parse(file.data or b"")
             names.update(catalog.names, catalog.pinned)
