@@ -272,7 +272,8 @@ def test_shell_programs_are_clean(cluster: Cluster, node: Node) -> None:
 @every_machine
 def test_executables(cluster: Cluster, node: Node) -> None:
     for file in payload(cluster, node.role):
-        program = file.data is not None and file.data.startswith(b"#!")
+        is_imported = file.path.endswith("/kubectl_plugin.py")  # only workstations execute it
+        program = file.data is not None and file.data.startswith(b"#!") and not is_imported
         assert file.mode in ((0o755,) if program else (0o644, 0o600)), file.path
 
 
