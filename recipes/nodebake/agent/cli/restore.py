@@ -35,13 +35,11 @@ def restore(subject: str, target: str, absent: Sequence[str], **options: Any) ->
         return
     if options["empty"] or options["other_name"] or options["output"]:
         raise UsageError("`nodebake restore site` has no --empty, --as or --output", "Remove the option")
-    content = local_content_service()
+    local_content_service()
     from ..restore import site  # needs `cryptography`, which only control planes have
 
     exit_on_signals()
-    site.restore(
-        System(), content, site.Options(target, options["copy_id"], absent, options["dry_run"], options["yes"])
-    )
+    site.restore(System(), site.Options(target, options["copy_id"], absent, options["dry_run"], options["yes"]))
 
 
 def _restore_claim(

@@ -39,6 +39,10 @@ _INDEX = re.compile(r"[^/]+/([a-z0-9.-]+)/bundles/index-([0-9a-f]{64})\.json")
 _MAX_INDEXES = 100
 
 
+class DamagedBlobError(AgentError):
+    """The target has no intact copy of a part of the bundles."""
+
+
 @dataclass(frozen=True)
 class Index:
     """One control plane's description of the site.
@@ -138,9 +142,10 @@ def download(system: System, content: Client, index: Index) -> None:
             if present.get(digest) == size:
                 backup_target.rclone(system, "download from", "copyto", f"{_folder(system)}/{digest}", str(file))
             if not file.exists() or _digest_of(file) != digest:
-                raise AgentError(
-                    f"cannot restore the site: the file bundles/{digest} is missing or damaged at the backup target",
-                    "Nothing was changed. Run the command on another control plane, which has its own copy",
+                raise DamagedBlobError(
+                    f"cannot download the update bundles: bundles/{digest} is missing or damaged at the backup target",
+                    "Nothing was changed. Run the command on another control plane, which has its own copy."
+                    f" Or install the control planes from the ISOs of generation {index.generation}",
                 )
             with file.open("rb") as blob:
                 content.send("PUT", f"/blobs/{digest}", parts_of(blob))

@@ -69,7 +69,7 @@ def describe(
             yield "    It is older than the last update or rollback, whose objects and hooks are applied again."
     for cluster in ended:
         yield f"  ENDS the etcd cluster {cluster}, which the machines have started since their installation"
-    yield "  workers: those that do not report are admitted, as by `nodebake admit`"
+    yield "  workers: if etcd was restored, those that do not report are admitted, as by `nodebake admit`"
     yield "  added images: those that the control planes lack"
     yield "  volumes whose data is gone: the newest copy that is not empty"
     if copies is None:

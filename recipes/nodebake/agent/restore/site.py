@@ -17,7 +17,6 @@ from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 
-from ..content.client import Client
 from ..etcd import backup_target, backups
 from ..host import generations, identity
 from ..host.log import abbreviate
@@ -64,7 +63,7 @@ class Options:
         return [f"--without={name}" for name in self.absent]
 
 
-def restore(system: System, content: Client, options: Options) -> None:
+def restore(system: System, options: Options) -> None:
     """Show the plan, ask, and restore the site."""
     installed = behind.installed(system).highest
     try:
@@ -73,7 +72,7 @@ def restore(system: System, content: Client, options: Options) -> None:
         index = bundles.read_index(system)
         available = backup_target.listed(system)
         if progress := _agree(system, index, installed, available, options):
-            _install_generation(system, content, index, progress)
+            _install_generation(system, index, progress)
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
                 os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *options.without])  # noqa: S606
             control_planes.restore_etcd(system, index, progress, options.absent)
@@ -114,9 +113,16 @@ def _agree(
     return Progress(backup.name, dict.fromkeys(ended, "") | abandoned)
 
 
-def _install_generation(system: System, content: Client, index: Index, progress: Progress) -> None:
+def _install_generation(system: System, index: Index, progress: Progress) -> None:
     """Offer the site's bundles to all control planes, and wait until this one has installed them."""
-    bundles.download(system, content, index)
+    content = share_payloads.wait_for_content_service()  # an installation has only just requested its restart
+    try:
+        bundles.download(system, content, index)
+    except bundles.DamagedBlobError as error:
+        if behind.installed(system).highest.generation.number < index.generation:
+            raise
+        log.warning("%s. Going on without the bundles, so other machines need their newest ISOs too", error.problem)
+        index = replace(index, entries={})
     progress.store(system)
     generations.remember(system, replace(index.record, newest=None))
     is_restored = control_planes.is_restored(system, index)
@@ -132,8 +138,10 @@ def _restore_applications(system: System, progress: Progress, options: Options) 
     outcomes = {"the added images": _attempt("the added images", partial(_restore_images, system))}
     wait(partial(_end_restored_rollout, system))
     with masters.connect(system, "nodebake:restore") as api:
-        nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
-        backups.create(identity.environment(system))  # uploads go by the installation in the newest local backup
+        target = generations.record(system).target
+        if target and target.is_restored:  # a working site keeps the Nodes of the workers that are off
+            nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
+        outcomes["a new backup of etcd"] = _attempt("the backups of etcd", partial(_back_up_etcd, system))
         for copy in _last_good_copies(system):
             if copy.node in options.absent:
                 print(f"{copy.name}: left out, because it was on {copy.node}")
@@ -166,6 +174,11 @@ def _restore_images(system: System) -> str:
     content = share_payloads.wait_for_content_service()
     names = [name for newest in repository.repositories(system)[-1:] for name in added_images.restore(content, newest)]
     return f"added images: restored {abbreviate(names) or 'none'}"
+
+
+def _back_up_etcd(system: System) -> str:
+    """Let uploads continue, which go by the installation in the newest local backup."""
+    return f"etcd is backed up in {backups.create(identity.environment(system))}"
 
 
 def _end_restored_rollout(system: System) -> str:

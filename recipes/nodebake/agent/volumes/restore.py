@@ -110,6 +110,8 @@ def restore_lost(api: Api, copy: Copy) -> str:
     claim = get_object(api, claim_path(copy.name))
     if not is_bound(claim):
         return f"{copy.name}: not restored, because the cluster has no such claim with a volume"
+    if not LocalVolume.of(get_object(api, f"/api/v1/persistentvolumes/{claim['spec']['volumeName']}")):
+        return f"{copy.name}: not restored, because its volume is not local. If its data is gone too, read {PAGE}"
     state = inspect(api, claim)
     if not state.is_lost:
         return f"{copy.name}: its data is in place"

@@ -1,0 +1,86 @@
+"""Test how the restore of a site continues if the target has a gap, and what it leaves alone."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.etcd.client import EtcdError
+from nodebake.agent.host import generations
+from nodebake.agent.host.system import System
+from nodebake.agent.restore import bundles, site
+from nodebake.agent.restore.progress import Progress
+from nodebake.agent.update.machine import behind
+from nodebake.agent.volumes import restore
+from nodebake.protocol import paths
+from nodebake.protocol.descent import Head
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.rotation import Keys
+from tests.support.generations import FIRST, NEWEST, target_after
+
+INDEX = bundles.Index("uid", ClusterRecord(), {"update/finished": Mock()}, NEWEST.generation.number)
+OPTIONS = site.Options("", "", (), dry_run=False, yes=True)
+
+
+@pytest.fixture
+def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replace the steps that need a cluster. The target has one copy, with the current key."""
+    steps = Mock()
+    for name in ("added_images", "backups", "control_planes", "masters", "nodes", "restore_lost", "share_payloads"):
+        monkeypatch.setattr(site, name, getattr(steps, name))
+    monkeypatch.setattr(site, "_end_restored_rollout", lambda system: "")
+    monkeypatch.setattr(site, "_RETRY_S", 0)
+    monkeypatch.setattr("nodebake.agent.volumes.repository.repositories", lambda system: [steps.repository])
+    steps.masters.connect.return_value = nullcontext()
+    steps.added_images.restore.return_value = []
+    steps.repository.is_retired = False
+    steps.repository.copies.return_value = [steps.copy]
+    steps.copy.configure_mock(name="shop/data", repository=steps.repository)
+    return steps
+
+
+def install(monkeypatch: pytest.MonkeyPatch, head: Head) -> None:
+    monkeypatch.setattr(behind, "installed", lambda system: behind.Installed(head, Keys()))
+
+
+def test_a_damaged_bundle_stops_only_a_machine_that_needs_it(
+    steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    system = System(tmp_path)
+    content = steps.share_payloads.wait_for_content_service.return_value
+    steps.control_planes.is_restored.return_value = False
+    monkeypatch.setattr(bundles, "download", Mock(side_effect=bundles.DamagedBlobError("damaged")))
+    install(monkeypatch, FIRST)
+    with pytest.raises(AgentError, match="damaged"):
+        site._install_generation(system, INDEX, Progress("backup"))
+    assert not system.exists(paths.SITE_RESTORE) and not steps.control_planes.abandon_other_cluster.called
+
+    install(monkeypatch, NEWEST)
+    site._install_generation(system, INDEX, Progress("backup"))
+    assert system.exists(paths.SITE_RESTORE) and not content.call.called
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_workers_are_admitted_only_after_a_restore_of_etcd(steps: Mock, tmp_path: Path, is_restored: bool) -> None:
+    system = System(tmp_path)
+    generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=is_restored)))
+    site._restore_applications(system, Progress("backup"), OPTIONS)
+    assert steps.nodes.bring_back.called == is_restored
+
+
+def test_volumes_return_even_if_the_new_backup_of_etcd_fails(steps: Mock, tmp_path: Path) -> None:
+    steps.backups.create.side_effect = EtcdError("no space")
+    with pytest.raises(AgentError, match="lacks a new backup of etcd"):
+        site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
+    assert steps.restore_lost.called
+
+
+def test_a_volume_that_is_not_local_does_not_keep_the_restore_from_finishing(steps: Mock) -> None:
+    claim = {"spec": {"volumeName": "share"}, "status": {"phase": "Bound"}}
+    api = Mock(call=lambda method, path, accept: claim if "claims" in path else {"spec": {"nfs": {}}})
+    assert "its volume is not local" in restore.restore_lost(api, steps.copy)
