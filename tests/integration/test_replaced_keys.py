@@ -102,6 +102,7 @@ def test_a_backup_gets_only_the_current_key_and_retired_keys_still_open_older_on
         with backups.opened(tmp_path / name) as snapshot:
             assert snapshot.read_bytes() == b"data"
         assert ("has a retired key" in caplog.text) == (name == "older")
+        assert backups.has_current_key(tmp_path / name) == (name == "newer")
 
     Path(paths.ETCD_BACKUP_KEY).write_text(f"{OLD}\n")  # a machine from an old ISO
     for remove_retired_keys in (Mock(), Path(paths.RETIRED_BACKUP_KEYS).unlink):

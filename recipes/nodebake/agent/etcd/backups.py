@@ -12,6 +12,7 @@ import filecmp
 import gzip
 import json
 import logging
+import os
 import shutil
 import subprocess
 import zlib
@@ -93,6 +94,11 @@ def opened(backup: Path) -> Iterator[Path]:
     with workspace(Path(paths.ETCD_BACKUPS)) as folder:
         _decrypt(backup, folder / "snapshot")
         yield folder / "snapshot"
+
+
+def has_current_key(backup: Path) -> bool:
+    """Return whether a backup opens without a retired key."""
+    return _decrypt_with(paths.ETCD_BACKUP_KEY, backup, Path(os.devnull))
 
 
 def listed(system: System) -> dict[Backup, str]:

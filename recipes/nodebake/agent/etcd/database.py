@@ -84,9 +84,14 @@ def inspect(path: Path) -> Contents:
 
 def installation(path: Path) -> str:
     """Return the UID of the namespace kube-system in an intact database, or "" if Kubernetes has not started yet."""
+    return uid_in(value_of(path, KUBE_SYSTEM))
+
+
+def value_of(path: Path, wanted_key: bytes) -> bytes:
+    """Return the last value of a key in an intact database, or b"" if the key is missing."""
     with path.open("rb") as file:
         entries = (_key_value(message) for _, message in _Tree(file.fileno()).bucket(b"key"))
-        return uid_in(next((value for key, value in entries if key == KUBE_SYSTEM), b""))
+        return next((value for key, value in entries if key == wanted_key), b"")
 
 
 def uid_in(stored_object: bytes) -> str:

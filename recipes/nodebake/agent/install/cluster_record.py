@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.protocol import paths, versions
@@ -24,6 +25,7 @@ from nodebake.protocol.target import Build, ClusterTarget
 
 from ..content.client import Client, client_context
 from ..etcd import client as etcd
+from ..etcd import database
 from ..host import generations, identity
 from ..host.system import System
 from ..kube import api_servers
@@ -65,6 +67,11 @@ def ask_etcd(system: System) -> Answer:
         except etcd.EtcdError as error:
             log.debug("trying the next etcd member: %s", error)
     return _read(last)
+
+
+def in_snapshot(snapshot: Path) -> ClusterRecord:
+    """Return the record in an intact snapshot of etcd. A missing or damaged record is empty."""
+    return _decode(database.value_of(snapshot, _KEY.encode()))
 
 
 def find_newest(system: System, *new_node_files: System) -> Head | None:
@@ -162,10 +169,7 @@ def _read(member: etcd.Etcd) -> Answer:
     """Read linearizably, so that a member that is cut off cannot give an old answer."""
     response = member.call("kv/range", {"key": etcd.encode(_KEY)}, seconds=_ETCD_TIMEOUT_S)
     [entry] = response.get("kvs", [{}])
-    try:
-        record = ClusterRecord.parse(zlib.decompress(base64.b64decode(entry.get("value", ""))))
-    except zlib.error:
-        record = ClusterRecord()
+    record = _decode(base64.b64decode(entry.get("value", "")))
     if entry and record == ClusterRecord():  # a control plane from an old ISO would replace the record, and serve
         raise etcd.EtcdError(
             f"cannot read the key {_KEY} in etcd: its value is damaged, or comes from a later version of Nodebake",
@@ -173,6 +177,13 @@ def _read(member: etcd.Etcd) -> Answer:
             f" control planes, so that their copies return, and run as root on an etcd member: etcdctl del {_KEY}",
         )
     return Answer(member, record, entry.get("mod_revision", "0"), response["header"]["cluster_id"])
+
+
+def _decode(value: bytes) -> ClusterRecord:
+    try:
+        return ClusterRecord.parse(zlib.decompress(value))
+    except zlib.error:
+        return ClusterRecord()
 
 
 def _swap(answer: Answer, record: ClusterRecord) -> bool:

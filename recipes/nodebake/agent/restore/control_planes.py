@@ -28,6 +28,7 @@ from ..host.identity import identity
 from ..host.system import System
 from ..install import cluster_record
 from ..update.machine import behind, early_keys, new_machine, offers
+from . import retired_keys
 from .bundles import Index
 from .progress import Progress, wait
 
@@ -127,7 +128,7 @@ def restore_etcd(system: System, index: Index, progress: Progress, absent: Colle
 
     with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_FOLDER)) as folder:
         file = backup_target.download(system, progress.backup, Path(folder))
-        _verify(file, index)
+        _verify(system, file, index)
         for attempts_left in reversed(range(_ATTEMPTS)):
             wait(obstacle)
             if is_restored(system, index):
@@ -144,16 +145,21 @@ def restore_etcd(system: System, index: Index, progress: Progress, absent: Colle
                 return
 
 
-def _verify(file: Path, index: Index) -> None:
-    """Raise AgentError unless a file is an intact backup of the site."""
+def _verify(system: System, file: Path, index: Index) -> None:
+    """Raise AgentError unless a file is an intact backup of the site, with which this control plane may serve."""
     remedy = "Choose another backup of etcd from `sudo nodebake backup list`, and add: --copy NAME"
     try:
         with backups.opened(file) as snapshot:
+            if not (backups.has_current_key(file) or retired_keys.are_trusted(f"etcd's backup {file.name}")):
+                raise AgentError(f"cannot restore {file.name}: nobody has accepted its retired key", remedy)
             installation = database.installation(snapshot)
+            finished = cluster_record.in_snapshot(snapshot).finished
     except etcd.EtcdError as error:
         raise AgentError(error.problem, remedy) from error
     if installation != index.installation:
         raise AgentError(f"cannot restore {file.name}: it is from another installation of the cluster", remedy)
+    if reason := behind.reason(behind.installed(system), finished):  # no API server would start
+        raise AgentError(f"cannot restore {file.name}, which is newer than the saved bundles: {reason}", remedy)
 
 
 def _unready_members(system: System, index: Index, progress: Progress, absent: Collection[str]) -> str:

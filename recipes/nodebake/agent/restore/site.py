@@ -28,7 +28,7 @@ from ..update.machine import behind
 from ..volumes import added_images, repository
 from ..volumes.repository import Copy
 from ..volumes.restore import restore_lost
-from . import bundles, control_planes, nodes, plan, typed_target
+from . import bundles, control_planes, nodes, plan, retired_keys, typed_target
 from .bundles import Index
 from .progress import Progress, wait
 
@@ -142,9 +142,14 @@ def _restore_applications(system: System, progress: Progress, options: Options) 
         if target and target.is_restored:  # a working site keeps the Nodes of the workers that are off
             nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
         outcomes["a new backup of etcd"] = _attempt("the backups of etcd", partial(_back_up_etcd, system))
-        for copy in _last_good_copies(system):
+        copies = _last_good_copies(system)
+        retired = [copy.name for copy in copies if copy.repository.is_retired]
+        is_trusted = not retired or retired_keys.are_trusted(f"the copies of {', '.join(retired)}")
+        for copy in copies:
             if copy.node in options.absent:
                 print(f"{copy.name}: left out, because it was on {copy.node}")
+            elif copy.repository.is_retired and not is_trusted:
+                print(f"{copy.name}: left out, because its copy has a retired key")
             else:
                 outcomes[copy.name] = _attempt(copy.name, partial(restore_lost, api, copy))
     if failed := [name for name, has_succeeded in outcomes.items() if not has_succeeded]:
@@ -170,9 +175,11 @@ def _attempt(subject: str, action: Callable[[], str]) -> bool:
 
 
 def _restore_images(system: System) -> str:
-    """Use only the newest repository, because a thief could have put images into that of a retired key."""
-    content = share_payloads.wait_for_content_service()
-    names = [name for newest in repository.repositories(system)[-1:] for name in added_images.restore(content, newest)]
+    """Use only the newest repository, because each repository gets all images."""
+    names = []
+    for newest in repository.repositories(system)[-1:]:
+        if not newest.is_retired or retired_keys.are_trusted("the copies of the added images"):
+            names = added_images.restore(share_payloads.wait_for_content_service(), newest)
     return f"added images: restored {abbreviate(names) or 'none'}"
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import zlib
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -9,18 +11,20 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.etcd import backups, database
 from nodebake.agent.etcd.client import EtcdError
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
-from nodebake.agent.restore import bundles, site
+from nodebake.agent.restore import bundles, control_planes, site
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.update.machine import behind
 from nodebake.agent.volumes import restore
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.types import Json
 from tests.support.generations import FIRST, NEWEST, target_after
 
 INDEX = bundles.Index("uid", ClusterRecord(), {"update/finished": Mock()}, NEWEST.generation.number)
@@ -81,6 +85,40 @@ def test_volumes_return_even_if_the_new_backup_of_etcd_fails(steps: Mock, tmp_pa
 
 
 def test_a_volume_that_is_not_local_does_not_keep_the_restore_from_finishing(steps: Mock) -> None:
-    claim = {"spec": {"volumeName": "share"}, "status": {"phase": "Bound"}}
-    api = Mock(call=lambda method, path, accept: claim if "claims" in path else {"spec": {"nfs": {}}})
+    claim: Json = {"spec": {"volumeName": "share"}, "status": {"phase": "Bound"}}
+    api = Mock(call=lambda method, path, accept: claim if "claims" in path else {"spec": {}})
     assert "its volume is not local" in restore.restore_lost(api, steps.copy)
+
+
+@pytest.mark.parametrize("answer", ["", "y"])
+def test_images_and_volumes_with_a_retired_key_need_an_answer(
+    steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str
+) -> None:
+    steps.repository.is_retired = True
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n" * 2))
+    site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
+    assert steps.added_images.restore.called == steps.restore_lost.called == (answer == "y")
+
+
+@pytest.mark.parametrize(
+    ("installed", "has_current_key", "answer", "problem"),
+    [
+        (NEWEST, True, "", ""),
+        (NEWEST, False, "y", ""),
+        (NEWEST, False, "", "retired key"),
+        (FIRST, True, "y", "newer than the saved bundles"),
+    ],
+)
+def test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation(
+    monkeypatch: pytest.MonkeyPatch, installed: Head, has_current_key: bool, answer: str, problem: str
+) -> None:
+    record = ClusterRecord(finished=Finished(NEWEST.generation, Keys(), {}))
+    values = {b"/nodebake/record": zlib.compress(record.to_json().encode())}
+    monkeypatch.setattr(database, "value_of", lambda snapshot, key: values[key])
+    monkeypatch.setattr(database, "installation", lambda snapshot: INDEX.installation)
+    monkeypatch.setattr(backups, "opened", nullcontext)
+    monkeypatch.setattr(backups, "has_current_key", lambda file: has_current_key)
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    install(monkeypatch, installed)
+    with pytest.raises(AgentError, match=problem) if problem else nullcontext():
+        control_planes._verify(Mock(), Path("backup"), INDEX)
