@@ -7,15 +7,20 @@ import json
 import os
 import shutil
 import subprocess
+import uuid
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
+from subprocess import PIPE, STDOUT
 
 import pytest
 
 from nodebake.agent.content import images
 from nodebake.agent.content.client import Client
 from nodebake.agent.content.index import FINISHED, OFFERED, STARTED, parse_entries
+from nodebake.agent.etcd import database
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
@@ -26,12 +31,14 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
 from tests.lab.workload import write_image
 from tests.support import backup_programs, samples
 from tests.support.content import client, serving
 from tests.support.follower import MANIFEST
 from tests.support.layout import Layout, on_loopback
+from tests.support.members import Members
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("root")]
 
@@ -167,3 +174,61 @@ def test_added_images_return_unless_they_were_removed(site: Site) -> None:
 
     added_images.restore(site.new, current)
     assert images.listing(site.new) == images.listing(site.lost) != []
+
+
+@pytest.mark.built
+def test_the_command_replaces_an_empty_cluster_of_three_members(
+    programs: dict[str, str], binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There is no API server, so each run is interrupted when it begins to wait for one."""
+    members = Members(tmp_path, on_loopback(samples.ha()), binaries)
+    plane = members.machines["control-1"]
+    target = tmp_path / "target"
+    for machine in members.machines.values():
+        write_atomic(machine.path(paths.GENERATION), Lineage(Generation(1, "first")).to_json())
+    write_atomic(plane.path(paths.KEY_STATE), json.dumps(Keys()._asdict()))
+    plane.path(paths.UPDATE_FOLDER).mkdir(parents=True)
+    write_atomic(plane.path("/bin/systemctl"), "#!/bin/sh\n", mode=0o755)
+    monkeypatch.setenv("PATH", f"{plane.path('/bin')}:{os.environ['PATH']}")
+    backup_programs.configure(System(plane.root), BackupTarget(str(target)), programs)
+
+    def bootstrap(uid: str) -> str:
+        members.on()
+        members.ready()
+        members.ctl("control-1", f"put {database.KUBE_SYSTEM.decode()} {uid}")
+        return members.cluster("control-1") or ""
+
+    def restore(*answers: str) -> str:
+        command = ["timeout", "100", str(plane.path(paths.NODEBAKE)), "restore", "site"]
+        with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, stderr=STDOUT, text=True) as process:
+            assert process.stdin and process.stdout
+            process.stdin.write("\n".join(answers))
+            process.stdin.close()
+            lines = list(takewhile(lambda line: "waiting for the API server" not in line, process.stdout))
+            process.terminate()
+        print(*lines, sep="")
+        return "".join(lines)
+
+    with ExitStack() as stack:
+        subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "tmpfs", target], check=True)
+        stack.callback(subprocess.run, ["umount", target], check=True)
+        stack.callback(members.off)
+        stack.enter_context(plane.running("nodebake-content.service")).until("serving")
+        uid = str(uuid.uuid4())
+        bootstrap(uid)
+        for words in (["backup"], ["backup", "upload"]):
+            subprocess.run([plane.path(paths.NODEBAKE), *words], check=True)
+        members.off()
+        members.lose_disk(*members.machines)
+        plane.path(paths.BACKUP_TARGET).unlink()
+        empty = bootstrap(str(uuid.uuid4()))
+
+        assert "Nothing was changed" in restore(str(target), "y")
+        assert members.cluster("control-2") == empty and not plane.path(paths.TYPED_BACKUP_TARGET).exists()
+        output = restore(str(target), empty)
+        assert f"ENDS the etcd cluster {empty}" in output and "etcd is recovered" in output, output
+        assert uid in members.ctl("control-3", f"get {database.KUBE_SYSTEM.decode()}")
+        restored = members.cluster("control-3")
+        output = restore()
+        assert "has the site's data" in output and "nodebake: cannot" not in output, output
+        assert members.cluster("control-3") == restored
