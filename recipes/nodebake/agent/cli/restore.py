@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
@@ -26,20 +25,31 @@ from .update import exit_on_signals
 _NAME = "[a-z0-9][a-z0-9.-]*"
 
 
-def restore(subject: str, target: str, absent: Sequence[str], **options: Any) -> None:
+def restore(
+    subject: str,
+    target: str,
+    absent: Sequence[str],
+    copy_id: str,
+    other_name: str,
+    output: Path | None,
+    *,
+    empty: bool,
+    dry_run: bool,
+    yes: bool,
+) -> None:
     """Restore the site or a claim. The parser's help describes the options."""
     if subject != "site":
         if target or absent:
             raise UsageError("only `nodebake restore site` accepts --target and --without", "Remove the option")
-        _restore_claim(subject, **options)
+        _restore_claim(subject, copy_id, other_name, output, empty=empty, dry_run=dry_run, yes=yes)
         return
-    if options["empty"] or options["other_name"] or options["output"]:
+    if empty or other_name or output:
         raise UsageError("`nodebake restore site` has no --empty, --as or --output", "Remove the option")
     local_content_service()
     from ..restore import site  # needs `cryptography`, which only control planes have
 
     exit_on_signals()
-    site.restore(System(), site.Options(target, options["copy_id"], absent, options["dry_run"], options["yes"]))
+    site.restore(System(), site.Options(target, copy_id, absent, dry_run, yes))
 
 
 def _restore_claim(
