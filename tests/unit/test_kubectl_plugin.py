@@ -29,7 +29,8 @@ def follow(*rollouts: Rollout) -> int:
 def test_it_knows_the_agents_options_python_and_output() -> None:
     commands = nodebake_commands()
     usage = "".join(commands[name].format_usage() for name in plugin.COMMANDS)
-    assert {"--help", *re.findall(r"--[a-z-]+", usage)} == {*plugin.FLAGS, *plugin.OPTIONS, "--output"}
+    own = ("--output", "--target")  # the plug-in handles the first itself, and refuses `restore site`
+    assert {"--help", *re.findall(r"--[a-z-]+", usage)} == {*plugin.FLAGS, *plugin.OPTIONS, *own}
     assert f"[BUNDLE|{'|'.join(plugin.CONTROLS)}]" in usage
     assert set(plugin.PENDING_PHASES) == set(progress._PENDING_PHASES)
     assert Path(plugin.PYTHON) == paths.PROGRAMS / PYTHON
