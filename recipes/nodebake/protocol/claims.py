@@ -20,6 +20,8 @@ ENABLED = "nodebake.local/backup"  # on a claim: "false" leaves it out
 LIMIT = "nodebake.local/backup-limit"  # on a namespace: the largest copy of each claim, as a quantity
 
 _MAX_DIRECTORY = 255  # characters
+_MAX_COMMAND = 4096  # characters; shlex needs seconds for the longest annotation
+_MAX_PATH = 512  # characters; pathlib's time also grows with the square of the length
 
 
 class Method(StrEnum):
@@ -121,19 +123,26 @@ def _writable_mounts(claim: Json, pod: Json) -> Iterator[Json]:
 
 def _command(claim: Json, pod: Json) -> Command | None:
     """Return the pod's command, if it is valid and its path is in the claim."""
+    command = str(annotations_of(pod).get(COMMAND, ""))
     path = PurePosixPath(str(annotations_of(pod).get(PATH, "")))
+    if len(command) > _MAX_COMMAND or len(str(path)) > _MAX_PATH:
+        return None
     try:
-        words = shlex.split(str(annotations_of(pod).get(COMMAND, "")))
+        words = shlex.split(command)
     except ValueError:
         return None
     if not words or "\0" in "".join(words):
         return None
+    volumes = _volumes(claim, pod)
+    ancestors = {path, *path.parents}
     for container in pod["spec"].get("containers") or ():
-        mounts = [mount for mount in container.get("volumeMounts") or () if path.is_relative_to(mount["mountPath"])]
+        all_mounts = container.get("volumeMounts") or ()
+        mounts = [mount for mount in all_mounts if PurePosixPath(mount["mountPath"]) in ancestors]
         mount = max(mounts, key=lambda mount: len(mount["mountPath"]), default=None)
-        if mount is None or mount["name"] not in _volumes(claim, pod) or mount.get("subPathExpr"):
+        if mount is None or mount["name"] not in volumes or mount.get("subPathExpr"):
             continue
-        parts = PurePosixPath(mount.get("subPath") or "", path.relative_to(mount["mountPath"])).parts
+        below_mount = path.parts[len(PurePosixPath(mount["mountPath"]).parts) :]
+        parts = (*PurePosixPath(mount.get("subPath") or "").parts, *below_mount)
         directory = "/".join(parts)
         if ".." not in parts and directory.isprintable() and len(directory) <= _MAX_DIRECTORY:
             return Command(pod["metadata"].get("name", ""), container["name"], tuple(words), directory)

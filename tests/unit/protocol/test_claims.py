@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from nodebake.protocol import claims
@@ -38,7 +40,7 @@ def test_the_path_selects_the_container_and_the_directory(path: str, sub_path: s
 @pytest.mark.parametrize(
     "invalid",
     [
-        *(pod(command=command) for command in ("", "'", "a\0b")),
+        *(pod(command=command) for command in ("", "'", "a\0b", "x" * 4097)),
         *(pod(path=path) for path in ("", "data", "/database", "/data/../etc", "/data/cache/x", "/data/\n")),
         pod(path=f"/data/{'x' * 256}"),
         pod(subPathExpr="$(NAME)"),
@@ -68,3 +70,12 @@ def test_only_writable_mounts_make_a_writer() -> None:
     initializing["spec"]["initContainers"] = initializing["spec"].pop("containers")
     assert claims.writers(CLAIM, [pod(readOnly=True), read_only_volume, pod(), initializing]) == [pod(), initializing]
     assert claims.writers({"metadata": {"name": "unrelated"}}, [pod()]) == []
+
+
+def test_a_huge_pod_delays_neither_status_nor_an_update() -> None:
+    huge = pod(path="/x" * 250)
+    huge["spec"]["volumes"] *= 2000
+    huge["spec"]["containers"] = [{"name": "main", "volumeMounts": [{"name": "own", "mountPath": "/"}]}] * 2000
+    started = time.process_time()
+    assert cover(huge, pod(command="x" * 250_000), pod(path="/x" * 100_000)).method == Method.FILES
+    assert time.process_time() - started < 0.5

@@ -137,9 +137,9 @@ def _pods_by_claim(api: Api, namespace: str) -> dict[str, list[Json]]:
     """Return the name of a claim -> the pods that use the claim."""
     users = defaultdict(list)
     for pod in api.items(f"/api/v1/namespaces/{namespace}/pods"):
-        for volume in pod["spec"].get("volumes", ()):
-            if source := volume.get("persistentVolumeClaim"):
-                users[source["claimName"]].append(pod)
+        sources = filter(None, (volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes", ())))
+        for name in {source["claimName"] for source in sources}:  # a pod can name one claim thousands of times
+            users[name].append(pod)
     return users
 
 
