@@ -206,6 +206,16 @@ def test_a_copy_goes_to_a_new_claim_in_a_restricted_namespace_or_to_a_file(site:
     assert (tmp_path / "copy.tar").stat().st_mode & 0o077 == 0
 
 
+def test_the_plan_names_the_copy_of_an_earlier_claim(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    earlier = site.claim("recreated")
+    run("shop/recreated", "--dry-run")
+    assert "warning" not in capsys.readouterr().out
+    tags = {"claim": earlier.name, "kind": "idle-files", "uid": "another"}
+    earlier.repository.save([b"initial files"], repository.file_name(earlier.name), tags)
+    run("shop/recreated", "--dry-run")
+    assert f"add: --copy {earlier.id}" in capsys.readouterr().out
+
+
 def test_a_damaged_repository_changes_nothing(site: Site) -> None:
     data = site.system.path(f"/site/{repository.of_keys(site.system)[-1].name}/data")
     earlier = set(data.glob("*/*"))

@@ -95,6 +95,12 @@ def _choose_copy(system: System, name: str, copy_id: str) -> Copy:
         raise AgentError("this cluster has no backup target", alternative)
     copies = [copy for copy in repository.copies(system) if copy_id in ("", copy.id)]
     if copy := repository.last_good(copies, name):
+        # An application fills a new claim at once, so the newest copy may have only its initial files.
+        if earlier := repository.last_good([other for other in copies if other.uid != copy.uid], name):
+            print(
+                f"warning: an earlier claim with this name has the copy {earlier.describe()}."
+                f" To restore that copy instead, add: --copy {earlier.id}"
+            )
         return copy
     problem = f"the backup target has no copy {copy_id} of {name}" if copy_id else f"{name} has no copy"
     raise AgentError(problem, f"See `kubectl nodebake backup list`. {alternative}")
