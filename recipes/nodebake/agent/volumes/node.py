@@ -12,7 +12,6 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from tempfile import TemporaryFile
 from typing import IO, cast
 
 from nodebake import kubectl_plugin
@@ -32,7 +31,7 @@ KUBECTL = (
     "--kubeconfig=/etc/kubernetes/root.conf",
     "--cache-dir=/run/nodebake-kubectl",
 )
-_MAX_OUTPUT = 1 << 16  # bytes; a node may be compromised
+_ANSWER_S = 120  # for all programs except `replace`
 
 
 @contextmanager
@@ -70,18 +69,23 @@ def command(api: Api, volume: LocalVolume, program: str, *options: str) -> Itera
 
 def run(api: Api, volume: LocalVolume, program: str, *options: str, chunks: Iterable[bytes] = ()) -> Json:
     """Run a program with `chunks` as its input, and return its result. See command()."""
-    with command(api, volume, program, *options) as words, TemporaryFile() as output, TemporaryFile() as errors:
-        process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=output, stderr=errors)
+    pipe = subprocess.PIPE  # they are read only at the end, so a compromised node cannot send more than a pipe holds
+    with (
+        command(api, volume, program, *options) as words,
+        subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe) as process,
+    ):
         try:
             with suppress(BrokenPipeError), cast(IO[bytes], process.stdin) as stdin:  # the program says why it ended
                 stdin.writelines(chunks)
         finally:
-            process.wait()  # after an error in `chunks`, the program cleans up
-        output.seek(0)
-        errors.seek(0)
+            try:
+                process.wait(None if program == "replace" else _ANSWER_S)  # after an error in `chunks`, it cleans up
+            except subprocess.TimeoutExpired:
+                process.kill()
+                raise AgentError(f"{volume.node} has not answered", f"Check the disk of {volume.path} there") from None
         with suppress(ValueError):  # kubectl's exit code can be 0 after a broken connection
-            return dict(json.loads(output.read(_MAX_OUTPUT)))
-        lines = errors.read(_MAX_OUTPUT).decode(errors="replace").splitlines()
+            return dict(json.load(cast(IO[bytes], process.stdout)))
+        lines = cast(IO[bytes], process.stderr).read().decode(errors="replace").splitlines()
     reasons = [line.partition(": ")[2] for line in lines if line.startswith(f"cannot {program} ")] or lines[-1:]
     raise AgentError(f"on {volume.node}: {printable(' '.join(reasons) or 'the connection has ended', 500)}")
 

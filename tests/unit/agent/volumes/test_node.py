@@ -1,0 +1,21 @@
+"""Run a program on a node that hangs, or that is compromised."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import cast
+
+import pytest
+
+from nodebake.agent.kube.client import Api
+from nodebake.agent.volumes import node
+from nodebake.agent.volumes.directory import LocalVolume
+from nodebake.protocol.errors import AgentError
+
+
+@pytest.mark.parametrize("command", [["sleep", "5"], ["head", "--bytes=10M", "/dev/zero"]])
+def test_a_silent_or_flooding_node_stops_no_backup(command: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node, "command", lambda *_: nullcontext(command))
+    monkeypatch.setattr(node, "_ANSWER_S", 0.2)
+    with pytest.raises(AgentError, match="worker-1 has not answered"):
+        node.run(cast(Api, None), LocalVolume("pv", "worker-1", "/srv/data", 0), "inspect")
