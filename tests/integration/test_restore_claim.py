@@ -63,9 +63,9 @@ class Site:
     def directory(self, claim: str) -> Path:
         return self.system.path(f"/srv/claims/{claim}")
 
-    def provision(self, api: Api, claim: str) -> None:
+    def provision(self, api: Api, claim: str, node_name: str = NODE) -> None:
         self.directory(claim).mkdir(parents=True, exist_ok=True)
-        rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}
+        rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node_name]}
         spec = {
             "accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": "1Gi"},
@@ -76,9 +76,9 @@ class Site:
         }
         api.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": claim}, "spec": spec})
 
-    def claim(self, name: str) -> Copy:
+    def claim(self, name: str, node_name: str = NODE) -> Copy:
         """Create a bound claim, copy it, and change its file."""
-        self.provision(self.stand.admin, name)
+        self.provision(self.stand.admin, name, node_name)
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": name}
         self.stand.admin.call("POST", f"{SHOP}/persistentvolumeclaims", {"metadata": {"name": name}, "spec": spec})
         eventually(lambda: restore.is_bound(self.stand.found(restore.claim_path(f"shop/{name}")) or {}), "it is bound")
@@ -249,6 +249,10 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
         watcher.reconcile()
         return "\n".join(watch.problems(system))
 
+    # A tenant sends its pod to this node, where the path of its volume belongs to a later claim.
+    site.claim("elsewhere", "worker-2")
+    Directory(system, "/srv/claims/elsewhere").release(int(time.time()) + 3600)
+    site.deploy("elsewhere")
     copy = site.claim("lost")
     site.deploy("lost")
     assert restore.restore_lost(site.stand.admin, copy) == "shop/lost: its data is in place"
@@ -260,6 +264,7 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
     assert site.text("lost") == "saved"
     assert not problems()
     assert len(changes) == 2
+    assert site.text("elsewhere") == "changed"
 
 
 def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(site: Site) -> None:

@@ -75,7 +75,8 @@ class Watcher:
             for use in set(uses) - set(self._volumes):
                 with suppress(ApiError, LookupError):  # the claim is missing or not bound yet
                     self._volumes[use] = _volume_of(connection, use[1])
-        volumes = {claim: volume for (_, claim), volume in self._volumes.items() if volume}
+        # A tenant can send a pod to any node. There, the path of its volume may belong to somebody else.
+        volumes = {use[1]: volume for use, volume in self._volumes.items() if volume and volume.node == self._node}
         lines = [
             f"the data of the claim {claim} is gone. Restore it, or accept an empty volume with --empty:"
             f" kubectl nodebake restore {claim}\n"
