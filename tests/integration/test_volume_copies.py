@@ -177,7 +177,7 @@ def plane(started: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> St
         identity = Identity(started.authority, tmp_path / f"{uuid.uuid4()}.pem", user, "system:masters")
         return closing(Api(started.server, started.authority.certificate, identity))
 
-    def pack(_: Api, volume: LocalVolume, program: str) -> nullcontext[list[str]]:
+    def pack(_: Api, volume: LocalVolume, *words: str) -> nullcontext[list[str]]:
         return nullcontext(["tar", "-C", volume.path, "-c", "."])
 
     monkeypatch.setattr("nodebake.agent.kube.masters.connect", connect)

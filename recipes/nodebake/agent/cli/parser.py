@@ -473,6 +473,8 @@ def _add_volume_programs(commands: _Commands) -> None:
         add("name", help="the PersistentVolume")
         add("path", help="its directory")
         add("bound_at", type=int, help="the time of its binding, in seconds since 1970")
+        if verb == "pack":
+            add("--idle", action="store_true", help="fail if files change meanwhile")
         if verb == "replace":
             add("--end-mark", default="", help="read an archive from standard input, followed by this text")
             add("--subdirectory", default="", help="the part of the volume that the archive replaces")

@@ -85,6 +85,7 @@ class Directory:
         self.is_mount = str(self.path) in _mount_points()
         self.work = self.path / RESERVED / "nodebake" if self.is_mount else work_beside(self.path)
         self.content = self.path if self.is_mount else self.work / "held"
+        self._system = system
         self._state = system.path(paths.VOLUME_RUNTIME) / quote(path, safe="")
         self._new_since = self._state / "new-since"  # the monotonic clock, because the date may be wrong at boot
 
@@ -108,6 +109,10 @@ class Directory:
 
     def hold_if_new(self) -> None:
         """Hold a declared volume that may have lost its data. Run this before the kubelet starts."""
+        # An update can bind a claim before this machine learns of the volume, which has had no data since the boot.
+        checked = self._state / "checked"
+        new_since = None if checked.exists() else self._system.text(paths.VOLUMES_WATCHED)
+        checked.touch()
         if self.is_mount and self._mark() == _HELD:
             self.hold()
             return
@@ -119,8 +124,10 @@ class Directory:
             is_new = not self.path.exists() and not self.content.exists()
         if not is_new:
             self._new_since.unlink(missing_ok=True)
+            if self.is_mount and not self._mark():
+                self._set_mark(self.path, "0")  # otherwise the disk would look new once its application has emptied it
         elif not self._new_since.exists():
-            files.write_atomic(self._new_since, str(time.monotonic()))
+            files.write_atomic(self._new_since, new_since or str(time.monotonic()))
 
     def review(self, bound_at: int, now: float) -> None:
         """Hold a lost volume. Release a new one if its claim is newer still, and so never had data.
@@ -140,8 +147,8 @@ class Directory:
         """Keep further pods from mounting the volume, also after a reboot. Pods that have mounted it keep it."""
         self._new_since.unlink(missing_ok=True)
         if self.is_mount:
+            run_checked("mount", "--make-unbindable", str(self.path))  # first, because the disk may be read-only
             self._set_mark(self.path, _HELD)
-            run_checked("mount", "--make-unbindable", str(self.path))
         elif self.path.is_dir():
             self.create_work()
             self.path.rename(self.content)

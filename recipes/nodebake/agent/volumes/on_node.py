@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import stat
 import subprocess
@@ -21,6 +22,8 @@ from ..host.system import System, run_checked
 from . import tree
 from .directory import RESERVED, BusyError, Directory, declared, pods_with, without_links
 
+log = logging.getLogger(__name__)
+
 REPLACED = "replaced-"  # followed by a time, and by "+DIRECTORY" if only that directory was replaced
 _UNMOUNT_S = 120
 
@@ -29,9 +32,12 @@ def hold_new() -> None:
     """Hold the cluster file's volumes whose directories are new."""
     system = System()
     for path in declared(system):
-        directory = Directory(system, path)
-        with suppress(BusyError), directory.locked():
-            directory.hold_if_new()
+        try:
+            directory = Directory(system, path)
+            with suppress(BusyError), directory.locked():
+                directory.hold_if_new()
+        except OSError as error:  # one failed disk must not keep the kubelet from starting
+            log.warning("cannot check the volume %s: %s", path, error)
 
 
 def inspect(name: str, path: str, bound_at: int) -> None:
@@ -57,14 +63,17 @@ def hold(name: str, path: str, bound_at: int) -> None:
     print("{}")
 
 
-def pack(name: str, path: str, bound_at: int) -> None:
-    """Write the volume to standard output as a tar archive."""
+def pack(name: str, path: str, bound_at: int, *, idle: bool) -> None:
+    """Write the volume to standard output as a tar archive. With `idle`, fail if tar notices a change."""
     directory = Directory(System(), path)
     if directory.is_lost(bound_at):
         raise AgentError(f"the data of the volume {name} is gone", "Run: kubectl nodebake restore NAMESPACE/CLAIM")
     command = tree.pack_command(directory.path, [RESERVED] if directory.is_mount else [])
-    if subprocess.run(command, check=False).returncode not in (0, 1):
+    code = subprocess.run(command, check=False).returncode
+    if code not in (0, 1):
         raise AgentError(f"tar could not read all of {path}")
+    if code and idle:
+        raise AgentError("files have changed during the copy, although no pod writes to the claim")
 
 
 def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: str, earlier: str) -> None:

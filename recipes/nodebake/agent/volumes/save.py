@@ -150,5 +150,6 @@ def _copy(api: Api, destination: Repository, claim: Claim, limits: Limits, befor
     if volume is None:
         raise AgentError(claim.coverage.reason)
     tags["kind"] = Kind.LIVE_FILES if any(map(claims.is_active, writers)) else Kind.IDLE_FILES
-    with node.command(api, volume, "pack") as packing:
+    options = ["--idle"] if tags["kind"] == Kind.IDLE_FILES else []
+    with node.command(api, volume, "pack", *options) as packing:
         return transfer.store(destination, packing, tags, limits, confirm)

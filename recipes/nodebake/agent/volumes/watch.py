@@ -54,6 +54,8 @@ class Watcher:
     def reconcile(self) -> float:
         """Check the volumes if necessary, and return the seconds until the next call."""
         try:
+            if not self._system.exists(paths.VOLUMES_WATCHED):
+                write_atomic(self._system.path(paths.VOLUMES_WATCHED), str(time.monotonic()))
             changed_at = self._system.path(f"{paths.KUBELET_DATA}/pods").stat().st_mtime_ns
             if changed_at != self._pods_changed_at or time.monotonic() > self._due:
                 self._pods_changed_at = changed_at
@@ -89,11 +91,15 @@ class Watcher:
         return not lines and set(uses) == set(self._volumes)
 
     def _is_lost(self, volume: LocalVolume, now: float) -> bool:
-        directory = Directory(self._system, volume.path)
-        if directory.is_lost(volume.bound_at):
-            with suppress(BusyError), directory.locked():
-                directory.review(volume.bound_at, now)
-        return directory.is_lost(volume.bound_at)
+        try:
+            directory = Directory(self._system, volume.path)
+            if directory.is_lost(volume.bound_at):
+                with suppress(BusyError), directory.locked():
+                    directory.review(volume.bound_at, now)
+            return directory.is_lost(volume.bound_at)
+        except OSError as error:  # the volumes on other disks must still be released
+            log.warning("cannot check the volume %s: %s", volume.path, error)
+            return False
 
 
 def _claims_of(pod: Json) -> list[tuple[str, str]]:

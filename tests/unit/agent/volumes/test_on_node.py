@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import itertools
 import json
@@ -18,7 +19,7 @@ from typing import Any
 import pytest
 
 from nodebake.agent.host.system import System
-from nodebake.agent.volumes import on_node
+from nodebake.agent.volumes import on_node, watch
 from nodebake.agent.volumes.directory import BusyError, Directory
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -127,12 +128,75 @@ def test_an_earlier_claim_waits_until_the_operator_accepts_an_empty_volume(volum
         assert volume.directory.is_lost(LONG_AGO)
         assert volume.seen_by_a_pod() is None
     with pytest.raises(AgentError, match="is gone"):
-        on_node.pack("pv", PATH, LONG_AGO)
+        on_node.pack("pv", PATH, LONG_AGO, idle=False)
 
     assert volume.replace(None)["replaced"] == ""
     volume.reboot()
     assert volume.seen_by_a_pod() == {}
     assert not volume.directory.is_lost(LONG_AGO)
+
+
+def test_an_update_may_bind_a_claim_before_the_machine_learns_of_its_volume(volume: Volume) -> None:
+    clock = time.monotonic()
+    volume.monkeypatch.setattr(time, "monotonic", lambda: clock)
+    watch.Watcher(volume.system, "worker-1", lambda: None).reconcile()
+    clock += 600
+    on_node.hold_new()
+    volume.directory.review(LONG_AGO - 1, now=LONG_AGO + 600)
+    assert volume.seen_by_a_pod() is None
+    volume.directory.review(LONG_AGO + 1, now=LONG_AGO + 600)
+    assert volume.seen_by_a_pod() == {}
+
+    # The disk is replaced without a reboot.
+    if volume.directory.is_mount:
+        os.removexattr(volume.directory.path, "trusted.nodebake.bound")
+    else:
+        volume.directory.path.rmdir()
+    on_node.hold_new()
+    volume.directory.review(LONG_AGO + 1, now=LONG_AGO + 600)
+    assert volume.seen_by_a_pod() is None
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+def test_a_disk_from_an_earlier_version_may_become_empty(volume: Volume) -> None:
+    volume.fill({"queued": "mail"})
+    volume.reboot()
+    volume.system.path(f"{PATH}/queued").unlink()
+    volume.reboot()
+    assert volume.seen_by_a_pod() == {}
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+def test_a_failed_disk_does_not_keep_the_kubelet_from_starting(
+    volume: Volume, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    volume.monkeypatch.setattr(os, "getxattr", fail)
+    volume.reboot()
+    assert f"cannot check the volume {PATH}" in caplog.text
+
+
+def test_a_change_fails_only_a_copy_of_idle_files(volume: Volume) -> None:
+    """A restore, or a pod that the control plane has not seen, can change a volume that no pod seems to use."""
+    volume.fill({"a": "x" * 300_000})
+    for is_idle in (False, True):
+        volume.fill({"b": "moved away"})
+        source, sink = os.pipe()
+        if not (child := os.fork()):
+            try:
+                os.dup2(sink, 1)
+                on_node.pack("pv", PATH, LONG_AGO, idle=is_idle)
+                os._exit(0)
+            finally:
+                os._exit(1)
+        os.close(sink)
+        with os.fdopen(source, "rb") as stream:
+            stream.read(1)
+            volume.system.path(f"{PATH}/b").unlink()
+            stream.read()
+        assert bool(os.waitpid(child, 0)[1]) == is_idle
 
 
 def test_data_that_the_operator_brings_is_accepted(volume: Volume) -> None:
