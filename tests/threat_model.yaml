@@ -57,6 +57,8 @@ An update bundle or a backup is found or changed:
 
 The backup target or its key is compromised:
   - integration/test_backup_target.py::test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster
+  - integration/test_volume_copies.py::test_damage_is_reported_until_a_new_start_and_nothing_expires
+  - integration/test_volume_copies.py::test_only_the_known_repository_of_this_installation_is_written
   - unit/builder/render/test_backup_target.py::test_only_machines_with_backups_get_the_client_and_the_password
 
 A site is restored from a hostile target:
@@ -139,6 +141,11 @@ A tenant targets the control planes:
 A user abuses the kubectl plug-in:
   - integration/test_kubectl_plugin.py::test_an_editor_of_a_namespace_gets_nothing
   - integration/test_kubectl_plugin.py::test_root_on_a_control_plane_needs_no_kubeconfig
+
+A tenant attacks the backup of volumes:
+  - integration/test_volume_copies.py::test_a_hostile_tenant_stops_only_its_own_copies
+  - unit/agent/volumes/test_archive.py::test_anything_else_is_refused
+  - unit/protocol/test_claims.py::test_an_unusable_command_is_ignored
 
 A tenant attacks the node through its volume:
   - unit/agent/volumes/test_tree.py::test_a_pod_that_swaps_entries_for_links_gets_no_file_of_the_node

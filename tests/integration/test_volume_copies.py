@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.agent.cli import copies as commands
 from nodebake.agent.etcd import backup_target, database
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
@@ -35,7 +36,8 @@ from nodebake.agent.volumes.directory import LocalVolume
 from nodebake.agent.volumes.repository import Copy, Repository
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import claims, paths
-from nodebake.protocol.errors import AgentError
+from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.exit_codes import ExitCode
 from tests.lab.outside import Host
 from tests.support import backup_programs, s3, samples
 from tests.support.layout import on_loopback
@@ -252,6 +254,29 @@ def test_each_copy_says_what_it_is_and_plain_restic_reads_it(disk_site: Site) ->
     selection = ["--tag=claim=shop/database", "latest", "shop_database.tar"]
     archive = subprocess.check_output([site.programs["restic"], *options, "dump", *selection])
     assert subprocess.check_output(["tar", "-xO"], input=archive) == (database_directory / "data").read_bytes()
+
+
+def test_the_commands_print_each_outcome_and_fail_with_any(
+    disk_site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(commands, "System", lambda: disk_site.system)
+    monkeypatch.setattr(commands, "_save_images", lambda _: None)
+    disk_site.claim("shop/broken", "false")
+    disk_site.claim("shop/files")
+    disk_site.claim("shop/remote", is_local=False)
+    with pytest.raises(UsageError, match="no such claim"):
+        commands.save_claims(["files"], due=False)
+    assert commands.save_claims(["shop/remote"], due=False) == ExitCode.FAILURE
+    assert commands.save_claims([], due=False) == ExitCode.FAILURE
+    output = capsys.readouterr().out
+    assert "cannot copy shop/broken: the command has failed: exit code 1. No earlier copy is known" in output
+    assert "shop/remote: not copied: the volume is not" in output and "shop/files: copy " in output
+    assert commands.save_claims(["shop/files"], due=False) == ExitCode.OK
+    commands.list_backups()
+    commands.check()
+    *_, heading, first, second, verdict = capsys.readouterr().out.splitlines()
+    assert heading == "copies of shop/files" and verdict.endswith("is intact.")
+    assert [line.split()[0] for line in (first, second)] == [copy.id for copy in repository.copies(disk_site.system)]
 
 
 def test_retention_keeps_the_data_of_an_emptied_claim(disk_site: Site) -> None:
