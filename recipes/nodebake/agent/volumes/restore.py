@@ -202,6 +202,8 @@ def stop_commands(api: Api, pods: Sequence[Json]) -> tuple[list[str], list[str]]
             start.append(f"{kubectl} patch {name} --patch '{_PATCHES[kind][1]}'")
         else:
             stop.append(f"{kubectl} scale {name} --replicas=0")
+            if kind == "StatefulSet" and workload["spec"]["replicas"] > 1:  # its first pod runs until the others end
+                stop.append(f"{kubectl} wait {name} --for=jsonpath={{.status.replicas}}=0 --timeout=1h")
             start.append(f"{kubectl} scale {name} --replicas={workload['spec']['replicas']}")
     return list(dict.fromkeys(stop)), list(dict.fromkeys(start))
 
