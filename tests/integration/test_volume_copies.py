@@ -438,6 +438,19 @@ def test_a_hostile_tenant_stops_only_its_own_copies(site: Site, monkeypatch: pyt
     assert "used up the time" in skipped.problem and success.copy
 
 
+def test_a_claim_that_ends_the_run_comes_last_in_the_next_run(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk_site.claim("evil/files")
+    disk_site.claim("shop/files")
+
+    def end_the_run(*_: object) -> None:
+        raise SystemExit
+
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(transfer, "store", end_the_run)
+        list(save.save_due(disk_site.system))
+    assert [outcome.name for outcome in save.save_due(disk_site.system)] == ["shop/files", "evil/files"]
+
+
 def test_a_pod_that_starts_during_a_copy_of_idle_files_fails_the_copy(
     disk_site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

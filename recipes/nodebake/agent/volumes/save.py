@@ -108,6 +108,9 @@ def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], befor
             if spent_s[namespace] > _NAMESPACE_SHARE * limits.seconds:
                 raise AgentError("the other claims of its namespace have used up the time")
             claim = survey.refreshed(api, claim)  # the other claims, or the wait for the turn, may have taken hours
+            # If this process is killed, the claim stays due, but the next run copies the other claims first.
+            attempted = max(claim.result.attempted, time.time() - _INTERVAL_S)
+            survey.record(api, claim, replace(claim.result, attempted=attempted))
             snapshot = _copy(api, destination, claim, limits, before)
         except (AgentError, OSError) as error:
             survey.record(api, claim, replace(claim.result, attempted=time.time(), problem=str(error)))
