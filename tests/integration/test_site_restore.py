@@ -211,7 +211,7 @@ def test_the_command_replaces_an_empty_cluster_of_three_members(
 
     with ExitStack() as stack:
         subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "tmpfs", target], check=True)
-        stack.callback(subprocess.run, ["umount", target], check=True)
+        stack.callback(subprocess.check_call, ["umount", target])
         stack.callback(members.off)
         stack.enter_context(plane.running("nodebake-content.service")).until("serving")
         uid = str(uuid.uuid4())
