@@ -710,8 +710,9 @@ def test_the_sample_files_are_valid(name: str) -> None:
 
 
 def test_the_cluster_files_of_the_lab_are_valid(tmp_path: Path) -> None:
-    for name in ("busybox.tar", "mnt-backups.mount", "srv-disk.mount"):
-        (tmp_path / name).touch()
+    (tmp_path / "busybox.tar").touch()
+    for unit in ("mnt-backups.mount", "srv-disk.mount"):
+        (tmp_path / unit).write_text("[Install]\nWantedBy=local-fs.target\n")
     for file in (CLUSTERS.parents[1] / "tests/lab/clusters").iterdir():
         assert load(tmp_path, file.read_text()).name == file.stem
 
