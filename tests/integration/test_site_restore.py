@@ -56,6 +56,11 @@ class Site:
     def target(self) -> Path:
         return self.folder / "target"
 
+    @property
+    def workspace(self) -> Path:
+        (self.folder / "workspace").mkdir(exist_ok=True)
+        return self.folder / "workspace"
+
     def machine(self, name: str = "control-1") -> System:
         system = System(self.folder / name)
         write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "ha", "node": name}))
@@ -75,7 +80,7 @@ class Site:
             self.lost.call("PUT", f"/entries/{entry}", list(blobs))
         target = replace(ClusterTarget.first(Build(manifest.generation)), sequence=number)
         generations.remember(system, ClusterRecord(target=target))
-        bundles.upload(system, "uid", self.folder)
+        bundles.upload(system, "uid", self.workspace)
         return set(blobs)
 
     def files(self) -> set[str]:
@@ -111,9 +116,16 @@ def test_the_newest_bundles_return_and_an_empty_store_displaces_nothing(
     saved = site.files()
     assert second < saved and len(saved) == len(second) + 1 and not first & saved
 
+    blob = site.target / "ha/control-1/bundles" / min(second)
+    content = blob.read_bytes()
+    blob.write_bytes(content[::-1])
+    os.utime(site.folder / "bundles-checked", (0, 0))
+    bundles.upload(system, "uid", site.workspace)
+    assert blob.read_bytes() == content
+
     monkeypatch.setattr(bundles, "local_client", lambda seconds: site.new)
     with pytest.raises(AgentError, match="the earlier ones stay"):
-        bundles.upload(system, "uid", site.folder)
+        bundles.upload(system, "uid", site.workspace)
     assert site.files() == saved
 
     index = bundles.read_index(system)

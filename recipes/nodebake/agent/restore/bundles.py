@@ -14,6 +14,7 @@ import json
 import logging
 import re
 import tempfile
+import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -37,6 +38,7 @@ REMEDY = f"Read {paths.RUNBOOK}/restore-a-site.md"
 _ENTRIES = (PREVIOUS, STARTED, FINISHED)  # FINISHED is last, because machines begin to install when it appears
 _INDEX = re.compile(r"[^/]+/([a-z0-9.-]+)/bundles/index-([0-9a-f]{64})\.json")
 _MAX_INDEXES = 100
+_CHECK_INTERVAL_S = 7 * 24 * 3600
 
 
 class DamagedBlobError(AgentError):
@@ -90,12 +92,13 @@ def upload(system: System, installation: str, workspace: Path) -> None:
     present = _sizes_at_target(system)
     if not index.entries and not all(name.startswith("index-") for name in present):
         raise AgentError("cannot upload the update bundles: this control plane has none, so the earlier ones stay")
+    damaged = _find_damage_if_due(system, workspace.with_name("bundles-checked"))
     text = index.to_json()
     index_name = f"index-{_authenticate(system, text)}.json"
     wanted = index.sizes | {index_name: len(text)}
     file = workspace / "part"
     for name, size in wanted.items():
-        if present.get(name) != size:
+        if present.get(name) != size or name in damaged:
             with file.open("wb") as part:
                 part.writelines([text.encode()] if name == index_name else content.stream("GET", f"/blobs/{name}"))
             backup_target.rclone(system, "upload to", "copyto", "--ignore-times", str(file), f"{folder}/{name}")
@@ -162,6 +165,25 @@ def publish(content: Client, index: Index, kept: Collection[str] = ()) -> None:
             content.call("PUT", f"/entries/{name}", [entry.top, *entry.blobs])
 
 
+def _find_damage_if_due(system: System, marker: Path) -> set[str]:
+    """Return the blobs at the target that differ from their digests. A week after a clean result, read them again."""
+    if marker.exists() and abs(time.time() - marker.stat().st_mtime) < _CHECK_INTERVAL_S:
+        return set()
+    listing = backup_target.rclone(system, "read from", "hashsum", "sha256", "--download", *_selection(system))
+    digests = re.findall(r"^(\w+) +.*/([0-9a-f]{64})$", listing, re.MULTILINE)
+    damaged = {name for digest, name in digests if digest != name}
+    if damaged:
+        log.warning("replacing %d damaged files of the update bundles. Check the backup target's disk", len(damaged))
+    else:
+        marker.touch()
+    return damaged
+
+
+def _selection(system: System) -> tuple[str, str]:
+    """Return rclone's arguments for this machine's directory, which may be missing."""
+    return f"--include=/{_folder(system).removeprefix('target:')}/*", "target:"
+
+
 def _describe(system: System, content: Client, installation: str) -> Index:
     stored = parse_entries(content.send("GET", "/entries"))
     entries = {name: stored[name] for name in _ENTRIES if name in stored}
@@ -179,9 +201,8 @@ def _folder(system: System) -> str:
 
 
 def _sizes_at_target(system: System) -> dict[str, int]:
-    """Return name -> bytes for the files in this machine's directory, which may be missing."""
-    selection = f"--include=/{_folder(system).removeprefix('target:')}/*"
-    listing = backup_target.rclone(system, "list", "lsf", "-R", "--files-only", "--format=sp", selection, "target:")
+    """Return name -> bytes for the files in this machine's directory."""
+    listing = backup_target.rclone(system, "list", "lsf", "-R", "--files-only", "--format=sp", *_selection(system))
     return {name: int(size) for size, name in re.findall(r"^(\d+);.*/([\w.-]+)$", listing, re.MULTILINE)}
 
 
