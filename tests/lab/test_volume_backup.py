@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
+from typing import Any
 
 from nodebake.protocol import paths
 from tests.lab import bank, checks, workload
+from tests.lab.machine import Machine
 from tests.lab.operators import Operator
-from tests.lab.scenario import BOOT, Baker, install, status, switched_on
+from tests.lab.scenario import BOOT, Baker, install, switched_on
 from tests.support.runbook import RUNBOOK
 
 MOUNT = "[Mount]\nWhat=tmpfs\nType=tmpfs\nWhere=/mnt/backups\nOptions=size=2G\n[Install]\nWantedBy=multi-user.target\n"
@@ -55,3 +58,8 @@ def test_volumes_are_copied_on_schedule_and_on_request(bake: Baker) -> None:
         assert "cannot find the cluster's repository" in plane.run("nodebake backup volumes", check=False).stdout
         plane.run("nodebake backup start-over --yes && nodebake backup volumes", timeout=BOOT)
         assert not [warning for warning in status(plane)["warnings"] if "backup" in warning]
+
+
+def status(plane: Machine) -> dict[str, Any]:
+    """Return the machine's status. It is not healthy, because the test has stopped the timer."""
+    return dict(json.loads(plane.run("nodebake status --json", check=False).stdout))
