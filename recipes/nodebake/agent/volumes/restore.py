@@ -93,7 +93,7 @@ def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
         result = node.run(api, volume, "replace", f"--earlier={source or ''}")
     lines = []
     if result["left_out"]:
-        lines.append(f"Left out, as devices, pipes or links that lead outside: {printable(result['left_out'], 1200)}")
+        lines.append(f"These special files or attributes were left out: {printable(result['left_out'], 1200)}")
     if replaced := printable(result["replaced"], 1000):
         name = "{namespace}/{name}".format(**claim["metadata"])
         lines.append(f"The replaced data is on {volume.node} in {replaced}")

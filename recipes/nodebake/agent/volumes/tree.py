@@ -8,6 +8,7 @@ import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, cast
+from urllib.parse import unquote
 
 from nodebake.protocol import untrusted
 from nodebake.protocol.errors import AgentError
@@ -17,6 +18,8 @@ from ..host.system import run_checked
 CHUNK_BYTES = 1 << 20
 _RESERVE_BYTES = 1 << 30  # volumes may share their disk with etcd
 _SET_ID = stat.S_ISUID | stat.S_ISGID
+_ATTRIBUTES = ("user.", "system.posix_acl_")  # an unprivileged pod can set these; others grant rights or hold our marks
+_ATTRIBUTE_KEYWORD = "SCHILY.xattr."  # in a pax header, as GNU tar 1.27 and later write it
 
 
 def pack_command(directory: Path, excluded: Sequence[str]) -> list[str]:
@@ -25,8 +28,10 @@ def pack_command(directory: Path, excluded: Sequence[str]) -> list[str]:
     GNU tar opens each entry relative to its open parent, and with O_NOFOLLOW. So a pod cannot make it leave the
     directory, even by replacing an entry with a link meanwhile. Exit code 1 means only that files have changed.
     """
-    options = ["--format=gnu", "--numeric-owner", "--one-file-system", "--blocking-factor=128", "--warning=none"]
-    options.append("--sort=name")  # restic finds the unchanged parts only if their order stays
+    options = ["--format=pax", "--numeric-owner", "--one-file-system", "--blocking-factor=128", "--warning=none"]
+    # restic finds the unchanged parts only if their order and their headers stay the same.
+    options += ["--sort=name", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime"]
+    options += ["--xattrs", *(f"--xattrs-include={prefix}*" for prefix in _ATTRIBUTES)]
     options += ["--anchored", *(f"--exclude=./{name}" for name in excluded)]
     return ["tar", "--create", "--file=-", *options, f"--directory={directory}", "."]
 
@@ -40,10 +45,10 @@ def usable_bytes(directory: Path) -> int:
 
 
 def unpack(stream: IO[bytes], end_mark: bytes, destination: Path) -> list[str]:
-    """Unpack an archive with owners, modes and times. No other process may write to the destination.
+    """Unpack an archive with owners, modes, times and attributes. No other process may write to the destination.
 
     Symbolic links are created last, so no entry is ever written through a link. tarfile's own filters resolve links
-    instead, and have been bypassed (CVE-2025-4517).
+    instead, and have been bypassed (CVE-2025-4517). A link may point anywhere, like one that a pod has created.
 
     Args:
         stream: An uncompressed tar archive, followed by `end_mark`.
@@ -51,7 +56,8 @@ def unpack(stream: IO[bytes], end_mark: bytes, destination: Path) -> list[str]:
         destination: An empty directory. If it is missing, it gets the owner of the first entry.
 
     Returns:
-        The names that were left out: devices, named pipes, and names or links that lead out of the destination.
+        The names that were left out: devices, named pipes, names and hard links that lead out of the destination,
+        and attributes that the file system refuses.
 
     Raises:
         AgentError: The archive is incomplete or invalid, or does not fit on the disk.
@@ -109,7 +115,7 @@ class _Writer:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._directories: list[tuple[Path, float]] = []
+        self._directories: list[tuple[Path, tarfile.TarInfo]] = []
         self._links: dict[Path, tarfile.TarInfo] = {}
         self.left_out: list[str] = []
 
@@ -129,9 +135,10 @@ class _Writer:
             path.mkdir(exist_ok=True)
             os.chown(path, member.uid, member.gid)
             path.chmod(stat.S_IMODE(member.mode) & ~stat.S_ISUID)  # fsGroup needs the setgid bit of directories
-            self._directories.append((path, member.mtime))
+            self._directories.append((path, member))
         elif member.isreg():
             _write_file(path, member, source)
+            self._set_attributes(path, member)
         elif member.issym():
             self._links[path] = member
         elif member.islnk() and (original := self._locate(member.linkname)) and original.is_file():
@@ -146,20 +153,22 @@ class _Writer:
         for path, member in self._links.items():
             path.symlink_to(member.linkname)
             os.chown(path, member.uid, member.gid, follow_symlinks=False)
-        for path in list(filter(self._escapes, self._links)):
-            self.left_out.append(f"{self._links[path].name} -> {path.readlink()}")
-            path.unlink()
-        for path, mtime in self._directories:
-            os.utime(path, (mtime, mtime))
+        for path, member in self._directories:
+            self._set_attributes(path, member)  # earlier, the entries would have inherited a default ACL
+            os.utime(path, (member.mtime, member.mtime))
+
+    def _set_attributes(self, path: Path, member: tarfile.TarInfo) -> None:
+        for keyword, value in member.pax_headers.items():
+            name = unquote(keyword.removeprefix(_ATTRIBUTE_KEYWORD))
+            if keyword.startswith(_ATTRIBUTE_KEYWORD) and name.startswith(_ATTRIBUTES):
+                try:
+                    os.setxattr(path, name, value.encode(errors="surrogateescape"))
+                except OSError:
+                    self.left_out.append(f"{member.name} ({name})")
 
     def _locate(self, name: str) -> Path | None:
         parts = name.split("/")
         return None if ".." in parts else self._root.joinpath(*parts)
-
-    def _escapes(self, link: Path) -> bool:
-        """Return whether a link leads out of the directory, by its own text or through other links."""
-        by_text = os.path.normpath(link.parent.relative_to(self._root) / link.readlink())
-        return by_text.split("/")[0] in ("", "..") or not Path(os.path.realpath(link)).is_relative_to(self._root)
 
 
 def _write_file(path: Path, member: tarfile.TarInfo, source: _Source) -> None:

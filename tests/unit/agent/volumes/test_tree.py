@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import stat
+import struct
 import subprocess
 import tarfile
 import threading
@@ -77,12 +78,14 @@ def test_a_directory_returns_as_it_was(tmp_path: Path) -> None:
     (deep / os.fsdecode(b"\xff.db")).write_bytes(content)
     (source / ".hard").hardlink_to(next(deep.iterdir()))
     (deep / "up").symlink_to("../../.hard")
+    (source / "python").symlink_to("/bin/sh")  # as in a virtual environment
+    (source / "sibling").symlink_to("../other-volume")
     for path in (source, *source.rglob("*")):
         os.chown(path, 70, 3_000_000, follow_symlinks=False)
     deep.chmod(0o2770)
     (source / "lost+found").mkdir()
     for path in (source, *source.rglob("*")):
-        os.utime(path, (1_000_000_000, 1_000_000_000))
+        os.utime(path, (1_000_000_000, 1_000_000_000), follow_symlinks=False)
 
     assert unpack(pack(source, "lost+found"), tmp_path / "copy") == []
 
@@ -90,6 +93,44 @@ def test_a_directory_returns_as_it_was(tmp_path: Path) -> None:
     os.utime(source, (1_000_000_000, 1_000_000_000))
     assert listing(tmp_path / "copy") == listing(source)
     assert (tmp_path / "copy/.hard").read_bytes() == content
+
+
+def test_attributes_and_acls_return(tmp_path: Path) -> None:
+    acl = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 70, 4, 5, -1, 16, 5, -1, 32, 0, -1)  # user 70 may read
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "object").touch()
+    attributes = {
+        "object": {"user.a=b%20": b"\xff\x00\n\xc3\xa4"},
+        ".": {"user.bucket": b"", "system.posix_acl_access": acl, "system.posix_acl_default": acl},
+    }
+    try:
+        for name, values in attributes.items():
+            for key, value in values.items():
+                os.setxattr(source / name, key, value)
+    except OSError as error:
+        pytest.skip(f"{error.strerror}: set TMPDIR to a file system with extended attributes and ACLs")
+
+    assert unpack(pack(source), tmp_path / "copy") == []
+
+    for name, values in attributes.items():
+        path = tmp_path / "copy" / name
+        restored = {key: os.getxattr(path, key) for key in os.listxattr(path) if not key.startswith("security.")}
+        assert restored == values
+
+
+@pytest.mark.needs("root")
+def test_an_archive_sets_no_privileged_attribute(tmp_path: Path) -> None:
+    headers = {"SCHILY.xattr.trusted.nodebake.bound": "1", "SCHILY.xattr.security.other": "1"}
+    unpack(archive(entry("program", pax_headers=headers)), tmp_path / "new")
+    assert not {"trusted.nodebake.bound", "security.other"}.intersection(os.listxattr(tmp_path / "new/program"))
+
+
+def test_reading_a_file_does_not_change_its_archive(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("data")
+    first = pack(tmp_path)
+    os.utime(tmp_path / "file", ns=(1, (tmp_path / "file").stat().st_mtime_ns))
+    assert pack(tmp_path) == first
 
 
 @pytest.mark.needs("root")
@@ -132,15 +173,12 @@ def test_dangerous_entries_are_left_out(tmp_path: Path) -> None:
         entry("pipe", tarfile.FIFOTYPE),
         entry("hard", tarfile.LNKTYPE, linkname="../key"),
         entry("absolute-hard", tarfile.LNKTYPE, linkname=str(tmp_path / "key")),
-        link("absolute", tmp_path / "key"),
-        link("relative", "../key"),
-        link("back-in", "../new/program"),
-        link("chain", "here/.."),
+        entry("hard-through-link", tarfile.LNKTYPE, linkname="up/key"),
     ]
-    left_out = unpack(archive(*dangerous, link("here", "."), entry("/program", mode=0o6755)), tmp_path / "new")
+    left_out = unpack(archive(link("up", ".."), *dangerous, entry("/program", mode=0o6755)), tmp_path / "new")
 
-    assert [line.split()[0] for line in left_out] == [member.name for member in dangerous]
-    assert sorted(os.listdir(tmp_path / "new")) == ["here", "program"]  # noqa: PTH208
+    assert left_out == [member.name for member in dangerous]
+    assert sorted(os.listdir(tmp_path / "new")) == ["program", "up"]  # noqa: PTH208
     assert stat.S_IMODE((tmp_path / "new/program").stat().st_mode) == 0o755
     assert not (tmp_path / "outside").exists()
 
