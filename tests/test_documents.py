@@ -81,6 +81,13 @@ def test_every_page_is_reachable_from_the_index() -> None:
     assert DOCS / "README.md" in {target for target, _ in links(ROOT / "README.md")}
 
 
+def test_the_pages_of_the_runbook_are_named_after_their_titles() -> None:
+    """On a machine, an operator finds a page by its file name."""
+    for page in RUNBOOK.glob("[a-z]*.md"):
+        title = page.read_text().partition("\n")[0].removeprefix("# ").lower()
+        assert page.stem == title.replace("'s", "").replace(" ", "-")
+
+
 def test_the_runbook_says_when_a_page_is_not_on_the_machines() -> None:
     """Machines have only the runbook. Other pages are named by their path, with the words "on the build host"."""
     for page in RUNBOOK.iterdir():
@@ -102,7 +109,7 @@ def test_the_reference_of_commands_is_current(program: str, request: pytest.Fixt
 
 def test_every_exit_code_is_described() -> None:
     rows = "".join(f"| {code} | {reason} |\n" for code, reason in FIRST_BOOT_REASONS.items())
-    assert f"|---|---|\n{rows}" in (RUNBOOK / "codes-of-first-boot.md").read_text()
+    assert f"|---|---|\n{rows}" in (RUNBOOK / "first-boot-exit-codes.md").read_text()
     section = (REFERENCE / "exit-codes.md").read_text().partition("## `nodebake`")[2]
     assert [code for code in ExitCode if code not in FIRST_BOOT_REASONS and f"\n| {code} |" not in section] == []
 

@@ -90,7 +90,7 @@ def test_search_puts_the_upgrade_guide_first(site: str) -> None:
 
 def test_search_finds_the_page_for_a_symptom(site: str) -> None:
     results = visit(f"{site}/search.html?q=DiskPressure").partition('id="search-results"')[2]
-    assert "runbook/free-a-full-disk.html" in results
+    assert "runbook/free-up-disk-space.html" in results
     assert "runbook/recover-etcd.html" not in results
 
 

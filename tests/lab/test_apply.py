@@ -211,7 +211,7 @@ def kill_before_and_after_the_artifact_is_accepted(subject: Subject) -> None:
 
 def roll_back_and_keep_the_newest_key(subject: Subject) -> None:
     key = subject.etcd.read(KEY)
-    Operator(subject.lab, subject.project).follow("return-to-the-previous-payload", "etcd-1")
+    Operator(subject.lab, subject.project).follow("roll-back-a-machine", "etcd-1")
     subject.assert_etcd_has(subject.earlier)
     assert subject.etcd.read(KEY) == key
 

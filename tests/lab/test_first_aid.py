@@ -37,7 +37,7 @@ def add_a_missing_image(operator: Operator) -> None:
     target = f"/proc/{lab.machine('control-1').pid}/root/root/image.tar"
     by_hand = {3: partial(shutil.copyfile, operator.project.clusters / "busybox.tar", target)}
     words = {"NAMESPACE": "default", "POD": pod["metadata"]["name"], "FILE": "/root/image.tar"}
-    operator.follow("repair-a-pod-without-its-image", "control-1", by_hand, **words)
+    operator.follow("fix-imagepullbackoff", "control-1", by_hand, **words)
     assert f"\n{workload.IMAGE}  " in lab.machine("control-1").run("nodebake images").stdout
 
 
@@ -49,7 +49,7 @@ def repair_dns(operator: Operator) -> None:
     lab.kubectl("delete", "pods", "-n=kube-system", "-l=k8s-app=kube-dns", "--grace-period=1")
     lookup = lab.kubectl("exec", pod, "--", "busybox", "nslookup", "kubernetes.default.svc.cluster.local", check=False)
     assert "Name:" not in lookup.stdout
-    operator.follow("repair-dns", "worker-1", NAMESPACE="default", POD=pod)
+    operator.follow("fix-dns", "worker-1", NAMESPACE="default", POD=pod)
 
 
 def read_the_status(operator: Operator) -> None:
@@ -69,7 +69,7 @@ def collect_an_archive(operator: Operator) -> None:
     for name, file in keys.items():
         secrets.append(lab.machine(name).run("cat", file).stdout.partition("PRIVATE KEY-----\n")[2].split()[0])
         lab.machine(name).run("systemd-cat --priority=warning", stdin=f"{name} leaks {secrets[-1]}\n")
-    assert "incomplete" not in operator.follow("collect-an-archive-for-support", by_hand={2: None})
+    assert "incomplete" not in operator.follow("collect-a-support-archive", by_hand={2: None})
     for name in keys:
         unpack = f"tar -xOf /root/nodebake-aid-*.tar.gz --wildcards '*/machines/{name}.tar.gz' | tar -xzO"
         text = lab.machine("control-1").run(unpack).stdout
@@ -82,7 +82,7 @@ def repair_a_node(operator: Operator) -> None:
     before = checks.web_containers(lab)
     lab.machine("worker-1").run("systemctl stop kubelet containerd")
     wait_for_row(lab, "worker-1 worker not healthy NotReady")
-    operator.follow("repair-a-node-that-is-not-ready", "worker-1", {3: None}, NAME="worker-1")
+    operator.follow("fix-a-notready-node", "worker-1", {3: None}, NAME="worker-1")
     wait_for_row(lab, "All machines are healthy")
     assert checks.web_containers(lab) == before
 
@@ -100,7 +100,7 @@ def shut_down_and_start(operator: Operator) -> None:
         5: lambda: power_off(lab, "control-1", "etcd-1"),
         6: start_etcd_last,
     }
-    operator.follow("shut-down-and-start-the-site", by_hand=by_hand)
+    operator.follow("shut-down-and-restart-the-site", by_hand=by_hand)
     wait_for_row(lab, "etcd-1 etcd healthy - -", "worker-1 worker healthy Ready v1")
     wait_for_pod_with_dns(lab)
 
@@ -114,7 +114,7 @@ def free_a_full_disk(operator: Operator) -> None:
     worker.run("systemctl start kubelet")
     wait_for_row(operator.lab, "DiskPressure")
     by_hand = {4: partial(worker.run, f"rm {folder}/forgotten.iso")}
-    output = operator.follow("free-a-full-disk", "worker-1", by_hand, NAME="worker-1", FOLDER=folder)
+    output = operator.follow("free-up-disk-space", "worker-1", by_hand, NAME="worker-1", FOLDER=folder)
     assert re.search(rf"100% .* {folder}\n", output) and "forgotten.iso" in output
 
 

@@ -121,7 +121,7 @@ def interrupt_the_uploads(site: Site, server: s3.Server) -> None:
 def rotate_the_keys_and_roll_back(site: Site) -> None:
     """One update brings new keys and a setting. Its rollback withdraws the setting, and keeps the keys."""
     cluster_files.edit(site.lab.cluster.file, "kubelet: {maxPods: 90}")
-    site.operator.follow("replace-the-clusters-keys")
+    site.operator.follow("rotate-cluster-keys")
     site.plane.run("nodebake update rollback --yes --canary=10", stdin="restore\n", timeout=updates.WHOLE)
     bank.wait_ready(site.lab)
 

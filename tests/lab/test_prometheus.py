@@ -183,7 +183,7 @@ def stopped_backups_raise_an_alert(site: Site) -> None:
     site.expect(alert, "etcd-1")
     member.run("systemctl start nodebake-backup.timer nodebake-backup")
     site.expect(alert)
-    Operator(site.lab, site.bake.project).follow("repair-a-machine-after-an-alert", "etcd-1", by_hand={2: None})
+    Operator(site.lab, site.bake.project).follow("respond-to-a-machine-alert", "etcd-1", by_hand={2: None})
     share = (processor_seconds(site) - used) / (time.monotonic() - started)
     report(f"a worker's nodebake-metrics uses {share:.2%} of a core, with two scrapes in 10 s")
 

@@ -102,7 +102,7 @@ def test_a_control_plane_from_its_first_iso_gets_the_new_keys_from_its_peers(bak
         old_token = lab.wait(lambda: lab.kubectl(*create_token).stdout.strip(), 60, "the ServiceAccount exists")
         context = f"--context={lab.cluster.name}-control-3"
         assert is_accepted(lab, old_token, context)
-        Operator(lab, bake.project).follow("replace-the-clusters-keys")
+        Operator(lab, bake.project).follow("rotate-cluster-keys")
         new_token = lab.kubectl(*create_token).stdout.strip()
         lab.kubectl("create", "secret", "generic", "new", "--from-literal=key=value")
         lab.machine("control-3").crash()
@@ -178,7 +178,7 @@ def rotate_while_a_pod_writes(rotation: Rotation) -> None:
     containers = checks.web_containers(lab)
     with writing(lab, "worker-1", token.strip()) as load:
         rotation.project.doit("rekey", "etcd-1", "control-1", "admin.conf", f"cluster={lab.cluster.file}")
-        PluginUser(lab, rotation.project).follow("replace-the-clusters-keys")
+        PluginUser(lab, rotation.project).follow("rotate-cluster-keys")
         written = len(stored_writes(lab))
         lab.wait(lambda: len(stored_writes(lab)) > written, 90, "the client writes after the rotation")
     report(f"{len(load.acknowledged)} writes acknowledged, {len(load.failed)} failed, longest gap {load.longest:.1f} s")

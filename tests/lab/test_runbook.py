@@ -80,9 +80,7 @@ def renew_keys_and_install_two_workers(operator: Operator) -> None:
         write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2")
 
     operator.follow_together(
-        Procedure(
-            "install-a-machine-after-its-installby", {"NAME": "worker-1"}, {3: lambda: power_on(lab, "worker-1")}
-        ),
+        Procedure("replace-an-expired-iso", {"NAME": "worker-1"}, {3: lambda: power_on(lab, "worker-1")}),
         Procedure("renew-certificates", {"NAME": "control-1"}),
         Procedure("revoke-a-kubeconfig", {"NAME": "admin"}),
         Procedure("add-a-worker", {"NAME": "worker-2"}, {1: add_worker, 3: lambda: power_on(lab, "worker-2")}),
@@ -129,13 +127,13 @@ def let_the_timer_make_a_backup(operator: Operator) -> None:
 
 def make_room_in_etcd(operator: Operator) -> None:
     lab = operator.lab
-    assert "control-1" in operator.follow("make-room-in-etcds-database") and not checks.items(lab, "csr")
+    assert "control-1" in operator.follow("free-up-space-in-etcd") and not checks.items(lab, "csr")
 
 
 def copy_the_ca_of_the_kubelets(operator: Operator) -> None:
     lab = operator.lab
     lab.kubectl("create", "namespace", "monitoring")
-    operator.follow("verify-the-kubelets-certificates-when-you-collect-metrics")
+    operator.follow("verify-kubelet-certificates-in-prometheus")
     authority = lab.machine("control-1").read("/etc/kubernetes/pki/kubelet-serving-ca.crt")
     assert get(lab, "cm/kubelet-serving-ca", "-n=monitoring")["data"] == {"ca.crt": authority}
 
@@ -163,7 +161,7 @@ def deny_one_worker_and_bring_back_the_other(operator: Operator) -> None:
         write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2", settings="access: {denied: [worker-2]}")
         operator.project.doit("node:control-1", f"cluster={lab.cluster.file}")  # counts as a generation
 
-    page = "bring-back-a-machine-that-was-off-for-months"
+    page = "rejoin-after-a-long-shutdown"
     operator.follow_together(
         Procedure("deny-a-machine", {"NAME": "worker-2"}, {1: deny_worker}),
         Procedure(page, {"NAME": "worker-1"}, {4: lambda: apply(operator, "worker-1")}),

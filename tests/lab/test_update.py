@@ -147,7 +147,7 @@ def start_without_one_control_plane(operator: Operator) -> None:
     lab.machine("control-2").insert(lab.payload_volume)
     power_on(lab, *WORKERS, "control-1", "control-2")
     wait_console(lab.machine("control-1"), "control-3 does not answer")
-    operator.follow("start-a-new-cluster-without-one-machine", by_hand=dict.fromkeys((1, 2, 4)), NAME="control-3")
+    operator.follow("bootstrap-with-a-missing-machine", by_hand=dict.fromkeys((1, 2, 4)), NAME="control-3")
     checks.wait_ready(lab, BOOT, {"control-1"})
     install(lab, "control-3")
     checks.wait_installed(lab, BOOT)

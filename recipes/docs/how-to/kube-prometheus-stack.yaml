@@ -70,14 +70,14 @@ additionalPrometheusRulesMap:
             labels: {severity: warning}
             annotations:
               summary: "{{ $labels.instance }} is not reporting current metrics."
-              runbook_url: file:///opt/nodebake/runbook/repair-a-machine-after-an-alert.md
+              runbook_url: file:///opt/nodebake/runbook/respond-to-a-machine-alert.md
           - alert: NodebakeMachineUnhealthy
             expr: nodebake_healthy == 0
             for: 15m
             labels: {severity: warning}
             annotations:
               summary: "{{ $labels.instance }} is not healthy."
-              runbook_url: file:///opt/nodebake/runbook/repair-a-machine-after-an-alert.md
+              runbook_url: file:///opt/nodebake/runbook/respond-to-a-machine-alert.md
           - alert: NodebakeRolloutPaused
             # Only control planes count, which the job kube-scheduler lists. Other machines can keep an outdated state.
             expr: >-
@@ -143,7 +143,7 @@ additionalPrometheusRulesMap:
             labels: {severity: warning}
             annotations:
               summary: "The etcd database on {{ $labels.instance }} has reached 70% of its quota."
-              runbook_url: file:///opt/nodebake/runbook/make-room-in-etcds-database.md
+              runbook_url: file:///opt/nodebake/runbook/free-up-space-in-etcd.md
           - alert: NodebakeCertificateExpiring
             expr: nodebake:certificate_expiry:days{renewal="manual"} < 90
             labels: {severity: warning}
