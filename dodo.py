@@ -139,9 +139,9 @@ def task_node() -> Tasks:
 
 
 def task_update() -> Task:
-    """write the update bundle for a running cluster: update-N.iso and .tar
+    """write the update bundle for a running cluster: build/updates/CLUSTER-update-N.tar and its blobs
 
-    Preview the changes with `doit diff`. Carry the bundle to the site, and run
+    Preview the changes with `doit diff`. Carry the directory build/updates to the site, and run
     `kubectl nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
     """
     step = UpdateBundle(build, is_complete=argument("include") is not None)

@@ -55,6 +55,12 @@ An update bundle or a backup is found or changed:
   - integration/test_content.py::test_changed_and_foreign_files_are_refused
   - integration/test_etcd_healing.py::test_a_backup_replaces_a_working_cluster_and_that_can_be_undone
 
+A site reads or changes the blobs that it shares with other sites:
+  - integration/test_update_directory.py::test_twenty_sites_need_one_copy_of_the_software_and_nothing_else_is_a_blob
+  - integration/test_update_directory.py::test_two_sites_refuse_each_others_bundle
+  - integration/test_update_directory.py::test_each_bad_blob_is_named_before_any_upload
+  - integration/test_update_directory.py::test_a_forged_manifest_cannot_make_the_plugin_upload_another_file
+
 The backup target or its key is compromised:
   - integration/test_backup_target.py::test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster
   - integration/test_volume_copies.py::test_damage_is_reported_until_a_new_start_and_nothing_expires
@@ -268,7 +274,6 @@ An export is modified in transit:
   - unit/builder/commands/test_export.py::test_a_file_that_changes_after_its_verification_is_refused
   - unit/builder/commands/test_export.py::test_an_import_trusts_only_what_the_exporting_host_has_verified
   - unit/builder/commands/test_export.py::test_a_wrong_piece_is_named_and_its_list_is_not_trusted
-  - integration/test_pieces.py::test_swapped_pieces_are_refused_even_with_a_matching_list
   - unit/builder/commands/test_export.py::test_an_older_export_needs_permission
 
 Media are modified in transit:

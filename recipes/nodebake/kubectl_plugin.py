@@ -52,6 +52,8 @@ PAUSE_ATTEMPTS = 5  # the rollout may restart the daemons that carry the command
 PAUSE_RETRY_S = 5
 RESERVED_BYTES = 1 << 30  # uploads may share their disk with etcd
 CHUNK_BYTES = 1 << 20
+MANIFEST_BYTES = 16 << 20  # a bundle begins with its manifest
+BLOB_NAME = re.compile(rb'"(blobs/[0-9a-f]{64})"')  # the manifest is not verified here, so no other text becomes a path
 HEADER = struct.Struct("!BI")  # a frame's kind and length
 
 
@@ -104,7 +106,7 @@ def chunks(path: Path) -> Iterator[bytes]:
         with path.open("rb") as file:
             yield from iter(lambda: file.read(CHUNK_BYTES), b"")
     except OSError as error:
-        error.filename = str(path)  # read() names no file, and the operator must know which piece is unreadable
+        error.filename = str(path)  # read() names no file, and the operator must know which blob is unreadable
         raise
 
 
@@ -122,6 +124,7 @@ def serve() -> None:
             raise PluginError(f"its /var/tmp needs {missing_bytes / 1e6:.0f} MB more free space")
         channel.send(Frame.REQUEST)
         for name, size in sizes.items():
+            Path(name).parent.mkdir(exist_ok=True)
             with Path(name).open("wb") as file:
                 while file.tell() < size:
                     file.write(channel.receive()[1])
@@ -385,6 +388,7 @@ class Request:
                 " Log in on a control plane, and run: sudo nodebake restore site"
             )
         if arguments.command == "update" and len(self.words) == 2 and not self.control:
+            self._add_blobs(Path(self.words[1]))
             self.words[1] = self._add_upload(Path(self.words[1]))
         elif self.words[:2] == ["images", "add"]:
             self.words[2:] = [self._add_upload(Path(name)) for name in self.words[2:]]
@@ -408,16 +412,23 @@ class Request:
         self._sizes = {name: size_of(path) for name, path in self._uploads.items()}
 
     def _add_upload(self, path: Path) -> str:
-        """Return the file's name on the machine. A piece such as NAME.000 brings the other pieces and SHA256SUMS."""
+        """Return the file's name on the machine."""
         name = f"./{path.name}"
         while name in self._uploads:
             name += "~"
         self._uploads[name] = path
-        if re.fullmatch(r"\.\d{3}", path.suffix):
-            pattern = re.compile(rf"{re.escape(path.stem)}\.\d{{3}}|SHA256SUMS")
-            siblings = (file for file in path.parent.iterdir() if pattern.fullmatch(file.name))
-            self._uploads |= {f"./{file.name}": file for file in siblings if file.is_file()}  # a FIFO would block
         return name
+
+    def _add_blobs(self, bundle: Path) -> None:
+        """Add the files that a bundle needs from the directory blobs, which may also have those of other clusters."""
+        with bundle.open("rb") as file:
+            names = dict.fromkeys(name.decode() for name in BLOB_NAME.findall(file.read(MANIFEST_BYTES)))
+        if missing := [name for name in names if not (bundle.parent / name).is_file()]:  # a FIFO would block
+            raise PluginError(
+                f"cannot upload {bundle.name}: its directory lacks {shorten(', '.join(missing), 400)}\n"
+                "  -> copy the directory blobs from the build host, and put it next to the bundle"
+            )
+        self._uploads |= {f"./{name}": bundle.parent / name for name in names}
 
     def send(self, channel: Channel) -> None:
         """Send the request and its files, and show the progress."""

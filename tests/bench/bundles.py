@@ -15,7 +15,7 @@ from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
 from tests.lab import previous_release
 from tests.support import cluster_files
-from tests.support.doit_runs import BuildHost, last_bundle
+from tests.support.doit_runs import BuildHost, last_bundle, size_with_blobs
 from tests.support.software_changes import AGENT_MODULE, add_line, installed_files, release_patch, write_image
 
 MB = 1_000_000
@@ -26,7 +26,7 @@ CONTROL_PLANE = {"etcd", "kube-apiserver", "kube-controller-manager", "kube-sche
 
 
 class Update(NamedTuple):
-    """The bytes of a bundle's ISO, and the units that the bundle restarts on any machine."""
+    """The bytes of a bundle with its blobs, and the units that the bundle restarts on any machine."""
 
     size: int
     restarted: set[str]
@@ -96,7 +96,7 @@ def table(host: BuildHost, unsquashfs: Sequence[str]) -> Iterator[str]:
         )
         impacts = [restarts.impact(before[name], installed_files(host, name, unsquashfs)) for name in MACHINES]
         units = {unit.removesuffix(".service") for impact in impacts for unit in impact.restarted}
-        return Update(last_bundle(host.build).stat().st_size, units)
+        return Update(size_with_blobs(last_bundle(host.build)), units)
 
     host.doit(*(f"node:{name}" for name in MACHINES))
     yield "| what | size | restarts | goal |\n|---|---|---|---|"

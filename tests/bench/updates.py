@@ -20,7 +20,7 @@ from tests.lab import checks, previous_release
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, carry, invocations, restarted_since
-from tests.support.doit_runs import last_bundle
+from tests.support.doit_runs import size_with_blobs
 
 CLUSTER = "ha"
 MAX_BYTES = 2_000_000
@@ -64,8 +64,9 @@ def build_site(bake: Baker) -> None:
     for name, lines in (("object", [OBJECTS]), ("worker", [OBJECTS, NEW_WORKER])):
         bake.write(CLUSTER, *lines)
         bake.run(CLUSTER, "update")
-        assert last_bundle(build).stat().st_size < MAX_BYTES
-        shutil.copyfile(last_bundle(build), root / f"update-{name}.iso")
+        bundle = max([*build.glob("updates/*.tar"), *build.glob("update-*.tar")])  # the previous release has the latter
+        assert size_with_blobs(bundle) == bundle.stat().st_size < MAX_BYTES
+        shutil.copyfile(bundle, root / f"{CLUSTER}-update-{name}.tar")
     bake.write(CLUSTER, OBJECTS)
     shutil.rmtree(build)
     (root / "first").rename(build)
@@ -81,10 +82,10 @@ def run_round(bake: Baker, restarted: set[tuple[str, str]]) -> dict[str, float]:
         seconds = {"boot": time.monotonic() - started}
         wait_for_object(lab, "installed")
         lab.wait(lambda: has_addons(lab), BOOT, "each Deployment has a ready pod")
-        seconds["a changed object"] = update(lab, root / "update-object.iso", restarted)
+        seconds["a changed object"] = update(lab, root / f"{CLUSTER}-update-object.tar", restarted)
         wait_for_object(lab, "changed")
         tokens = bootstrap_tokens(lab)
-        seconds["a new worker"] = update(lab, root / "update-worker.iso", restarted)
+        seconds["a new worker"] = update(lab, root / f"{CLUSTER}-update-worker.tar", restarted)
         lab.wait(lambda: bootstrap_tokens(lab) - tokens, 60, "the cluster has the new worker's token")
     print(root.name, *(f"{name}: {value:.1f} s" for name, value in seconds.items()), sep="; ", file=sys.stderr)
     return seconds
@@ -98,10 +99,10 @@ def wait_for_object(lab: Lab, value: str) -> None:
     lab.wait(lambda: checks.get(lab, "configmap", "measured")["data"] == {"value": value}, BOOT, f"the {value} object")
 
 
-def update(lab: Lab, iso: Path, restarted: set[tuple[str, str]]) -> float:
+def update(lab: Lab, file: Path, restarted: set[tuple[str, str]]) -> float:
     """Apply a bundle to the healthy cluster, and return the seconds of `nodebake update`."""
     plane = lab.machine("control-1")
-    bundle = carry(plane, iso)
+    bundle = carry(plane, file)
     for machine in lab.machines.values():
         wait_healthy(machine)
     daemons = invocations(lab)

@@ -10,7 +10,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tarfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,15 +18,19 @@ import pytest
 import yaml
 from debian.debian_support import Version
 
+from nodebake.builder.formats.update_directory import files_of
 from nodebake.builder.site import lock_file
 from nodebake.builder.sources import wheels
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import os_image
+from nodebake.protocol.archive import read_manifest
+from nodebake.protocol.manifest import parse
 from tests.conftest import REMEMBERED, copy_project
 from tests.support import charts, runbook, upstream
 from tests.support.cache import DOWNLOADS
 from tests.support.cluster_files import edit
+from tests.support.doit_runs import last_bundle
 
 pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "faketime")]
 STEPS = {step.number: step for step in runbook.steps("../how-to/build-inside-the-air-gap")}
@@ -172,11 +175,11 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     built = inside.site / "build/fra1"
     system = json.loads((built / "os/amd64.cdx.json").read_text())
     assert newer & {component.get("version") for component in system["components"]}
-    bundle = max(built.glob("update-*.tar"))
-    inside.doit(f"verify build/fra1/{bundle.name}")
-    assert subprocess.run(["grep", "-qF", "layer of 6.9.2", bundle]).returncode == 0
-    with tarfile.open(bundle) as tar:
-        assert [name for name in tar.getnames() if name.endswith(os_image.IMAGE)]
+    bundle = last_bundle(built)
+    inside.doit(f"verify build/updates/{bundle.name}")
+    assert subprocess.run(["grep", "-qF", "layer of 6.9.2", *files_of(bundle)]).returncode == 0
+    with bundle.open("rb") as file:
+        assert [part for part in parse(read_manifest(file)).parts if part.name.endswith(os_image.IMAGE)]
 
 
 def check_other_pythons(folder: Path) -> None:

@@ -117,11 +117,11 @@ def starting_api_server(machine: Layout) -> Iterator[Running]:
 def upload(plane: Layout, verifier: System, path: Path, entry: str) -> Bundle:
     content = client(plane)
     with path.open("rb") as file:
-        bundle = Bundle(verifier, file)
+        bundle = Bundle(verifier, file, path.parent)
         for part in bundle.manifest.included:
-            content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
+            content.send("PUT", f"/blobs/{part.digest}", bundle.read(part))
     content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
-    content.call("PUT", f"/entries/{entry}", [bundle.digest, *(part.digest for part in bundle.archive.carried)])
+    content.call("PUT", f"/entries/{entry}", [bundle.digest, *(part.digest for part in bundle.carried)])
     return bundle
 
 
@@ -248,8 +248,12 @@ with opened(System(), [Path('{tmp_path}', name) for name in {names}]) as bundles
 
         with pytest.raises(AssertionError, match="pass the earlier bundles"):
             stage("newest")
-        subprocess.run(["split", "-d", "-a3", "-n3", "earlier", "earlier."], cwd=tmp_path, check=True)
-        stage("earlier.000", "newest")
+        blob = tmp_path / "blobs" / omitted
+        aside = blob.rename(tmp_path / "aside")
+        with pytest.raises(AssertionError, match=f"blobs/{omitted} is missing"):
+            stage("earlier", "newest")
+        aside.rename(blob)
+        stage("earlier", "newest")
         assert not blobs.missing(System(machine.root), built.payload.parts)
         entry = parse_entries(client(machine).send("GET", "/entries"))[OFFERED]
         assert omitted in entry.blobs

@@ -423,7 +423,7 @@ def test_bundles_that_are_applied_one_by_one_keep_their_blobs(tmp_path: Path, mo
         for signed, carried in ((b"earlier", [layer]), (b"newest", [])):
             bundle = Mock(signed_manifest=signed, digest=hashlib.sha256(signed).hexdigest())
             bundle.manifest.digests = {layer.digest}
-            bundle.archive = Mock(carried=carried, read=lambda part: b"layer")
+            bundle.configure_mock(carried=carried, read=lambda part: b"layer")
             apply_bundle.share([bundle])
         assert layer.digest in root.stored_blobs()
 
@@ -555,18 +555,8 @@ def file(planes: list[Layout], secrets: store.Secrets) -> Path:
 
 
 def read(content: bytes, root: Path) -> tuple[Bundle, dict[str, bytes]]:
-    bundle = Bundle(System(root), io.BytesIO(content))
-    return bundle, {part.digest: b"".join(bundle.archive.read(part)) for part in bundle.manifest.included}
-
-
-def test_the_iso_and_the_tar_archive_have_the_same_content(file: Path) -> None:
-    iso = seed.write_iso({file.name: file}, file.with_suffix(".iso"), label="nodebake-update", mtime=7)
-    bundle, blobs = read(iso.read_bytes(), file.parent)
-    with tarfile.open(file) as tar:
-        assert [part.read() for member in tar if (part := tar.extractfile(member))] == [
-            bundle.signed_manifest,
-            *blobs.values(),
-        ]
+    bundle = Bundle(System(root), io.BytesIO(content), root)
+    return bundle, {part.digest: b"".join(bundle.read(part)) for part in bundle.manifest.included}
 
 
 def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secrets, tmp_path: Path) -> None:
@@ -584,20 +574,9 @@ def test_changed_and_foreign_files_are_refused(file: Path, secrets: store.Secret
 
 def test_a_machine_derives_the_manifest_of_its_tarball(file: Path, secrets: store.Secrets) -> None:
     bundle, blobs = read(file.read_bytes(), file.parent)
-    assert len(blobs) == len(bundle.archive.carried), "a layer that roles share is carried once"
+    assert len(blobs) == len(bundle.carried), "a layer that roles share is carried once"
     for name in bundle.manifest.machines:
         assert bundle.manifest.manifest_of(name) == nodes.read(file.parent / f"nodes/{name}.tar", secrets).manifest
-
-
-def test_a_blob_that_was_cut_out_of_a_bundle_is_named_before_any_upload(file: Path) -> None:
-    with tarfile.open(file) as tar:
-        removed, following = tar.getmembers()[-2:]
-    content = file.read_bytes()
-    bundle = Bundle(System(file.parent), io.BytesIO(content[: removed.offset] + content[following.offset :]))
-    service = Mock()
-    with pytest.raises(InstallError, match=f"{removed.name}: it is missing.*Copy the file"):
-        stored_bundles.distribute(bundle, service, has_peers=True)
-    assert not service.mock_calls
 
 
 def test_only_one_key_opens_the_files_of_a_machine(planes: list[Layout], file: Path, secrets: store.Secrets) -> None:

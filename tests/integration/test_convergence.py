@@ -83,7 +83,7 @@ class Media:
             update.add(node, self.packed[node.name], built)
         update.write(folder / "update.tar")
         write_atomic(System(folder).path(paths.SIGNING_PUBLIC_KEY), secrets.signing.public_pem)
-        self.bundle = Bundle(System(folder), io.BytesIO((folder / "update.tar").read_bytes()))
+        self.bundle = Bundle(System(folder), io.BytesIO((folder / "update.tar").read_bytes()), folder)
         self.build = Build(head.generation, self.bundle.digest)
 
 

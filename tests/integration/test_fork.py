@@ -23,7 +23,6 @@ from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import admin_owner
-from nodebake.builder.formats import split
 from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.protocol import facts, paths
@@ -85,7 +84,7 @@ class Build:
                 machine.path(file.path).write_bytes(file.data or b"")
 
     def update(self, machine: Layout, answer: str = "", *, dry_run: bool = False) -> str:
-        """Run `nodebake update --yes` with the pieces of a signed bundle, and return the output."""
+        """Run `nodebake update --yes` with a signed bundle, and return the output."""
         files = [
             File(str(machine.path(file.path)), data=file.data)
             for file in self.files(machine)
@@ -93,9 +92,8 @@ class Build:
         ]
         bundle = Update(machine.cluster, self.secrets, self.head.lineage, {})
         bundle.add(machine.node, nodes.pack(files, mtime=0), NOT_BUILT)
-        with split.writing(machine.path("update.tar"), 2000) as whole:
-            bundle.write(whole)
-        return run(machine, UPDATE.format(file=str(machine.path("update.tar.000")), dry_run=dry_run), answer)
+        bundle.write(machine.path("update.tar"))
+        return run(machine, UPDATE.format(file=str(machine.path("update.tar")), dry_run=dry_run), answer)
 
 
 def build(head: Head, secrets: store.Secrets, users: str, parent: Build | None = None) -> Build:

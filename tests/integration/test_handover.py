@@ -279,24 +279,25 @@ def test_verify_knows_every_file_of_a_real_build(complete: doit_runs.BuildHost) 
 @pytest.mark.built
 def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost) -> None:
     before = listed(editing.build)
-    first_bundle = (editing.build / "update-1.iso").read_bytes()
+    first_bundle = doit_runs.last_bundle(editing.build).read_bytes()
     editing.file.write_text(SMALL.rpartition("  - ")[0] + "kubelet: {maxPods: 90}\n")
     assert "Not listed until you run doit: control-1." in editing.doit("node:worker-1")
     assert artifacts_of("worker-1") < listed(editing.build) < before - artifacts_of("control-1")
-    assert "update-2.iso" in editing.doit("update")
+    assert "small-update-2.tar" in editing.doit("update")
     outdated = {
         *artifacts_of("control-1"),
         *artifacts_of("worker-2"),
         "disks/worker-1.raw.gz",
-        "update-1.iso",
-        "update-1.tar",
+        "updates/small-update-1.tar",
     }
-    assert listed(editing.build) == before - outdated | {"update-2.iso", "update-2.tar"}
-    assert "update-2-full.iso" in editing.doit("update", "include=all")
-    assert "intact; generation 2" in editing.doit("verify", str(editing.build / "update-2-full.tar"))
-    assert (editing.build / "update-1.iso").read_bytes() == first_bundle
+    assert listed(editing.build) == before - outdated | {"updates/small-update-2.tar"}
+    assert "update-2-full.tar" in editing.doit("update", "include=all")
+    assert "intact; generation 2" in editing.doit("verify", str(editing.build / "updates/small-update-2-full.tar"))
+    assert {f"updates/blobs/{file.name}" for file in editing.build.glob("updates/blobs/*")} < listed(editing.build)
+    assert [file.read_bytes() for file in editing.build.glob("replaced/small-update-1-*")] == [first_bundle]
     editing.doit("clean")
-    assert not [*editing.build.glob("update*"), *editing.build.glob("SHA256SUMS*")]
+    assert not [*editing.build.glob("updates/*.tar"), *editing.build.glob("updates/blobs/*")]
+    assert not [*editing.build.glob("replaced/*"), *editing.build.glob("SHA256SUMS*")]
 
 
 @pytest.mark.built

@@ -122,12 +122,16 @@ def read_until(process: subprocess.Popen[str], text: str) -> None:
     assert process.stdout and any(text in line for line in process.stdout)
 
 
-def test_pieces_answers_and_the_exit_code_arrive(workstation: Workstation) -> None:
-    (workstation.folder / "whole").write_bytes(os.urandom(5_000_000))
-    script = "split -d -a3 -n3 whole 'my b.'; touch SHA256SUMS; yes | kubectl nodebake update --batch 5 'my b.000'"
-    command = 'cat my* SHA256SUMS >all && cmp all ~/whole && read answer && echo "$answer: $*"; echo bad >&2; exit 7'
+def test_blobs_answers_and_the_exit_code_arrive(workstation: Workstation) -> None:
+    blob = f"blobs/{'a' * 64}"
+    (workstation.folder / "my b").write_text(f'"{blob}"')
+    (workstation.folder / "blobs").mkdir()
+    (workstation.folder / blob).write_bytes(os.urandom(5_000_000))
+    script = "touch blobs/other; yes | kubectl nodebake update --batch 5 'my b'"
+    command = f'[ "$(ls blobs/*)" = {blob} ] && cmp {blob} ~/{blob} && read answer && echo "$answer: $*"'
+    command += "; echo bad >&2; exit 7"
     output = workstation.run(script, command, 7)
-    for text in ("running on control-2", "20% of 5.0 MB", "100%", "y: update ./my b.000 --batch=5\n", "bad\n"):
+    for text in ("running on control-2", "20% of 5.0 MB", "100%", "y: update ./my b --batch=5\n", "bad\n"):
         assert text in output
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.conftest import copy_project
 from tests.support import samples
 from tests.support.certificates import private_ca
-from tests.support.doit_runs import last_bundle
+from tests.support.doit_runs import last_bundle, size_with_blobs
 
 TEXT = f"""\
 apiVersion: nodebake/v1
@@ -51,7 +51,7 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
     assert "~ /etc/containerd/conf.d/gpu.toml" in output and "restarts containerd\n" in output, output
     project.doit(f"cluster={file}", "update")
     assert tarball.stat().st_mtime_ns == built
-    assert last_bundle(project.root / "build/c").stat().st_size < 2e6
+    assert size_with_blobs(last_bundle(project.root / "build/c")) < 2e6
     file.write_text(TEXT.replace("mtu:", "mut:"))
     for command in ("validate", "node"):
         assert "unknown key 'mut'" in project.doit(f"cluster={file}", command, fails=True).stdout

@@ -462,7 +462,7 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     monkeypatch.setattr(commit, "catch_up", Mock())
     monkeypatch.setattr("nodebake.agent.update.coordinator.removals._DELETION_S", 0)
     with (tmp_path / "update.tar").open("rb") as file:
-        bundle = Bundle(System(plane.machine.root), file)
+        bundle = Bundle(System(plane.machine.root), file, tmp_path)
         inputs = INSTALLATION.target, bundle.node_files(bundle.manifest, node.name), removal.staying(bundle.manifest)
         earlier = removal_plan.create(System(), *inputs)
         etcd.call("cluster/member/add", {"peerURLs": ["https://127.0.0.99:2380"], "isLearner": True})

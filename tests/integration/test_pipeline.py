@@ -14,7 +14,7 @@ import pytest
 
 from tests.conftest import copy_project
 from tests.support.cluster_files import merged
-from tests.support.doit_runs import BuildHost, add_cluster, edited, sha256, tasks_in
+from tests.support.doit_runs import BuildHost, add_cluster, edited, last_bundle, sha256, tasks_in
 
 pytestmark = pytest.mark.built
 SITE = """\
@@ -94,17 +94,17 @@ def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: Build
 def test_a_revert_neither_forks_nor_overwrites_the_shipped_bundle(operator: Operator, runner: BuildHost) -> None:
     runner.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
     runner.doit("update", operator.key)
-    shipped = (runner.build / "update-2.tar").read_bytes()
+    shipped = last_bundle(runner.build).read_bytes()
     git(runner.project.clusters, "commit", "--all", "--message=update")
     git(runner.project.clusters, "revert", "--no-edit", "HEAD")
     restore, discard = re.findall("`(.*?)`", runner.doit("update", operator.key, fails=True))
 
     subprocess.run(["sh", "-c", restore], cwd=runner.project.root, check=True)
-    assert "update-3.iso" in runner.doit("update", operator.key)
+    assert "update-3.tar" in runner.doit("update", operator.key)
 
     git(runner.project.clusters, "stash")
-    assert "update-2.iso" in runner.doit("update", discard, operator.key)
-    assert [file.read_bytes() for file in runner.build.glob("replaced/*.tar")] == [shipped]
+    assert "update-2.tar" in runner.doit("update", discard, operator.key)
+    assert shipped in [file.read_bytes() for file in runner.build.glob("replaced/*.tar")]
     runner.doit(operator.key)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-import tarfile
+from contextlib import AbstractContextManager
 from itertools import pairwise
 from pathlib import Path
 
@@ -13,7 +13,7 @@ import pytest
 
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.update.bundle import Bundle
+from nodebake.agent.update.bundle import Bundle, open_bundle
 from nodebake.protocol import paths
 from nodebake.protocol.archive import read_manifest
 from nodebake.protocol.update_round import UpdateRound
@@ -52,10 +52,14 @@ def machine_of(project: Project) -> System:
     return system
 
 
+def opened(project: Project) -> AbstractContextManager[Bundle]:
+    return open_bundle(machine_of(project), last_bundle(project.root / "build/ha"))
+
+
 def bundled_blobs(project: Project, *words: str) -> list[str]:
     project.doit("update", *words)
-    with tarfile.open(last_bundle(project.root / "build/ha").with_suffix(".tar")) as tar:
-        return sorted(re.sub(r"^layers/(.*)-\w+\.img", r"\1", name) for name in tar.getnames()[2:])
+    with opened(project) as bundle:
+        return sorted(re.sub(r"^layers/(.*)-\w+\.img", r"\1", part.name) for part in bundle.carried[1:])
 
 
 def test_a_small_change_is_a_small_update(rebaking: Project) -> None:
@@ -92,8 +96,8 @@ def test_an_update_writes_only_the_isos_of_new_machines_and_lists_no_stale_file(
     assert "generation 1, but" in host.doit("verify", "build/ha/seeds/worker-1.iso")
     assert host.doit("diff") == "No machine changes.\n"
     host.doit("node:worker-1")
-    with last_bundle(host.build).open("rb") as iso, (host.build / "nodes/worker-1.tar").open("rb") as tarball:
-        target = Bundle(machine_of(rebaking), iso).manifest.machines["worker-1"]
+    with opened(rebaking) as bundle, (host.build / "nodes/worker-1.tar").open("rb") as tarball:
+        target = bundle.manifest.machines["worker-1"]
         assert target.node_files.encode() in read_manifest(tarball), "a later ISO has the files of the bundle"
 
 
@@ -114,16 +118,15 @@ def test_kernel_arguments_need_a_reboot_but_no_image(rebaking: Project) -> None:
     output = rebaking.doit("diff", "os=locked").stdout
     assert "+ /etc/nodebake/kernel-args" in output and "reboot: yes" in output and "drain: no" not in output
     assert bundled_blobs(rebaking) == []
-    with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
-        assert Bundle(machine_of(rebaking), iso).manifest.machines["worker-1"].kernel_args == "nosmt"
+    with opened(rebaking) as bundle:
+        assert bundle.manifest.machines["worker-1"].kernel_args == "nosmt"
 
 
 def test_an_update_has_the_operating_system_once_after_each_change(rebaking: Project) -> None:
     def manifest() -> UpdateRound:
-        with last_bundle(rebaking.root / "build/ha").open("rb") as iso:
-            bundle = Bundle(machine_of(rebaking), iso)
+        with opened(rebaking) as bundle:
             for part in bundle.manifest.included:
-                bundle.archive.check(part)
+                bundle.check(part)
             return bundle.manifest
 
     file = rebaking.clusters / "ha.yaml"
@@ -154,8 +157,8 @@ def test_an_update_without_a_mirror_says_how_to_do_without(tmp_path: Path) -> No
 def test_an_update_has_the_rounds_that_its_base_lacks(rebaking: Project) -> None:
     def rounds(*words: str) -> list[int]:
         rebaking.doit("update", *words)
-        with last_bundle(rebaking.root / "build/ha").open("rb") as file:
-            manifests = Bundle(machine_of(rebaking), file).rounds().values()
+        with opened(rebaking) as bundle:
+            manifests = bundle.rounds().values()
         assert all(before.generation.number < after.generation.number for before, after in pairwise(manifests))
         return [manifest.keys.number for manifest in manifests]
 

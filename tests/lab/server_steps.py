@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 
-from nodebake.builder.lab import media
 from nodebake.builder.lab.host import wait
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.rollout import Phase, Rollout, RolloutState
@@ -75,8 +74,7 @@ def update_the_operating_system(lab: Lab, project: Project) -> None:
     for machine in lab.machines.values():
         _output(machine, f"test -e {paths.INSTALLED}")
     plane = lab.machine(CONTROL_PLANE)
-    plane.insert(bundle)
-    _start_rollout(plane, f"/dev/disk/by-label/{media.label(bundle)}")
+    _start_rollout(plane, updates.insert(plane, bundle, lab.folder / "updates.iso"))
     _wait_for_rollout(plane, len(lab.machines))
     for machine in servers(lab):
         assert "nodebake.slot=b" in _output(machine, "cat /proc/cmdline")
@@ -85,10 +83,9 @@ def update_the_operating_system(lab: Lab, project: Project) -> None:
     assert old_boot in _wait_for_pod(lab)
 
 
-def _start_rollout(plane: Machine, device: str) -> None:
+def _start_rollout(plane: Machine, bundle: str) -> None:
     """Run `nodebake update` until the rollout has begun. A busy control plane may fail the health check at first."""
-    _output(plane, f"ls {device}")
-    command = f"nodebake update {device} --yes --canary=10 --timeout=1200 2>&1 | sed '/^{_STARTED}/q'"
+    command = f"nodebake update {bundle} --yes --canary=10 --timeout=1200 2>&1 | sed '/^{_STARTED}/q'"
     for _ in range(3):
         output = plane.run(command, timeout=BOOT).stdout
         print(output, flush=True)

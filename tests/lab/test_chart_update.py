@@ -10,6 +10,7 @@ from tests.lab.releases import Release, helm_charts
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
 from tests.lab.updates import on_workstation
 from tests.support.charts import publish_helm
+from tests.support.doit_runs import last_bundle
 
 CLUSTER = "single"
 MACHINE = "only"
@@ -62,7 +63,7 @@ def install_the_machine(lab: Lab) -> None:
 
 
 def update(lab: Lab) -> None:
-    output = on_workstation(lab, f"kubectl nodebake update {lab.build}/update-2.tar --yes --timeout=180")
+    output = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --yes --timeout=180")
     assert "finished" in output, output
     check_running(lab, NEW)
 
@@ -71,7 +72,7 @@ def roll_back(lab: Lab) -> None:
     output = on_workstation(lab, "kubectl nodebake update rollback --yes --timeout=180")
     assert "finished rolling back" in output and CHANGED_CHART in output, output
     check_running(lab, OLD)
-    plan = on_workstation(lab, f"kubectl nodebake update {lab.build}/update-2.tar --dry-run")
+    plan = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --dry-run")
     assert CHANGED_CHART in plan and "compared with the withdrawn" not in plan, plan
 
 

@@ -38,8 +38,8 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
         issue_certificate(lab, "installed")
 
         write_widgets(tmp_path, widgets.NEW)
-        iso = build(lab, bake.project, images(tmp_path, without="6.9.1"), charts(tmp_path, "6.9.2", replicas=2))
-        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        bundle = build(lab, bake.project, images(tmp_path, without="6.9.1"), charts(tmp_path, "6.9.2", replicas=2))
+        plane.run(f"nodebake update {carry(plane, bundle)} --yes", timeout=WHOLE)
         assert deployed(lab) == {"cert-manager": "2", "podinfo": "2", "widgets": "2"}
         assert get(lab, "-n=cert-manager", "deploy/cert-manager")["spec"]["replicas"] == 2
         wait_podinfo(lab, "6.9.2")
@@ -49,15 +49,15 @@ def test_podinfo_and_cert_manager_are_installed_upgraded_and_uninstalled(bake: B
         checks.apply(lab, widgets.red_widget())
 
         write_widgets(tmp_path, widgets.OLD)
-        iso = build(lab, bake.project, NEW_WORKER)  # changes credentials, but no software or setting
-        command = f"nodebake update {carry(plane, iso)} --yes"
+        bundle = build(lab, bake.project, NEW_WORKER)  # changes credentials, but no software or setting
+        command = f"nodebake update {carry(plane, bundle)} --yes"
         assert "loses the field .spec.colour of v1" in plane.run(command, check=False, timeout=WHOLE).stderr
         assert get(lab, "widget/one")["spec"]["colour"] == "red"
         plane.run(f"{command} --accept-loss widgets.shop.test", timeout=WHOLE)
         roll_back_podinfo(lab, old_image)
 
-        iso = build(lab, bake.project, "helmCharts: []")
-        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        bundle = build(lab, bake.project, "helmCharts: []")
+        plane.run(f"nodebake update {carry(plane, bundle)} --yes", timeout=WHOLE)
         lab.wait(lambda: not items(lab, "secrets", "-A", "-l=owner=helm"), BOOT, "all releases are uninstalled")
         assert get(lab, "widget/one")["spec"] == {"size": "1"}
         assert not items(lab, "deployments", "-A", "-l=app.kubernetes.io/managed-by=Helm")

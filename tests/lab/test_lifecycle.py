@@ -35,7 +35,7 @@ from tests.lab.updates import (
     releases,
     restarted_since,
 )
-from tests.support.doit_runs import last_bundle
+from tests.support.doit_runs import last_bundle, size_with_blobs
 
 CONTROL_PLANES = ("control-1", "control-2", "control-3")
 WORKER = "worker-1"
@@ -102,7 +102,7 @@ def update(site: Site) -> None:
     change_payloads(site.project)
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, site.project, "kubelet: {maxPods: 90}"))
-    assert int(plane.run("stat", "--format=%s", bundle).stdout) < 40e6, "no unchanged layer of Kubernetes is included"
+    assert size_with_blobs(last_bundle(lab.build)) < 40e6, "no unchanged layer of Kubernetes is included"
 
     result = plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
 

@@ -59,6 +59,6 @@ def test_updates_add_and_remove_settings_and_accounts(bake: Baker) -> None:
         update(plain)
         lab.wait(lambda: state() == before, 60, "the settings and the account are removed")
 
-        iso = build(lab, bake.project, "machineNetwork: {subnet: 192.168.10.0/24, search: [example.internal]}")
-        refused = machine.run(f"nodebake update {carry(machine, iso)} --yes", check=False, timeout=WHOLE)
+        bundle = build(lab, bake.project, "machineNetwork: {subnet: 192.168.10.0/24, search: [example.internal]}")
+        refused = machine.run(f"nodebake update {carry(machine, bundle)} --yes", check=False, timeout=WHOLE)
         assert refused.returncode != 0 and "cannot change the network" in refused.stdout + refused.stderr

@@ -27,9 +27,9 @@ def test_kube_router_and_a_proxy_in_pods_replace_flannel_and_kube_proxy(bake: Ba
         run_steps(lab, install, find_only_the_replacements, use_the_network, check_health)
 
         # Each node has to start a new pod before the update continues.
-        iso = build(lab, bake.project, "kubelet: {maxPods: 90}")
+        bundle = build(lab, bake.project, "kubelet: {maxPods: 90}")
         plane = lab.machine("control-1")
-        plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+        plane.run(f"nodebake update {carry(plane, bundle)} --yes", timeout=WHOLE)
         checks.wait_max_pods(lab, "worker-1", 90)
         run_steps(lab, use_the_network, enforce_a_policy, check_health, checks.check_nothing_was_sent_outside)
 

@@ -69,8 +69,8 @@ def an_update_adds_metrics_and_restarts_nothing(site: Site) -> None:
     plane = site.lab.machine("control-1")
     daemons = invocations(site.lab)
     assert "nodebake-metrics" not in {unit for _, unit in daemons}
-    iso = build(site.lab, site.bake.project, f"monitoring: {{namespace: {NAMESPACE}}}")
-    plane.run(f"nodebake update {carry(plane, iso)} --yes", timeout=WHOLE)
+    bundle = build(site.lab, site.bake.project, f"monitoring: {{namespace: {NAMESPACE}}}")
+    plane.run(f"nodebake update {carry(plane, bundle)} --yes", timeout=WHOLE)
     for machine in site.lab.machines.values():
         wait_healthy(machine)
     assert restarted_since(site.lab, daemons) == set()

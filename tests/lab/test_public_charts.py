@@ -16,6 +16,7 @@ from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wai
 from tests.lab.updates import WHOLE, carry
 from tests.lab.workload import write_image
 from tests.support import upstream
+from tests.support.doit_runs import last_bundle
 from tests.support.publisher import ENTRIES, SOURCE, Publisher
 
 CLUSTER = "single"
@@ -85,7 +86,7 @@ def add_the_next_version(site: Site) -> None:
     entries = f"{ENTRIES}  - {CHART}:1.0.1\n  - {{image: {CHART}:1.1.0, public: true}}"
     site.bake.write(CLUSTER, entries, site.publisher.downloads)
     site.bake.run(CLUSTER, "update")
-    site.update(carry(site.lab.machine(PLANE), site.lab.build / "update-2.iso"))
+    site.update(carry(site.lab.machine(PLANE), last_bundle(site.lab.build)))
     assert site.newest_version("updated", IMAGE) == "1.1.0"
 
 

@@ -153,14 +153,14 @@ def carry(recorder: Recorder) -> None:
     recorder.scene = "carry"
     recorder.site.with_name("usb").mkdir()
     recorder.build_host(".venv/bin/doit update")
-    recorder.build_host("cp build/demo/update-2.tar ../usb/")
+    recorder.build_host("cp -r build/updates/. ../usb/")
     recorder.workstation("ls usb/")
 
 
 def update(recorder: Recorder) -> None:
     recorder.scene = "update"
     wait_healthy(recorder.lab.machine("control-1"))
-    recorder.workstation("kubectl nodebake update usb/update-2.tar")
+    recorder.workstation("kubectl nodebake update usb/demo-update-2.tar")
     recorder.ask_the_shop(AFTER)
 
 

@@ -7,6 +7,7 @@ import json
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, build, carry, invocations, restarted_since
 from tests.support import company_ca, oidc
+from tests.support.doit_runs import size_with_blobs
 
 ADDRESS = "192.168.10.11"  # of the only machine, on which the issuer runs too
 
@@ -71,9 +72,9 @@ def test_a_user_logs_in_with_oidc_and_an_update_changes_one_setting(bake: Baker)
         daemons = invocations(lab)
         (bake.project.clusters / "api.key").unlink()  # the secret store has the key
         lab.cluster.file.write_text(lab.cluster.file.read_text().replace('"keyFile": "api.key", ', ""))
-        iso = build(lab, bake.project, "kubernetes: {scheduler: {extraArgs: {v: 2}}}")
-        assert iso.stat().st_size < 2e6
-        machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE)
+        bundle = build(lab, bake.project, "kubernetes: {scheduler: {extraArgs: {v: 2}}}")
+        assert size_with_blobs(bundle) < 2e6
+        machine.run(f"nodebake update {carry(machine, bundle)} --yes", timeout=WHOLE)
         wait_healthy(machine)
         assert "--v=2" in arguments("kube-scheduler")
         assert restarted_since(lab, daemons) == {("only", "kube-scheduler")}

@@ -49,7 +49,7 @@ def test_units_multus_iptables_and_another_dns_server_survive_a_power_failure_an
         run_steps(lab, cut_the_power, check_units, attach_a_second_interface)
 
         changed = dict.fromkeys(("site@.service", "broken.service"), UNITS["site@.service"].replace("1000", "2000"))
-        iso = build(
+        bundle = build(
             lab,
             bake.project,
             "kubernetes: {kubeProxy: {config: {mode: nftables}}}",
@@ -59,7 +59,7 @@ def test_units_multus_iptables_and_another_dns_server_survive_a_power_failure_an
             f"images: [busybox.tar, {tmp_path}/multus.tar, {dns_image(lab, tmp_path)}]",
         )
         machine = lab.machine("only")
-        machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE)
+        machine.run(f"nodebake update {carry(machine, bundle)} --yes", timeout=WHOLE)
         run_steps(lab, check_changed_units, use_the_sites_dns)
         assert proxy_modes(lab) == {"nftables"}
         wait_healthy(machine)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from nodebake.builder.formats import update_directory
 from nodebake.builder.model.resources import resource
 from tests.lab import checks, notes, workload
 from tests.lab.checks import get, items
@@ -18,6 +19,7 @@ from tests.lab.releases import CHARTS, Release, helm_charts
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on
 from tests.lab.updates import on_workstation
 from tests.support import upstream
+from tests.support.doit_runs import last_bundle
 
 CLUSTER = "applications"
 REBUILT_IMAGE = "lab.local/app:1"
@@ -106,6 +108,8 @@ def write_cluster(bake: Baker, generation: int) -> None:
 def build_bundle(bake: Baker, generation: int) -> None:
     write_cluster(bake, generation)
     bake.run(CLUSTER, "update", f"since={min(generation - 1, GOOD)}")
+    kept = bake.project.root / f"build/bundle-{generation}"  # the next build moves the bundle
+    update_directory.keep(last_bundle(bake.project.root / "build" / CLUSTER), kept)
 
 
 @dataclass
@@ -124,7 +128,7 @@ class Site:
 
     def update(self, generation: int, *, timeout_s: int = 180, pauses: bool = False) -> str:
         """Upload a bundle, confirm its plan, and return the output."""
-        bundle = self.lab.build / f"update-{generation}.tar"
+        [bundle] = self.bake.project.root.glob(f"build/bundle-{generation}/*.tar")
         command = f"kubectl nodebake update {bundle} --yes --canary=5 --timeout={timeout_s}"
         output = on_workstation(self.lab, command, int(pauses), 3 * BOOT)
         assert ("paused" if pauses else "finished") in output, output

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from nodebake.builder.formats import update_directory
 from nodebake.builder.lab.host import LabError
 from nodebake.builder.model.resources import resource
 from nodebake.protocol import paths
@@ -25,6 +26,7 @@ from tests.lab.machine import Machine
 from tests.lab.scenario import BOOT, Baker, install, run_steps, status, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, assert_refused, carry, progress
 from tests.lab.virtual import USER, access
+from tests.support.doit_runs import last_bundle
 
 CLUSTER = "target"
 PLANE = "control-1"
@@ -70,15 +72,16 @@ class Site:
 
     def bundle(self, generation: int, name: str = PLANE) -> str:
         """Copy a generation's bundle to a machine, and return its path there. The first call builds the bundle."""
-        file = self.lab.build / f"update-{generation}.iso"
-        if not file.exists():
+        folder = self.lab.folder / f"bundle-{generation}"
+        if not folder.exists():
             write_cluster(self.bake, generation)
             options = [f"since={GOOD}"] if generation > GOOD else []  # otherwise the removed account causes new ISOs
             self.bake.run(CLUSTER, "update", *options)
+            update_directory.keep(last_bundle(self.lab.build), folder)  # the next build moves the bundle
             if generation in (WITHDRAWN, DECLINED):
                 self.bake.run(CLUSTER, f"node:{REPLACED}")
                 self.keep_iso(generation)
-        return carry(self.lab.machine(name), file)
+        return carry(self.lab.machine(name), *folder.glob("*.tar"))
 
     def iso(self, generation: int) -> Path:
         return self.lab.folder / f"{REPLACED}-{generation}.iso"

@@ -12,6 +12,7 @@ from tests.lab.releases import Release, helm_charts
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
 from tests.lab.updates import on_workstation
 from tests.support.charts import publish_helm
+from tests.support.doit_runs import last_bundle
 
 CLUSTER = "offsite"
 MACHINE = "control-1"
@@ -38,7 +39,7 @@ class Site:
 
     @property
     def update(self) -> str:
-        return f"kubectl nodebake update {self.lab.build}/update-2.tar --yes --timeout=180"
+        return f"kubectl nodebake update {last_bundle(self.lab.build)} --yes --timeout=180"
 
     def has_column(self) -> bool:
         query = "SELECT 1 FROM information_schema.columns WHERE column_name = 'manager'"

@@ -44,7 +44,7 @@ from tests.lab.updates import (
     restarted_since,
     wait_message,
 )
-from tests.support.doit_runs import last_bundle
+from tests.support.doit_runs import last_bundle, size_with_blobs
 
 WORKERS = ("worker-1", "worker-2")
 NETWORK = """\
@@ -98,10 +98,10 @@ def change_a_setting(operator: Operator) -> None:
     lab = operator.lab
     machine = lab.machine("only")
     daemons = invocations(lab)
-    iso = build(lab, operator.project, "kubelet: {maxPods: 80}")
-    assert iso.stat().st_size < 2e6
+    bundle = build(lab, operator.project, "kubelet: {maxPods: 80}")
+    assert size_with_blobs(bundle) < 2e6
 
-    output = machine.run(f"nodebake update {carry(machine, iso)} --yes", timeout=WHOLE).stdout
+    output = machine.run(f"nodebake update {carry(machine, bundle)} --yes", timeout=WHOLE).stdout
     assert re.search("restarts kubelet$", output, re.MULTILINE), output
     checks.wait_max_pods(lab, machine.name, 80)
 
@@ -179,12 +179,12 @@ def refuse_wrong_bundles_and_a_full_disk(operator: Operator) -> None:
     worker = lab.machine("worker-2")
     before = releases(lab)
     change_payloads(operator.project)
-    iso = build(lab, operator.project, "kubelet: {maxPods: 90}")
-    assert_refused(plane, carry(plane, damaged_copy(iso.with_suffix(".tar"), lab.folder)), "cannot accept")
+    bundle = build(lab, operator.project, "kubelet: {maxPods: 90}")
+    assert_refused(plane, carry(plane, damaged_copy(bundle, lab.folder)), "cannot accept")
     assert_refused(plane, carry(plane, lab.build / "nodes/worker-1.tar"), "its kind is machine, not update")
     assert progress(worker) == {"state": "none"}
     worker.run(f"mount -t tmpfs -o size=20m,mode=700 full {paths.BLOBS}")
-    assert_refused(plane, f"{carry(plane, iso)} --yes", "not enough disk space")
+    assert_refused(plane, f"{carry(plane, bundle)} --yes", "not enough disk space")
     worker.run(f"umount {paths.BLOBS}")
     assert releases(lab) == before
 
@@ -195,7 +195,7 @@ def update_with_a_pause_and_power_cuts(operator: Operator) -> None:
     first, second, third, worker = map(lab.machine, ("control-1", "control-2", "control-3", "worker-1"))
     lab.machine("worker-2").crash()
     before = releases(lab)
-    second_bundle = carry(third, last_bundle(lab.build).with_suffix(".tar"))
+    second_bundle = carry(third, last_bundle(lab.build))
     first.start("nodebake", "update", BUNDLE, "--yes", "--canary=20")
     wait_message(worker, "activating the update on control-1")
     assert_refused(third, second_bundle, "is running")
@@ -238,5 +238,5 @@ def lose_the_majority_of_etcd(operator: Operator) -> None:
     checks.wait_machine_reaches(lab, "worker-1", url, list(WORKERS))
     for name in ("control-1", "control-2"):
         lab.machine(name).crash()
-    assert_refused(lab.machine("control-3"), "/root/bundle.tar --yes", "no majority")
+    assert_refused(lab.machine("control-3"), f"{BUNDLE} --yes", "no majority")
     assert checks.fetch_from_machine(lab, "worker-1", url) in WORKERS

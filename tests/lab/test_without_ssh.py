@@ -12,6 +12,7 @@ from tests.lab.operators import Operator
 from tests.lab.scenario import BOOT, Baker, install, run_steps, switched_on, wait_healthy
 from tests.lab.updates import built_releases, change_payloads, on_workstation, releases
 from tests.support.cluster_files import edit
+from tests.support.doit_runs import last_bundle
 
 MACHINE = "only"
 
@@ -41,12 +42,11 @@ def update_from_pieces(operator: Operator) -> None:
     change_payloads(operator.project, os.urandom(3_000_000).hex())  # restarts the API server, and fills a piece
     edit(lab.cluster.file, "kubelet: {maxPods: 90}", "media: {maxFileSize: 2M}")
     operator.project.doit(f"cluster={lab.cluster.file}", "update")
-    on_workstation(lab, f"cp {lab.build}/{{update-*.tar.*,SHA256SUMS,kubectl-nodebake}} {lab.admin_conf} .")
-    first, *others = sorted(lab.folder.glob("update-*.tar.*"))
-    assert others
+    on_workstation(lab, f"cp -r {lab.build}/{{updates/.,kubectl-nodebake}} {lab.admin_conf} .")
+    assert max(file.stat().st_size for file in lab.folder.glob("blobs/*")) == 2_000_000
     machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
     assert releases(lab) != built_releases(lab)
-    output = operator.follow("../how-to/operate-without-ssh", FILE=first.name)
+    output = operator.follow("../how-to/operate-without-ssh", FILE=last_bundle(lab.build).name)
     assert "uploading: 100%" in output and "doit update since=" in output, output
     assert releases(lab) == built_releases(lab)
     wait_healthy(machine)
@@ -54,7 +54,7 @@ def update_from_pieces(operator: Operator) -> None:
 
 def kill_the_plugin_at_the_prompt(operator: Operator) -> None:
     lab = operator.lab
-    start = "mkfifo keys; touch plan; kubectl nodebake update update-*.tar.000 <>keys >plan 2>&1 &"
+    start = "mkfifo keys; touch plan; kubectl nodebake update *-update-*.tar <>keys >plan 2>&1 &"
     wait = "until grep -F '[y/N]' plan; do kill -0 $! || { cat plan; exit 1; }; sleep 1; done"
     on_workstation(lab, f"{start} {wait}; kill -KILL $!")
     lab.wait(lambda: state(lab) == "finished", 60, "the plan is withdrawn")
@@ -62,9 +62,9 @@ def kill_the_plugin_at_the_prompt(operator: Operator) -> None:
 
 
 def name_a_damaged_piece(operator: Operator) -> None:
-    piece = max(operator.lab.folder.glob("update-*.tar.*"))
-    script = f"truncate -s -1 {piece}; kubectl nodebake update --dry-run {piece.stem}.000"
-    assert f"{piece.stem}: {piece.name} is damaged" in on_workstation(operator.lab, script, 1)
+    piece = max(operator.lab.folder.glob("blobs/*"))
+    script = f"truncate -s -1 {piece}; kubectl nodebake update --dry-run *-update-*.tar"
+    assert f": blobs/{piece.name} is damaged" in on_workstation(operator.lab, script, 1)
 
 
 def transfer_files(operator: Operator) -> None:

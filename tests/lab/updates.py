@@ -8,10 +8,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from nodebake.builder.formats.update_directory import files_of
+from nodebake.builder.lab import host
 from nodebake.builder.lab.host import wait
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import enabled_units
 from nodebake.protocol.restarts import HOST_UNITS
+from nodebake.protocol.update_round import BLOBS
 from tests.conftest import Project
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine
@@ -20,11 +23,11 @@ from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
 WHOLE = 5 * BOOT  # timeout in seconds for an update of all machines
-BUNDLE = "/root/bundle.iso"  # where carry() puts the ISO of an update
+BUNDLE = "/root/bundle.tar"  # where carry() puts a bundle
 
 
 def build(lab: Lab, project: Project, *lines: str, isos: Sequence[str] = ()) -> Path:
-    """Merge keys into the cluster file, and run `doit update`. Return the bundle's ISO.
+    """Merge keys into the cluster file, and run `doit update`. Return the bundle, which the next build moves away.
 
     Args:
         isos: Machines that get a new ISO and tarball, even if the update does not require that.
@@ -70,10 +73,26 @@ def restarted_since(lab: Lab, earlier: Mapping[tuple[str, str], str]) -> set[tup
 
 
 def carry(machine: Machine, file: Path) -> str:
-    """Copy a file to a container, and return its path there. A bundle replaces the one before, to save space."""
-    target = Path(BUNDLE).with_suffix(file.suffix) if file.name.startswith("update-") else Path("/root", file.name)
-    shutil.copyfile(file, f"/proc/{machine.pid}/root{target}")
-    return str(target)
+    """Copy a file to a container, and return its path there. A bundle and its blobs replace the earlier ones."""
+    home = Path(f"/proc/{machine.pid}/root/root")
+    if "-update-" not in file.name:
+        shutil.copyfile(file, home / file.name)
+        return f"/root/{file.name}"
+    shutil.rmtree(home / BLOBS, ignore_errors=True)  # to save space
+    (home / BLOBS).mkdir()
+    for blob in files_of(file):
+        shutil.copyfile(blob, home / BLOBS / blob.name)
+    shutil.copyfile(file, home / Path(BUNDLE).name)
+    return BUNDLE
+
+
+def insert(machine: Machine, bundle: Path, iso: Path) -> str:
+    """Write an ISO with a bundle's directory, and mount it on a machine. Return the bundle's path there."""
+    host.run(["bsdtar", "-cf", iso, "--format=iso9660", "--options=volume-id=UPDATES", "-C", bundle.parent, "."])
+    machine.insert(iso)
+    mount = "mkdir -p /run/updates && mount -t iso9660 -o ro /dev/disk/by-label/UPDATES /run/updates"
+    machine.wait(lambda: machine.run(mount), BOOT, "the ISO is mounted")
+    return f"/run/updates/{bundle.name}"
 
 
 def copy_tarball(machine: Machine, tarball: Path, folder: str = "/root/later") -> str:

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from nodebake.builder.formats.update_directory import files_of
 from tests.conftest import Project
 
 KINDS = (
@@ -104,8 +105,14 @@ def sha256(path: Path) -> str:
 
 
 def last_bundle(folder: Path) -> Path:
-    """Return the ISO that the last `doit update` has written into a cluster's build folder."""
-    return max(folder.glob("update-*.iso"), key=lambda path: path.stat().st_mtime_ns)
+    """Return the bundle that the last `doit update` has written for the cluster with this build folder."""
+    bundles = folder.with_name("updates").glob(f"{folder.name}-update-*.tar")
+    return max(bundles, key=lambda path: path.stat().st_mtime_ns)
+
+
+def size_with_blobs(bundle: Path) -> int:
+    """Return the bytes that have to be carried for a bundle."""
+    return sum(file.stat().st_size for file in (bundle, *files_of(bundle)))
 
 
 def changed(before: Mapping[str, object], after: Mapping[str, object]) -> set[str]:

@@ -10,7 +10,7 @@ import hashlib
 import io
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -19,7 +19,6 @@ from .manifest import MAX_BYTES
 
 MAX_PIECES = 1000
 ANY_SUFFIX = ".[0-9][0-9][0-9]"  # a glob pattern
-COPY_AGAIN = "copy only these pieces again, from the run of doit that wrote the other pieces and their list"
 
 
 def is_piece(path: Path) -> bool:
@@ -39,19 +38,23 @@ def present(path: Path) -> list[Path]:
 
 def open_joined(path: Path) -> BinaryIO:
     """Open a whole file, a device, or all pieces of the file to which a piece belongs."""
-    return cast(BinaryIO, _Joined(path)) if is_piece(path) else path.open("rb")
+    return join(present(path)) if is_piece(path) else path.open("rb")
+
+
+def join(files: Sequence[Path]) -> BinaryIO:
+    """Open some files as one seekable file, with the name of the first. An OSError names the piece."""
+    return cast(BinaryIO, _Joined(files))
 
 
 class _Joined(io.BufferedIOBase):
-    """The present pieces as one seekable file. An OSError names the piece."""
-
-    def __init__(self, path: Path) -> None:
-        self.name = str(path)
-        self._ranges: dict[Path, range] = {}
+    def __init__(self, files: Sequence[Path]) -> None:
+        self.name = str(files[0])
+        self._ranges: list[tuple[Path, range]] = []  # equal pieces of a blob are the same file
         self._size = 0
-        for file in present(path):
-            self._ranges[file] = range(self._size, self._size + file.stat().st_size)
-            self._size = self._ranges[file].stop
+        for file in files:
+            span = range(self._size, self._size + file.stat().st_size)
+            self._ranges.append((file, span))
+            self._size = span.stop
         self._position = 0
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
@@ -61,7 +64,7 @@ class _Joined(io.BufferedIOBase):
     def read(self, size: int | None = -1) -> bytes:
         end = self._size if size is None or size < 0 else self._position + size
         chunks = []
-        for path, span in self._ranges.items():
+        for path, span in self._ranges:
             if self._position in span and self._position < end:
                 try:
                     with path.open("rb") as file:
@@ -74,26 +77,25 @@ class _Joined(io.BufferedIOBase):
 
 
 def listed(path: Path, checksums: Path) -> dict[str, str]:
-    """Return suffix -> SHA-256 (hex) of a piece and its siblings, from an untrusted list in the format of sha256sum."""
+    """Return name -> SHA-256 (hex) of a piece and its siblings, from an untrusted list in the format of sha256sum."""
     if not checksums.is_file():
         return {}
     with checksums.open(errors="replace") as file:
-        lines = re.findall(rf"(?m)^([0-9a-f]{{64}})  {re.escape(path.stem)}(\.[0-9]{{3}})$", file.read(MAX_BYTES))
-    return {suffix: digest for digest, suffix in lines}
+        lines = re.findall(rf"(?m)^([0-9a-f]{{64}})  ({re.escape(path.stem)}\.[0-9]{{3}})$", file.read(MAX_BYTES))
+    return {name: digest for digest, name in lines}
 
 
-def faults(path: Path, digests: Mapping[str, str]) -> str:
-    """Compare a piece and its siblings with the result of listed(). Describe those that differ, or return ""."""
+def faults(folder: Path, digests: Mapping[str, str]) -> list[str]:
+    """Describe each file that differs from its SHA-256 (hex). The keys of `digests` are paths below the folder."""
     clauses = []
-    for suffix, digest in digests.items():
-        sibling = path.with_suffix(suffix)
-        if not sibling.is_file():
-            clauses.append(f"{sibling.name} is missing")
-            continue
+    for name, digest in digests.items():
         try:
-            with sibling.open("rb") as file:
+            if not (folder / name).is_file():
+                clauses.append(f"{name} is missing")
+                continue
+            with (folder / name).open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                    clauses.append(f"{sibling.name} is damaged")
+                    clauses.append(f"{name} is damaged")
         except OSError as error:
-            clauses.append(f"{sibling.name} is unreadable ({error.strerror})")
-    return ", ".join(clauses)
+            clauses.append(f"{name} is unreadable ({error.strerror})")
+    return clauses

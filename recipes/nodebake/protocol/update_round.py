@@ -1,6 +1,8 @@
 """One round of an update: the signed list of what each machine must run.
 
 A round is a manifest of the kind update, with JSON in the field `round`. Its parts are what the bundle carries.
+The bundle's archive has only the encrypted node files and the earlier rounds. The software is in the directory blobs/
+beside the archive, which the bundles of other clusters may share.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ from .generation import Generation, Lineage
 from .manifest import Manifest, ManifestKind, Part
 from .payload import NODE_FILES, Payload
 from .rotation import Keys, RotationStep
+
+BLOBS = "blobs"
 
 
 class MachineEntry(NamedTuple):
@@ -88,11 +92,12 @@ class UpdateRound:
         machines: By name.
         payloads: By MachineEntry.payload.
         operating_systems: By architecture. Empty if the cluster has no image.
-        included: The parts that the bundle carries. The cluster has the other ones already.
+        included: The parts in the bundle's archive or in blobs/. The cluster has the other ones already.
         earlier_rounds: Digests of the included manifests of earlier rounds. Only the last round has them.
         base: Number of the generation from which on the bundle works.
         cluster: The cluster's ID.
         served: The payloads that machines with thin media download from the control planes.
+        blob_files: Digest of an included part in blobs/ -> its file or its pieces in order, each named blobs/DIGEST.
     """
 
     lineage: Lineage
@@ -106,6 +111,7 @@ class UpdateRound:
     base: int = 0
     cluster: str = ""
     served: Sequence[str] = ()
+    blob_files: Mapping[str, Sequence[Part]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, verified: Manifest) -> UpdateRound:
@@ -132,6 +138,7 @@ class UpdateRound:
             base=fields["base"],
             cluster=verified.cluster,
             served=tuple(fields["served"]),
+            blob_files={digest: tuple(starmap(Part, parts)) for digest, parts in fields["blob_files"].items()},
         )
 
     def as_manifest(self) -> Manifest:

@@ -37,7 +37,7 @@ def apply(sources: Sequence[Path], *, dry_run: bool) -> ExitCode:
         install = [paths.FIRST_BOOT, "install", "--media", *names]
         return _install(check, partial(_change, install, "Installing node.tar on this machine"), dry_run=dry_run)
     for source in sources:
-        if not (source.is_file() or source.is_block_device()) or source.name == TARBALL:
+        if not source.is_file() or source.name == TARBALL:
             remedy = "Specify update bundles, or one directory that contains node.tar"
             raise UsageError(f"cannot read {source}: it is missing, or is not an update bundle", remedy)
     require_root()

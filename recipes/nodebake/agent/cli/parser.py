@@ -166,8 +166,8 @@ def _add_update_command(commands: _Commands) -> None:
         "argument",
         nargs="?",
         metavar="BUNDLE|rollback|reapply|pause|resume|abort",
-        help="file or device with the bundle from `doit update`; undo the last update; repeat it without its bundle;"
-        " or a command for the current rollout",
+        help="the bundle from `doit update`, with the directory blobs next to it; undo the last update;"
+        " repeat it without its bundle; or a command for the current rollout",
     )
     add("--dry-run", action="store_true", help="show the plan, but do not update any machine")
     add(

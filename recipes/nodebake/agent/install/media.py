@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Protocol
 
 from nodebake.protocol import manifest, paths
 from nodebake.protocol.archive import Archive, BadPartError, read_manifest
@@ -26,6 +27,17 @@ log = logging.getLogger(__name__)
 
 VOLUME_DEVICE = "/dev/disk/by-label/nodebake"
 _DAMAGE_MARKER = f"{paths.FIRST_BOOT_RUNTIME}/damaged"
+
+
+class PartSource(Protocol):
+    """An Archive, or an update bundle."""
+
+    @property
+    def carried(self) -> Iterable[Part]: ...
+
+    def read(self, part: Part) -> Iterator[bytes]: ...
+
+    def check(self, part: Part) -> None: ...
 
 
 @contextmanager
@@ -99,7 +111,7 @@ def _sources(system: System, artifact: Artifact) -> Iterator[tuple[Path, Manifes
         yield system.path(VOLUME_DEVICE), ManifestKind.VOLUME
 
 
-def copy_wanted(system: System, archive: Archive, wanted: dict[str, Part], store: str) -> None:
+def copy_wanted(system: System, archive: PartSource, wanted: dict[str, Part], store: str) -> None:
     """Copy the wanted parts that an archive has, and remove them from `wanted`."""
     for part in archive.carried:
         if part.digest not in wanted:

@@ -1,4 +1,4 @@
-"""Read an update bundle, which is an archive of the kind update, or an ISO with that archive."""
+"""Read an update bundle, which is an archive of the kind update, and its files in the directory blobs/ beside it."""
 
 from __future__ import annotations
 
@@ -11,44 +11,68 @@ from pathlib import Path
 from typing import BinaryIO
 
 from nodebake.protocol import archive, paths, pieces
-from nodebake.protocol.errors import InstallError
-from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.manifest import COPY_AGAIN
-from nodebake.protocol.update_round import UpdateRound, parse
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.update_round import BLOBS, UpdateRound, parse
 
 from ..host.crypto import decrypt, verify_manifest
+from ..host.log import abbreviate
 from ..host.system import System
 
 
 class Bundle:
     """An open update bundle whose manifest is verified. All methods raise InstallError for a damaged part.
 
+    Args:
+        folder: The directory that contains blobs/.
+
     Attributes:
         signed_manifest: The manifest of the last round, as it is stored in the bundle.
         manifest: The same manifest, parsed.
         digest: SHA-256 of `signed_manifest`, in hex.
-        archive: The parts.
+        carried: The parts that read() yields.
 
     Raises:
         InstallError: The file is not an update bundle of this cluster.
     """
 
-    def __init__(self, system: System, file: BinaryIO) -> None:
+    def __init__(self, system: System, file: BinaryIO, folder: Path) -> None:
         self._system = system
+        self._folder = folder
         self.signed_manifest = archive.read_manifest(file)
         self.manifest = verify_manifest(system, self.signed_manifest)
         self.digest = hashlib.sha256(self.signed_manifest).hexdigest()
-        self.archive = archive.Archive(file, self.manifest.as_manifest())
+        self.carried = self.manifest.included
+        self._archive = archive.Archive(file, self.manifest.as_manifest())
+
+    def read(self, part: Part) -> Iterator[bytes]:
+        """Yield a part as archive.read_part() does. An error names all bad files, so that one trip replaces them."""
+        if part.digest not in self.manifest.blob_files:
+            yield from self._archive.read(part)
+            return
+        try:
+            with pieces.join([self._folder / piece.name for piece in self.manifest.blob_files[part.digest]]) as file:
+                yield from archive.read_part(file, part)
+        except (archive.BadPartError, OSError) as error:
+            digests = {piece.name: piece.digest for files in self.manifest.blob_files.values() for piece in files}
+            if faults := pieces.faults(self._folder, digests):
+                remedy = f"Copy these files from the build host again. The directory {BLOBS} must be next to the bundle"
+                raise archive.BadPartError("the update bundle", abbreviate(faults), remedy) from error
+            raise
+
+    def check(self, part: Part) -> None:
+        """Raise InstallError unless a part is intact."""
+        for _ in self.read(part):
+            pass
 
     def rounds(self) -> dict[str, UpdateRound]:
         """Return digest -> manifest for all rounds, in their order."""
         earlier = [part for part in self.manifest.included if part.digest in self.manifest.earlier_rounds]
-        rounds = {part.digest: parse(b"".join(self.archive.read(part))) for part in earlier}
+        rounds = {part.digest: parse(b"".join(self.read(part))) for part in earlier}
         return rounds | {self.digest: self.manifest}
 
     def packed_node_files(self, round_manifest: UpdateRound, node: str) -> bytes:
         """Return this machine's files in one round, as tar.gz. Raise UpdateError for a wrong key."""
-        encrypted = b"".join(self.archive.read(round_manifest.node_files))
+        encrypted = b"".join(self.read(round_manifest.node_files))
         return decrypt_node_files(self._system, encrypted, round_manifest, node)
 
     def node_files(self, round_manifest: UpdateRound, node: str) -> dict[str, bytes]:
@@ -70,18 +94,6 @@ def unpack_node_files(own_files: bytes) -> dict[str, bytes]:
 
 @contextmanager
 def open_bundle(system: System, path: Path) -> Iterator[Bundle]:
-    """Yield the bundle in a file, on a device or in pieces. If the block meets damage, the error names the piece."""
-    try:
-        with pieces.open_joined(path) as file:
-            yield Bundle(system, file)
-    except InstallError as error:
-        if not pieces.is_piece(path) or error.exit_code not in (ExitCode.CORRUPT_ARTIFACT, ExitCode.BAD_SIGNATURE):
-            raise
-        if faults := pieces.faults(path, pieces.listed(path, path.with_name("SHA256SUMS"))):
-            problem = f"cannot accept {path.stem}: {faults}"
-            raise InstallError(error.exit_code, problem, pieces.COPY_AGAIN.capitalize()) from error
-        if error.remedy != COPY_AGAIN:
-            raise
-        remedy = f"Found the pieces up to {pieces.present(path)[-1].name}. "
-        remedy += "To name the damaged or missing piece, put the SHA256SUMS of their build next to them, and try again"
-        raise InstallError(error.exit_code, error.problem, remedy) from error
+    """Yield the bundle in a file."""
+    with path.open("rb") as file:
+        yield Bundle(system, file, path.parent)

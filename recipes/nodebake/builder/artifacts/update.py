@@ -1,4 +1,4 @@
-"""Write the update bundle: an archive whose manifest protocol/update_round.py describes."""
+"""Write the update bundle: an archive and its blobs, which protocol/update_round.py describes."""
 
 from __future__ import annotations
 
@@ -8,24 +8,22 @@ from pathlib import Path
 
 import pyrage
 
-from nodebake.builder.artifacts import payload, seed
+from nodebake.builder.artifacts import payload
 from nodebake.builder.artifacts.node import Packed
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.profiles import update_owner
-from nodebake.builder.formats import archive
+from nodebake.builder.formats import archive, update_directory
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Arch, Cluster, Node
 from nodebake.builder.model.history import blob_id
 from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.progress import Advance
 from nodebake.protocol import os_image
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.update_round import MachineEntry, SlotImage, UpdateRound
-
-ARCHIVE = "update.tar"  # the only file in the ISO
-_LABEL = "nodebake-update"
 
 
 class Update:
@@ -61,30 +59,41 @@ class Update:
         self._machines[node.name] = entry
         self._payloads[entry.payload] = built
 
-    def write(self, target: Path, *, omitted: Collection[str] = (), earlier: Sequence[Update] = ()) -> None:
-        """Write the archive. It contains no readable secret.
+    def write(
+        self,
+        target: Path,
+        *,
+        omitted: Collection[str] = (),
+        earlier: Sequence[Update] = (),
+        advance: Advance = lambda _: None,
+    ) -> None:
+        """Write the software into blobs/ beside the target, and then the archive, which has all encrypted secrets.
 
         Args:
             omitted: blob_id() of the blobs that the cluster has already.
             earlier: The rounds of a key rotation that come before this round, with the same payloads.
+            advance: Gets the number of bytes of software that are in place.
         """
         blobs = [Blob.of("node-files.age", self._files.getvalue())]
         rounds = []
         for number, update in enumerate(earlier, 1):
             files = Blob.of(f"round-{number}.age", update._files.getvalue())
-            rounds.append(Blob.of(f"round-{number}", update._signed([files])))
+            rounds.append(Blob.of(f"round-{number}", update._signed([files], [], {})))
             blobs += [files, rounds[-1]]
         software = {blob.part.digest: blob for built in self._payloads.values() for blob in built.blobs}
         software |= {blob.part.digest: blob for arch in self._systems for blob in self._os_blobs(arch)}
-        blobs += [blob for digest, blob in software.items() if blob_id(digest) not in omitted]
+        shared = [blob for digest, blob in software.items() if blob_id(digest) not in omitted]
+        blob_files = update_directory.write_blobs(target.parent, shared, self._cluster.max_file_size, advance)
         with atomic_write(target, mode=0o644) as out:
-            archive.write(out, self._signed(blobs, rounds), blobs)
+            archive.write(out, self._signed([*blobs, *shared], rounds, blob_files), blobs)
 
     def _os_blobs(self, arch: Arch) -> list[Blob]:
         files = {name: self._systems[arch].files[name] for name in os_image.SLOT_FILES}
         return [Blob(Part(f"os-{arch}/{name}", file.sha256, file.size), file.path) for name, file in files.items()]
 
-    def _signed(self, included: Sequence[Blob], earlier_rounds: Sequence[Blob] = ()) -> bytes:
+    def _signed(
+        self, included: Sequence[Blob], earlier_rounds: Sequence[Blob], blob_files: Mapping[str, Sequence[Part]]
+    ) -> bytes:
         update_round = UpdateRound(
             lineage=self._lineage,
             versions=payload.versions(self._cluster),
@@ -100,10 +109,6 @@ class Update:
             base=self._base,
             cluster=self._secrets.cluster_id,
             served=distribution.served_payloads(self._cluster),
+            blob_files=blob_files,
         )
         return store.sign_manifest(self._secrets, update_round.as_manifest())
-
-
-def write_iso(bundle: Path, target: Path, *, mtime: int) -> None:
-    """Write the ISO that contains a bundle's archive. `mtime` is in seconds since 1970."""
-    seed.write_iso({ARCHIVE: bundle}, target, label=_LABEL, mtime=mtime)

@@ -114,7 +114,7 @@ _SYSTEM_PATHS: Final = (
     *(f"/var/lib/{name}" for name in ("kube-controller-manager", "nodebake", "polkit-1", "private", "sudo", "systemd")),
 )
 # Folders of build/ that are not a cluster's. Clusters have folders with their names.
-BUILD_FOLDERS: Final = ("apt", "bench", "downloads", "lab", "tests")
+BUILD_FOLDERS: Final = ("apt", "bench", "downloads", "lab", "tests", "updates")
 _RESERVED: Final = tuple(
     (IPv4Network(block), purpose)
     for block, purpose in (

@@ -472,7 +472,7 @@ class ClusterMedia(Section):
     payload_server: PayloadServer | None = Field(
         None, description="URL of the directory from which machines with thin media download the payload"
     )
-    max_file_size: FileSize | None = Field(None, description="Size of the pieces of update bundles and exports")
+    max_file_size: FileSize | None = Field(None, description="Size of the pieces of exports, and of blobs of updates")
     iso_passphrase: bool = Field(
         False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
     )

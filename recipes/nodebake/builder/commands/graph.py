@@ -16,6 +16,7 @@ from nodebake.builder.commands.arguments import argument, command_line
 from nodebake.builder.commands.main import finish
 from nodebake.builder.commands.parser import suggest
 from nodebake.builder.commands.result import ExitCode, Result
+from nodebake.builder.formats import update_directory
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.tasks.doit_plugin import runner
@@ -138,6 +139,8 @@ def clean(names: Sequence[str]) -> None:
             if not is_dry_run:
                 remove = shutil.rmtree if path.is_dir() else os.unlink
                 remove(path)
+        if not is_dry_run:
+            update_directory.prune(dodo["build"].paths.shared_updates)
 
 
 def _select(dodo: dict[str, Any], names: Sequence[str]) -> list[Any]:

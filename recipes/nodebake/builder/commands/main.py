@@ -186,7 +186,7 @@ def finish(
             nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
             print(summarize(build, nodes))
     if "update" in selected:
-        print(report.update(build, *(path for path in build.paths.updates if path.name in current)))
+        print(report.update(build, next(path for path in build.paths.updates if f"updates/{path.name}" in current)))
     if kinds & {"node", "disk", "update"}:
         print(report.generation(build))
     if listed and "lab" not in selected:

@@ -87,7 +87,7 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
 
 
 def _update_and_roll_back(steps: Steps, build: Build, old: SiteState, new: SiteState) -> dict[Step, Rows]:
-    _, bundle = build.paths.update(history.generation(build).number, is_complete=False)
+    bundle = build.paths.update(history.generation(build).number, is_complete=False)
     losses = [f"--accept-loss={name.removeprefix(_LOSS)}" for name in build.host.accepted if name.startswith(_LOSS)]
     updated = _timed(Step.UPDATE, partial(steps.roll_out, new, [steps.stage.carry(bundle), *losses]))
     before, after = (versions_of(state.cluster) for state in (old, new))

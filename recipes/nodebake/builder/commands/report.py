@@ -13,7 +13,7 @@ from nodebake.builder.artifacts.operating_system import media
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.credentials import pki, rotation, store
 from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_word
-from nodebake.builder.formats import split
+from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import public_chain
@@ -26,9 +26,9 @@ from nodebake.builder.tasks.steps.boot_media import BootMedia
 from nodebake.builder.util.errors import printable
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.builder.util.progress import abbreviate, amount, warning_line
-from nodebake.protocol.pieces import is_piece
 from nodebake.protocol.rotation import CA, WORKER_FILES
 from nodebake.protocol.tables import table
+from nodebake.protocol.update_round import BLOBS
 
 _REVOKE_AN_ISO = "recipes/docs/runbook/revoke-a-control-plane-iso.md"
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
@@ -92,25 +92,23 @@ def disks(build: Build, nodes: Sequence[Node]) -> str:
     return "\n".join(lines)
 
 
-def update(build: Build, first: Path, *others: Path) -> str:
-    """Describe the update bundle, and how to use it. The files are the ISO and the tar archive, or the pieces."""
-    if is_piece(first):
-        bundle = first.with_suffix("")
-        form = f"({split.describe(bundle)}).\nCopy all pieces and SHA256SUMS into one directory. BUNDLE is {first.name}"
-    else:
-        bundle = first
-        form = f"({_size(first)}), and the same as {others[0].name}"
+def update(build: Build, bundle: Path) -> str:
+    """Describe the update bundle, and how to use it."""
+    blobs = update_directory.files_of(bundle)
+    size = amount(sum(file.stat().st_size for file in blobs), "bytes")
+    software = f"needs {size} from the directory {BLOBS} next to it" if blobs else "needs no blobs"
     return (
-        f"\nWrote the update bundle {_short(bundle)} {form}.\n"
+        f"\nWrote the update bundle {_short(bundle)} ({_size(bundle)}), which {software}.\n"
         "Its secrets are encrypted.\n"
         f"{security_status(build.host.choices)}\n"
-        "Next: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
+        f"Next: carry the directory {_short(bundle.parent)} to the site.\n"
+        "There: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
         f"{_rotation_advice(build, bundle)}{_new_isos(build)}\n{_media_to_keep(build, bundle)}"
     )
 
 
 def _is_complete(build: Build, bundle: Path) -> bool:
-    return bundle in build.paths.update(build.ownership.history().records[-1].generation.number, is_complete=True)
+    return bundle == build.paths.update(build.ownership.history().records[-1].generation.number, is_complete=True)
 
 
 def _rotation_advice(build: Build, bundle: Path) -> str:
@@ -145,7 +143,7 @@ def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
         names.append("the shared ISOs of the same build")
     if build.cluster.backup_target:
         return f"To restore the site, keep there: {', '.join(names)}, and the backup target."
-    names.append(bundle.name if bundle else "all later update bundles")
+    names.append(f"{bundle.name} with its blobs" if bundle else "all later update bundles with their blobs")
     line = (
         f"To restore the site, keep there: {', '.join(names)}, and an etcd backup.\n"
         "That restores no data in volumes: only a backup target would have copies."
@@ -463,11 +461,11 @@ def _next_steps(build: Build) -> list[str]:
     install = f"give each machine its ISO from {_short(build.paths.seeds)} ({guide})."
     if number == 1:
         return [f"Next: {install}"]
-    bundles = split.existing(
-        *build.paths.update(number, is_complete=False), *build.paths.update(number, is_complete=True)
-    )
-    bundle = next((path for path in bundles if path in handover.current_files(build)), None)
-    step = f"carry {_short(bundle)} there, and run kubectl nodebake update BUNDLE" if bundle else "doit update"
+    bundles = (build.paths.update(number, is_complete=is_complete) for is_complete in (False, True))
+    bundle = next((path for path in bundles if build.paths.listed(path) in handover.current_files(build)), None)
+    step = "doit update"
+    if bundle:
+        step = f"carry {_short(bundle.parent)} there, and run kubectl nodebake update {bundle.name}"
     return [f"Next, for a running cluster: {step}", f"For an installation, {install}"]
 
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from nodebake.builder.formats import update_directory
 from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, os_errors
 from nodebake.builder.util.hashing import hash_file
+from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol import pieces
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.manifest import Part
+from nodebake.protocol.update_round import BLOBS
 
 
 class Verifier:
-    """Checks the files of one cluster without parsing them."""
+    """Checks the files of one cluster. It reads the manifest of a bundle only if the bundle is intact."""
 
     def __init__(self, build: Build) -> None:
         _ = build.secrets  # refuse a missing store, even if there is no list
@@ -23,19 +25,18 @@ class Verifier:
         self._lists: set[Path] = set()
         self._known: dict[str, tuple[int, str]] = {}  # SHA-256 (hex) -> its last generation or 0, and its name
         self._forked: set[str] = set()  # SHA-256 (hex) of the files of generations that the history lacks
-        self._listed_with: dict[str, list[Part]] = {}  # SHA-256 (hex) of a piece -> the files in all its lists
         self._history = build.ownership.history()
         self._newest = self._history.newest.number
         for path in (build.paths.checksums[0], *build.paths.kept_checksums.glob("*")):
             self._read_list(path)
 
     def verify(self, path: Path) -> str:
-        """Return a description of an intact file, or raise BakeError. The first piece stands for all pieces."""
+        """Return a description of an intact file, or raise BakeError. A bundle stands for its blobs too."""
         if not os.path.isfile(path):  # noqa: PTH113 - never raises. A device may have no end
             raise BakeError("cannot verify this path: it is not a regular file", where=path, remedy="check the path")
         with os_errors("cannot read this file", where=path, remedy="check the media and your permissions"):
             digest = hash_file(path)
-        for folder in path.absolute().parents[:2]:  # files that were handed over come with their list
+        for folder in path.absolute().parents[:3]:  # files that were handed over come with their list
             self._read_list(folder / self._build.paths.checksums[0].name)
         if digest in self._forked and digest not in self._known:
             raise BakeError(
@@ -50,11 +51,10 @@ class Verifier:
                 remedy="do not hand it over. If it was built elsewhere, put the SHA256SUMS of that build next to it",
             )
         number, name = self._known[digest]
-        if path.suffix == ".000" and pieces.is_piece(Path(name)):
-            name = Path(name).stem
-            parts = [part for part in self._listed_with[digest] if Path(part.name).stem == name]
-            if faults := pieces.faults(path, {Path(part.name).suffix: part.digest for part in parts}):
-                raise BakeError(f"cannot verify {name}: {faults}", where=path.parent, remedy=pieces.COPY_AGAIN)
+        blobs = update_directory.files_of(path) if Path(name).match("updates/*.tar") else []
+        if faults := pieces.faults(path.parent, {f"{BLOBS}/{file.name}": file.name for file in blobs}):
+            remedy = f"copy these files again, into the directory {BLOBS} next to the bundle"
+            raise BakeError(f"cannot verify this bundle: {abbreviate(faults)}", where=path, remedy=remedy)
         age = "" if number == self._newest else f", but the history is at generation {self._newest}"
         return f"{name} of the cluster {self._build.cluster.name}, intact; generation {number or 'unknown'}{age}"
 
@@ -69,5 +69,3 @@ class Verifier:
                 return
             for name, digest, _ in manifest.parts:
                 self._known[digest] = max((int(number), name), self._known.get(digest, (0, "")))
-                if pieces.is_piece(Path(name)):
-                    self._listed_with.setdefault(digest, []).extend(manifest.parts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -9,7 +10,6 @@ from pathlib import Path
 from nodebake.builder.credentials.profiles import AUTHORITIES
 from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.site.ownership import RECORD
-from nodebake.protocol.pieces import ANY_SUFFIX
 
 
 @dataclass(frozen=True)
@@ -90,19 +90,34 @@ class Paths:
         authorities = () if self.cluster.endorsements is None else AUTHORITIES
         return {spec.name: self.folder / "ca-requests" / f"{spec.name}.csr" for spec in authorities}
 
-    def update(self, generation: int, *, is_complete: bool) -> tuple[Path, Path]:
-        """An update bundle: as an ISO, and as a tar archive."""
-        stem = f"update-{generation}-full" if is_complete else f"update-{generation}"
-        return self.folder / f"{stem}.iso", self.folder / f"{stem}.tar"
+    @property
+    def shared_updates(self) -> Path:
+        """The folder with the update bundles of all clusters, and with their blobs."""
+        return self.build / "updates"
+
+    @property
+    def updates_link(self) -> Path:
+        """A link to `shared_updates`. All paths in SHA256SUMS have to be below the cluster's folder."""
+        return self.folder / self.shared_updates.name
+
+    def update(self, generation: int, *, is_complete: bool) -> Path:
+        """An update bundle."""
+        suffix = "-full" if is_complete else ""
+        return self.shared_updates / f"{self.cluster.name}-update-{generation}{suffix}.tar"
 
     @property
     def updates(self) -> list[Path]:
-        """The existing update bundles of all generations, and their pieces."""
-        return sorted(path for end in ("iso", "tar", f"tar{ANY_SUFFIX}") for path in self.folder.glob(f"update*.{end}"))
+        """The existing update bundles of this cluster. Another cluster's name may begin like them."""
+        pattern = re.compile(rf"{self.cluster.name}-update-\d+(-full)?")
+        return sorted(path for path in self.shared_updates.glob("*.tar") if pattern.fullmatch(path.stem))
+
+    def listed(self, path: Path) -> Path:
+        """The path below the cluster's folder by which SHA256SUMS knows a file in `shared_updates`."""
+        return self.updates_link / path.relative_to(self.shared_updates)
 
     @property
     def replaced(self) -> Path:
-        """A folder with the bundles that a build would have overwritten, and kubeconfigs from before `doit rekey`."""
+        """A folder with earlier update bundles and their blobs, and kubeconfigs from before `doit rekey`."""
         return self.folder / "replaced"
 
     @property

@@ -101,8 +101,9 @@ def _check_pieces(path: Path) -> None:
     problem = f"cannot import {path.stem}: its SHA-256 does not match"
     if not digests:
         raise BakeError(problem, remedy=f"check the digest. To name a damaged piece, put {checksums.name} next to it")
-    if faults := pieces.faults(path, digests):
-        raise BakeError(f"{problem}, because {faults}", remedy=pieces.COPY_AGAIN)
+    if faults := pieces.faults(path.parent, digests):
+        remedy = "copy only these pieces again, from the run of doit that wrote the other pieces and their list"
+        raise BakeError(f"{problem}, because {', '.join(faults)}", remedy=remedy)
     if (surplus := pieces.piece(path.with_suffix(""), len(digests))).exists():
         raise BakeError(f"{problem}, because {surplus.name} is from another export", remedy="move that piece away")
 

@@ -30,7 +30,7 @@ def test_a_member_without_data_gets_its_files_and_is_left_for_the_recovery(
     staged = machine.artifact("b")
     sources = files_below(staged.node_files.root).items()
     packed, size = targz.pack([File(path, data=file.read_bytes()) for path, file in sources], mtime=1)
-    bundle = Mock(packed_node_files=Mock(return_value=packed), archive=Mock(carried=()))
+    bundle = Mock(packed_node_files=Mock(return_value=packed), carried=())
     bundle.manifest.machines = ["worker-1"]
     bundle.manifest.manifest_of.return_value = staged.payload.manifest("c", Blob.of(NODE_FILES, packed).part, size)
 
@@ -40,7 +40,7 @@ def test_a_member_without_data_gets_its_files_and_is_left_for_the_recovery(
 
     monkeypatch.setattr(transient_unit, "run_in_unit", run_in_unit)
     monkeypatch.setattr(apply_bundle, "subprocess", Mock(run=lambda command: Mock(returncode=cli.main(command[1:]))))
-    monkeypatch.setattr("nodebake.agent.update.bundle.Bundle", lambda system, file: bundle)
+    monkeypatch.setattr("nodebake.agent.update.bundle.Bundle", lambda *_: bundle)
     monkeypatch.setattr(apply, "require_root", Mock())
     for module in (apply, apply_bundle):
         monkeypatch.setattr(module, "System", lambda: machine.system)

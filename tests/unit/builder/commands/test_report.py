@@ -76,11 +76,13 @@ def test_the_next_step_fits_the_generation(tmp_path: Path) -> None:
     second = host.record(host.file("ha.yaml", f"{FILE}kubelet: {{maxPods: 90}}\n"))
     for output in (report.summary(second, second.cluster.nodes), report.up_to_date(second)):
         assert "running cluster: doit update" in output and "Power on" not in output
-    (second.paths.folder / "update-2.iso").touch()
-    assert "update-2.iso" not in report.up_to_date(second), "it may be the bundle of a discarded build"
-    handover.write(second, handover.parts_in([handover.receipt(second, [second.paths.folder / "update-2.iso"])]))
+    bundle = second.paths.listed(second.paths.update(2, is_complete=False))
+    bundle.parent.mkdir()
+    bundle.touch()
+    assert bundle.name not in report.up_to_date(second), "it may be the bundle of a discarded build"
+    handover.write(second, handover.parts_in([handover.receipt(second, [bundle])]))
     handover.current_files.cache_clear()
-    assert "update-2.iso there" in report.up_to_date(second)
+    assert "build/updates there, and run kubectl nodebake update ha-update-2.tar" in report.up_to_date(second)
 
 
 def test_rekey_names_the_kubeconfig_that_starts_the_update(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from nodebake.builder.model.files import Fetched, Origin
 from nodebake.builder.site import history, history_file
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
+from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import facts
 from nodebake.protocol.facts import Topic
@@ -266,12 +267,14 @@ def test_a_hundred_generations_of_5000_machines_stay_under_10_mb(host: Host) -> 
 
 def test_the_summary_says_when_earlier_bundles_have_to_stay(host: Host) -> None:
     def summary(build: Build, *, is_complete: bool = False) -> str:
-        return report.update(build, *build.paths.update(2, is_complete=is_complete))
+        bundle = build.paths.update(2, is_complete=is_complete)
+        atomic.write(bundle, b"")
+        return report.update(build, bundle)
 
     host.build(host.file("ha.yaml"))
     file = host.file("ha.yaml", FILE + POOL)
     text = summary(host.record(file))
-    assert "update-2.iso, and an etcd backup.\nThat restores no data in volumes" in text
+    assert "ha-update-2.tar with its blobs, and an etcd backup.\nThat restores no data in volumes" in text
     assert "Earlier bundles are not needed" in text
     later = host.record(file, since=2)
     assert "Keep the earlier bundles too, unless all ISOs at the site are from generation 2" in summary(later)

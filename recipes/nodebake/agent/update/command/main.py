@@ -98,7 +98,7 @@ class _Proposal:
 
 
 def start(system: System, bundle_path: Path, content: Client, options: Options) -> bool:
-    """Make the generation of an update bundle the target. `bundle_path` is a file, its first piece, or a device."""
+    """Make the generation of an update bundle the target."""
     node = identity.identity(system).node
     with control.connect(system) as config_map, open_bundle(system, bundle_path) as bundle:
         manifest = bundle.manifest

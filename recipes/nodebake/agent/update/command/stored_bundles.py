@@ -24,12 +24,12 @@ def distribute(bundle: Bundle, content: Client, *, has_peers: bool) -> None:
     sizes = {part.digest: part.size for part in manifest.included}
     print(f"verifying the {title(manifest.generation.number)}: {sum(sizes.values()) / 1e6:.1f} MB")
     for part in manifest.included:
-        bundle.archive.check(part)
+        bundle.check(part)
     print("copying the update bundle to all control planes")
     content = content.waiting_for(sum(sizes.values()))
     content.call("POST", "/room", sizes)
     for part in manifest.included:
-        content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
+        content.send("PUT", f"/blobs/{part.digest}", bundle.read(part))
     content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
     _put(content, OFFERED, [bundle.digest, *_blobs(manifest, content)], has_peers=has_peers)
 

@@ -72,7 +72,7 @@ def stage(system: System, bundles: Sequence[Bundle]) -> Artifact:
     blobs.check_space(system, missing)
     wanted = {part.digest: part for part in missing}
     for bundle in bundles:
-        media.copy_wanted(system, bundle.archive, wanted, paths.BLOBS)
+        media.copy_wanted(system, bundle, wanted, paths.BLOBS)
     if wanted:
         raise InstallError(
             ExitCode.NO_MEDIA,
@@ -92,10 +92,10 @@ def share(bundles: Sequence[Bundle]) -> None:
     content = share_payloads.wait_for_content_service()
     newest = bundles[0]
     digests = newest.manifest.digests
-    sources = {part: bundle for bundle in bundles for part in bundle.archive.carried if part.digest in digests}
+    sources = {part: bundle for bundle in bundles for part in bundle.carried if part.digest in digests}
     content.call("POST", "/room", {part.digest: part.size for part in sources})
     for part, bundle in sources.items():
-        content.send("PUT", f"/blobs/{part.digest}", bundle.archive.read(part))
+        content.send("PUT", f"/blobs/{part.digest}", bundle.read(part))
     content.send("PUT", f"/blobs/{newest.digest}", newest.signed_manifest)
     available = (digests & content.stored_blobs()) | {part.digest for part in sources}
     content.call("PUT", f"/entries/{OFFERED}", [newest.digest, *sorted(available)])

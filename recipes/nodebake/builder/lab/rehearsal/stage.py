@@ -102,10 +102,10 @@ class Stage:
         background.wait_for_nodes(self._machines, read_nodes, self._supervise, logs, must_be_ready=False)
 
     def carry(self, bundle: Path) -> str:
-        """Put a bundle on the control plane's drive, and return its path on that machine."""
+        """Put a bundle and its blobs on the control plane's drive, and return the bundle's path on that machine."""
         contents = self._machines[0].drives.contents
-        os.link(bundle, contents / bundle.name)
-        return f"/dev/disk/by-label/{contents.name}/{bundle.name}"
+        shutil.copytree(bundle.parent, contents / bundle.parent.name, copy_function=os.link)
+        return f"/dev/disk/by-label/{contents.name}/{bundle.parent.name}/{bundle.name}"
 
     def start(self, words: Sequence[str], answer: str = "") -> Command:
         """Start a command as root on the control plane. `answer` is its standard input."""

@@ -6,25 +6,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from nodebake.builder.artifacts import update
 from nodebake.builder.artifacts.node import Packed
 from nodebake.builder.artifacts.operating_system.image import OsImage
 from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation
-from nodebake.builder.formats import split
+from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.site import history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
-from nodebake.builder.site.fingerprint import digest, stamp
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems, built_os
 from nodebake.builder.tasks.steps.step import ClusterStep
+from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of
 
 
 class UpdateBundle(ClusterStep):
-    """Writes the bundle as a tar archive and as an ISO, or in pieces. The bundles of other generations stay.
+    """Writes the bundle and its blobs into the directory that all clusters share.
 
     Args:
         is_complete: Also include the blobs and key rotations that the cluster should have.
@@ -41,9 +39,10 @@ class UpdateBundle(ClusterStep):
         return self.build.paths.updates  # for `doit clean`: the next bundle's name is not known before the build
 
     def deliverables(self, key: None) -> Sequence[Path]:
-        return split.existing(*self._whole_files())
+        return [self.build.paths.listed(path) for path in (self._path, *update_directory.files_of(self._path))]
 
-    def _whole_files(self) -> tuple[Path, Path]:
+    @property
+    def _path(self) -> Path:
         return self.build.paths.update(history.generation(self.build).number, is_complete=self._is_complete)
 
     def run(self, key: None) -> None:
@@ -63,14 +62,11 @@ class UpdateBundle(ClusterStep):
             for secrets in rounds
             if secrets.authorities_end > build.now
         ]
-        iso, tar = self._whole_files()
-        with keeping_other_bundles(build, [iso, tar], scope.base):
-            with split.writing(tar, build.cluster.max_file_size) as whole:
-                bundle.write(whole, omitted=scope.omitted, earlier=earlier)
-            if build.cluster.max_file_size:
-                iso.unlink(missing_ok=True)
-            else:
-                update.write_iso(tar, iso, mtime=build.mtime)
+        with (
+            replacing_bundles(build, self._path, scope.base),
+            build.host.progress.step("write the blobs", None, "bytes") as advance,
+        ):
+            bundle.write(self._path, omitted=scope.omitted, earlier=earlier, advance=advance)
         last_build.record(build, build.cluster.nodes, lambda machine: packed[machine.name])
         build.host.progress.note(
             f"This bundle works from generation {scope.base} on, even if earlier bundles were skipped."
@@ -83,25 +79,29 @@ def iso_tasks(build: Build) -> dict[str, list[str]]:
 
 
 @contextmanager
-def keeping_other_bundles(build: Build, files: Sequence[Path], base: int) -> Iterator[None]:
-    """Move files away before the block writes them, unless they are known to have the same generation and base.
+def replacing_bundles(build: Build, bundle: Path, base: int) -> Iterator[None]:
+    """Let the block write a bundle. Then leave in the shared directory only what the sites still need.
 
-    A fork has the same number, and a bundle with an earlier base has software that a site may need for a restore.
+    The cluster's earlier bundles move to replaced/, because a site may need their software for a restore. Those that
+    lead up to `base`, the oldest generation that can take the new bundle, stay: no update skips a minor version.
     """
-
-    def identity(file: Path) -> str:
-        return digest({"file": stamp(file), "generation": history.generation(build), "base": base})
-
-    earlier = split.existing(*files)
-    if any(build.record_digests.get("bundles", file.name) != identity(file) for file in earlier):
-        tag = sha256_of(earlier[0])[:12]  # the same for all pieces, which are found by their common name
-        for file in earlier:
-            kept = build.paths.replaced / file.name.replace(".", f"-{tag}.", 1)
-            kept.parent.mkdir(mode=0o700, exist_ok=True)
-            file.rename(kept)
-            build.host.progress.note(f"Moved the existing {file.name} to {kept}: it may be a different bundle.")
-    yield
-    build.record_digests.update({"bundles": {file.name: identity(file) for file in split.existing(*files)}})
+    paths = build.paths
+    on_the_way = range(build.ownership.history().base.newest.number + 1, base + 1)
+    needed = {paths.update(number, is_complete=is_complete) for number in on_the_way for is_complete in (False, True)}
+    with atomic.disk_errors(paths.shared_updates):
+        paths.shared_updates.mkdir(exist_ok=True)
+        if not paths.updates_link.is_symlink():
+            paths.updates_link.symlink_to(Path("..", paths.shared_updates.name))
+    earlier = [path for path in paths.updates if path == bundle or path not in needed]
+    kept = {path: update_directory.keep(path, paths.replaced) for path in earlier}
+    try:
+        yield
+        for path in earlier:
+            if path != bundle:
+                path.unlink()
+            build.host.progress.note(f"Moved the earlier {path.name} to {kept[path]}.")
+    finally:
+        update_directory.prune(paths.shared_updates)
 
 
 def _round(build: Build, systems: Mapping[Arch, OsImage], base: int, title: str) -> tuple[Update, dict[str, Packed]]:

@@ -1,0 +1,257 @@
+"""Write the bundles of several clusters into one directory, and read them as the machines do."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake import kubectl_plugin as plugin
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.update.bundle import open_bundle
+from nodebake.agent.update.command import stored_bundles
+from nodebake.builder.artifacts.node import Packed
+from nodebake.builder.artifacts.payload import BuiltPayload
+from nodebake.builder.artifacts.update import Update
+from nodebake.builder.commands import main
+from nodebake.builder.commands.verify import Verifier
+from nodebake.builder.formats import split
+from nodebake.builder.formats.archive import Blob
+from nodebake.builder.formats.update_directory import files_of
+from nodebake.builder.site import handover, history
+from nodebake.builder.site.context import Build
+from nodebake.builder.tasks.steps import update
+from nodebake.builder.util.errors import BakeError
+from nodebake.protocol import paths
+from nodebake.protocol.errors import InstallError
+from tests.support.build_host import FILE, Host
+from tests.support.cluster_files import merged
+from tests.support.doit_runs import last_bundle, size_with_blobs
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("openssl")]
+CONTENT = hashlib.shake_128().digest(3_500_000)
+SMALL = b"a small layer"
+
+
+def site(folder: Path, name: str, *lines: str, since: int | None = None) -> Build:
+    host = Host(folder)
+    return host.record(host.file(f"{name}.yaml", merged(FILE, f"name: {name}", *lines)), since=since)
+
+
+def limited(folder: Path, size: str = "1MB") -> Build:
+    host = Host(folder)
+    return host.record(host.file("ha.yaml", FILE + (size and f"media: {{maxFileSize: {size}}}\n")))
+
+
+def write_bundle(build: Build, *contents: bytes) -> Path:
+    """Run the last steps of `doit update`, with a payload that has these layers."""
+    blobs = []
+    for number, content in enumerate(contents):
+        part = Blob.of(f"layers/{number}.img", content).part
+        source = build.paths.build / part.digest
+        source.write_bytes(b"header" + content)
+        blobs.append(Blob(part, source, len(b"header")))
+    bundle = Update(build.cluster, build.secrets, history.lineage(build), {})
+    bundle.add(build.cluster.nodes[0], Packed(b"secret", 6), BuiltPayload.of(blobs, "agent"))
+    step = update.UpdateBundle(build, is_complete=False)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(update, "_round", lambda *_: (bundle, {}))
+        patch.setattr(update, "built_os", lambda *_: None)
+        patch.setattr("nodebake.builder.site.last_build.record", lambda *_: None)
+        step.run(None)
+    main.finish(build, ["update"], [handover.receipt(build, step.deliverables(None))])
+    return last_bundle(build.paths.folder)
+
+
+def machine(build: Build) -> System:
+    system = System(build.paths.build / "machine")
+    write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), build.secrets.signing.public_pem)
+    return system
+
+
+def read(build: Build, path: Path) -> list[bytes]:
+    """Return the layers of a bundle."""
+    with open_bundle(machine(build), path) as bundle:
+        return [b"".join(bundle.read(part)) for part in bundle.carried if part != bundle.manifest.node_files]
+
+
+def stored(build: Build) -> list[bytes]:
+    return sorted(file.read_bytes() for file in build.paths.shared_updates.glob("blobs/*"))
+
+
+def flip(path: Path) -> None:
+    content = bytearray(path.read_bytes())
+    content[-1] ^= 1
+    path.write_bytes(content)
+
+
+def truncate(path: Path) -> None:
+    os.truncate(path, path.stat().st_size - 7)
+
+
+def replace_by_fifo(path: Path) -> None:
+    path.unlink()
+    os.mkfifo(path)
+
+
+def test_twenty_sites_need_one_copy_of_the_software_and_nothing_else_is_a_blob(tmp_path: Path) -> None:
+    first = site(tmp_path, "shop")
+    alone = write_bundle(first, CONTENT, SMALL)
+    inodes = [file.stat().st_ino for file in files_of(alone)]
+    for number in range(19):
+        write_bundle(site(tmp_path, f"shop-update-{number}"), CONTENT, SMALL)
+    assert len(list(alone.parent.glob("*.tar"))) == 20 and first.paths.updates == [alone]
+    assert sum(file.stat().st_size for file in alone.parent.rglob("*")) < 1.2 * size_with_blobs(alone)
+    assert stored(first) == sorted([CONTENT, SMALL]) and read(first, alone) == [CONTENT, SMALL]
+    assert [file.stat().st_ino for file in files_of(alone)] == inodes, "no blob was written again"
+
+
+def test_two_sites_refuse_each_others_bundle(tmp_path: Path) -> None:
+    north, south = site(tmp_path, "north"), site(tmp_path, "south")
+    bundles = {build: write_bundle(build, SMALL) for build in (north, south)}
+    for build, other in ((north, south), (south, north)):
+        assert read(build, bundles[build]) == [SMALL]
+        with pytest.raises(InstallError, match="signed with the key of another cluster"):
+            read(build, bundles[other])
+        with pytest.raises(BakeError, match="no known SHA256SUMS of this cluster"):
+            Verifier(build).verify(bundles[other])
+
+
+@pytest.mark.parametrize("limit", ["", "1MB"])
+@pytest.mark.parametrize(
+    ("damage", "fault"),
+    [(flip, "damaged"), (truncate, "damaged"), (Path.unlink, "missing"), (replace_by_fifo, "missing")],
+)
+def test_each_bad_blob_is_named_before_any_upload(
+    tmp_path: Path, limit: str, damage: Callable[[Path], object], fault: str
+) -> None:
+    build = limited(tmp_path, limit)
+    path = shutil.copytree(write_bundle(build, CONTENT, b"intact", SMALL).parent, tmp_path / "usb") / "ha-update-1.tar"
+    assert Verifier(build).verify(path).startswith("updates/ha-update-1.tar of the cluster ha, intact")
+    *_, large, _, small = files_of(path)
+    damage(large)
+    damage(small)
+    message = rf": blobs/{large.name} is {fault}, blobs/{small.name} is {fault}(\.|\n)"
+    service = Mock()
+    with pytest.raises(InstallError, match=message), open_bundle(machine(build), path) as bundle:
+        stored_bundles.distribute(bundle, service, has_peers=True)
+    assert not service.mock_calls
+    with pytest.raises(BakeError, match=message):
+        Verifier(build).verify(path)
+
+
+def test_a_build_repairs_a_damaged_blob(tmp_path: Path) -> None:
+    build = limited(tmp_path, "")
+    flip(*files_of(write_bundle(build, SMALL)))
+    assert read(build, write_bundle(build, SMALL)) == [SMALL]
+
+
+def test_the_list_has_only_the_sites_own_files(tmp_path: Path) -> None:
+    write_bundle(site(tmp_path, "south"), SMALL, b"private")
+    north = site(tmp_path, "north")
+    bundle = write_bundle(north, SMALL)
+    assert {file.resolve() for file in handover.current_files(north)} == {bundle, *files_of(bundle)}
+    assert "intact" in Verifier(north).verify(*files_of(bundle))
+
+
+def test_sites_with_different_limits_share_the_directory(tmp_path: Path) -> None:
+    repeating = bytes(2_500_000)  # has two equal pieces
+    sites = {limit: site(tmp_path, f"s{limit}", f"media: {{maxFileSize: {limit}M}}") for limit in (1, 2)}
+    bundles = {limit: write_bundle(build, CONTENT, repeating) for limit, build in sites.items()}
+    for limit, build in sites.items():
+        assert max(file.stat().st_size for file in files_of(bundles[limit])) == limit * 10**6
+        assert read(build, bundles[limit]) == [CONTENT, repeating]
+
+
+def test_another_limit_is_the_same_generation_and_leaves_no_earlier_file(tmp_path: Path) -> None:
+    for size, count in (("", 1), ("1M", 4), ("2Mi", 2), ("", 1)):
+        build = limited(tmp_path, size)
+        assert write_bundle(build, CONTENT).name == "ha-update-1.tar" and len(stored(build)) == count
+
+
+def test_earlier_bundles_leave_the_directory_with_the_blobs_that_no_site_needs(tmp_path: Path) -> None:
+    write_bundle(site(tmp_path, "south"), b"shared")
+    write_bundle(site(tmp_path, "north"), b"shared", b"first")
+    north = site(tmp_path, "north", "kubelet: {maxPods: 90}")
+    write_bundle(north, b"overwritten")
+    newest = write_bundle(north, b"newest")
+    assert north.paths.updates == [newest] and stored(north) == [b"newest", b"shared"]
+    kept = [read(north, path) for path in sorted(north.paths.replaced.glob("*.tar"))]
+    assert kept == [[b"shared", b"first"], [b"overwritten"]]
+
+
+def test_the_bundle_of_a_minor_version_stays_until_the_site_has_installed_it(tmp_path: Path) -> None:
+    for version in ("v1.35.12", "v1.36.8", "v1.37.3"):
+        build = site(tmp_path, "ha", f"kubernetes: {{version: {version}}}")
+        write_bundle(build, version.encode())
+    assert stored(build) == [b"v1.36.8", b"v1.37.3"]
+    write_bundle(site(tmp_path, "ha", "kubernetes: {version: v1.37.3}", since=2), b"v1.37.3")
+    assert stored(build) == [b"v1.37.3"]
+
+
+def test_a_failed_build_keeps_the_earlier_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = limited(tmp_path)
+    earlier = write_bundle(build, SMALL)
+    monkeypatch.setattr("nodebake.builder.formats.archive.write", Mock(side_effect=OSError(28, "No space left")))
+    with pytest.raises(BakeError, match="the disk is full"):
+        write_bundle(site(tmp_path, "ha", "kubelet: {maxPods: 90}"), CONTENT)
+    assert build.paths.updates == [earlier] and stored(build) == [SMALL]
+    monkeypatch.setattr("nodebake.builder.formats.update_directory.MAX_PIECES", 3)
+    with pytest.raises(BakeError, match="more than 3 pieces"):
+        write_bundle(limited(tmp_path), CONTENT)
+
+
+def test_the_plugin_uploads_only_the_sites_blobs_and_names_a_missing_one(tmp_path: Path) -> None:
+    write_bundle(site(tmp_path, "south"), b"private")
+    build = limited(tmp_path)
+    bundle = write_bundle(build, CONTENT, SMALL)
+    request = plugin.Request(plugin.parse(["update", str(bundle)]))
+    for name, path in request._uploads.items():
+        write_atomic(tmp_path / "upload" / name, path.read_bytes())
+    assert read(build, tmp_path / "upload" / request.words[1]) == [CONTENT, SMALL]
+    assert sum(request._sizes.values()) == size_with_blobs(bundle)
+    blob = files_of(bundle)[1]
+    replace_by_fifo(blob)
+    with pytest.raises(plugin.PluginError, match=f"lacks blobs/{blob.name}\n"):
+        plugin.Request(plugin.parse(["update", str(bundle)]))
+
+
+def test_a_forged_manifest_cannot_make_the_plugin_upload_another_file(tmp_path: Path) -> None:
+    bundle = write_bundle(limited(tmp_path), SMALL)
+    [blob] = files_of(bundle)
+    bundle.write_bytes(bundle.read_bytes().replace(f"blobs/{blob.name}".encode(), b"blobs/../../../ha.yaml"))
+    assert [*plugin.Request(plugin.parse(["update", str(bundle)]))._uploads.values()] == [bundle]
+
+
+def test_a_failed_split_keeps_the_earlier_file(tmp_path: Path) -> None:
+    target = Host(tmp_path).file("export.tar")
+    with pytest.raises(BakeError, match="more than 1000 pieces"), split.writing(target, 1) as whole:
+        whole.write_bytes(bytes(1001))
+    assert list(tmp_path.iterdir()) == [target]
+
+
+def test_an_iso_above_the_limit_fails_a_build_but_no_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("nodebake.builder.site.last_build.remember", lambda *_: None)
+    build = limited(tmp_path)
+    iso = build.paths.seed(build.cluster.nodes[0])
+    write_atomic(iso, CONTENT)
+    with pytest.raises(BakeError, match=r"(?s)ha.yaml:7:.*control-1.iso.*media.type: thin.*to 4M"):
+        main.finish(build, ["node"], [handover.receipt(build, [iso])])
+    assert not build.paths.checksums[0].exists()
+    main.finish(build, ["update"], [handover.receipt(build, [iso, build.paths.listed(write_bundle(build))])])
+    assert iso.name in build.paths.checksums[0].read_text()
+    handover.check_sizes(
+        limited(tmp_path, "4M"), handover.parts_in([handover.receipt(build, [iso])]), isos_must_fit=True
+    )
+
+
+@pytest.mark.parametrize(("size", "remedy"), [("4GiB", "4095Mi"), ("4k", "4000M"), ("4000", ""), ("DVD", "500G")])
+def test_a_bad_limit_is_refused_with_its_line(tmp_path: Path, size: str, remedy: str) -> None:
+    with pytest.raises(BakeError, match=f"(?s)ha.yaml:7:.*->.*{remedy}"):
+        limited(tmp_path, size)
