@@ -446,7 +446,7 @@ def test_a_kubelet_prevents_an_empty_cluster_even_after_it_is_off(members: Membe
     expired = pki.leaf(subject, key, authority, start=now - timedelta(hours=1), end=now, serial_seed=bytes(32))
     (tmp_path / "kubelet.pem").write_bytes(expired + key)
     command = ["openssl", "s_server", "-www", "-accept", f"{worker.address}:10250", "-cert", "kubelet.pem"]
-    objection = "worker-2 has been a node of this cluster. To restore a backup"
+    objection = "worker-2 has been a node of this cluster. With a backup target"
     with subprocess.Popen(command, cwd=tmp_path) as kubelet, ExitStack() as stack:
         stack.callback(kubelet.kill)
         members.on()
