@@ -145,7 +145,7 @@ def task_update() -> Task:
     `kubectl nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
     """
     step = UpdateBundle(build, is_complete=argument("include") is not None)
-    return {**task(step, after=["volume", "boot", "admin", "report"]), "calc_dep": ["_isos"]}
+    return {**task(step, after=["admin", "report"]), "calc_dep": ["_isos"]}
 
 
 def task_disk() -> Tasks:

@@ -287,6 +287,9 @@ def test_files_that_are_out_of_date_leave_the_list(editing: doit_runs.BuildHost)
     outdated = {
         *artifacts_of("control-1"),
         *artifacts_of("worker-2"),
+        "boot-amd64/boot.ipxe",
+        "boot-amd64/boot.iso",
+        "payloads/payloads.iso",
         "disks/worker-1.raw.gz",
         "updates/small-update-1.tar",
     }

@@ -2,6 +2,7 @@
 
 A machine from an old ISO catches up with the cluster, or takes a bundle when its site is restored. So the ISO has to be
 right only about what the machine needs until then. The history records a digest of these inputs for each machine.
+A thin seed, together with the boot.iso and payloads.iso of its build, counts as one ISO.
 recipes/docs/runbook/restore-a-site.md lists them for operators.
 """
 
@@ -62,7 +63,7 @@ def _digest(build: Build, node: Node, life: Life) -> str:
         parts["users"] = cluster.users
         parts["etcd"] = (cluster.settings.etcd, {member.name: member.address for member in cluster.etcd_members})
     if node.media == "thin":
-        parts["shared media"] = _shared_media(build)
+        parts["payload server"] = cluster.payload_server
     return inputs.keyed_digest(build, parts)[:12]
 
 
@@ -83,9 +84,3 @@ def _common(build: Build) -> str:
         "control planes": {node.name: node.address for node in cluster.control_planes},
     }
     return digest(parts)
-
-
-@cache
-def _shared_media(build: Build) -> object:
-    """Identify boot.iso and the payloads, which a thin seed names by their digests."""
-    return inputs.software(build), inputs.installer(build), build.cluster.payload_server

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from nodebake.builder.site import history, iso_renewal
+from nodebake.builder.tasks.steps.update import iso_tasks
 from nodebake.protocol.generation import Generation
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
@@ -71,12 +72,21 @@ def test_all_machines_need_the_addresses_of_the_control_planes(host: Host) -> No
     assert renewed(host, SITE + "  - {name: other, role: control-plane, address: 192.168.10.12}\n") == f"{BOTH} other"
 
 
-def test_only_thin_seeds_follow_the_software(host: Host) -> None:
+def test_thin_seeds_follow_the_payload_server_but_not_the_software(host: Host) -> None:
     text = SITE.replace("role: worker", "role: worker, media: {type: thin}")
     renewed(host, text)
     for role in ("control-plane", "worker"):
         host.set_payload("a" * 64, role)
-    assert renewed(host, text, since=2) == "worker-1"
+    assert renewed(host, text, since=2) == ""
+    assert renewed(host, merged(text, "media: {payloadServer: 'http://192.168.10.2'}")) == "worker-1"
+
+
+def test_the_shared_isos_come_only_with_a_new_thin_seed(host: Host) -> None:
+    def tasks(text: str) -> list[str]:
+        return iso_tasks(host.record(host.file("ha.yaml", text)))["task_dep"]
+
+    assert tasks(GROWN) == ["node:worker-2"]
+    assert tasks(GROWN.replace(".22}", ".22, media: {type: thin}}")) == ["volume", "boot", "node:worker-2"]
 
 
 def test_a_minor_version_counts_and_a_patch_does_not(tmp_path: Path) -> None:

@@ -75,7 +75,9 @@ class UpdateBundle(ClusterStep):
 
 def iso_tasks(build: Build) -> dict[str, list[str]]:
     """Return the tasks for the ISOs that come with the bundle, for doit's `calc_dep`."""
-    return {"task_dep": [f"node:{node.name}" for node in iso_renewal.machines(build.cluster, history.recorded(build))]}
+    nodes = iso_renewal.machines(build.cluster, history.recorded(build))
+    shared = ["volume", "boot"] if any(node.media == "thin" for node in nodes) else []
+    return {"task_dep": [*shared, *(f"node:{node.name}" for node in nodes)]}
 
 
 @contextmanager
