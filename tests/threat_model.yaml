@@ -198,6 +198,8 @@ A low-privilege client floods the API:
 A daemon is compromised:
   - integration/test_overlays.py::test_exposure
   - integration/test_overlays.py::test_keys_come_from_root
+  - unit/agent/update/test_prepare.py::test_the_content_store_gets_links_to_verified_images_only
+  - unit/agent/update/test_prepare.py::test_the_content_service_cannot_redirect_a_link
   - lab/test_scenarios.py::test_all_findings_of_the_cis_benchmark_are_explained
 
 A node is compromised:

@@ -38,6 +38,7 @@ PYTHON = "/opt/nodebake/current/bin/python3.13"
 ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
 ROLLOUT = "configmap/nodebake-update"
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
+BUNDLE_STORED = b"\nthe update bundle is stored\n"
 NO_ACCESS = re.compile("x509|Forbidden|logged in")
 USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
 WHICH_KUBECONFIG = (
@@ -150,6 +151,8 @@ def run_nodebake(channel: Channel, *, has_download: bool) -> None:
     threading.Thread(target=relay_input).start()
     output = b""
     while text := process.stdout.read1():
+        if BUNDLE_STORED in output + text and BUNDLE_STORED not in output:
+            empty_uploads()
         output += text
         with suppress(ConnectionError):
             channel.send(Frame.TEXT, text)
@@ -158,6 +161,12 @@ def run_nodebake(channel: Channel, *, has_download: bool) -> None:
         for chunk in chunks(Path(backup[1].decode()) if backup else next(Path().iterdir())):
             channel.send(Frame.FILE, chunk)
     channel.send(Frame.EXIT, bytes([process.returncode % 256]))
+
+
+def empty_uploads() -> None:
+    """Make room for the machine's own download. A deleted file would keep its space while the command has it open."""
+    for file in filter(Path.is_file, Path().rglob("*")):
+        os.truncate(file, 0)
 
 
 # ---- on the workstation

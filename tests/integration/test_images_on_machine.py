@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -291,9 +292,18 @@ def test_an_offer_needs_space_and_a_successful_import(
     with pytest.raises(UpdateError, match=r"cannot import the container image registry\.example/new:1"):
         images.offer(System(machine.root), tree)
     assert machine.run() == (0, ""), "a refused update does not make the machine unhealthy"
-    monkeypatch.setattr(images, "_UNPACK_FACTOR", 1 << 50)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=1 << 30))  # only the reserve
     with pytest.raises(UpdateError, match="not enough disk space in /var/lib/containerd"):
         images.offer(System(machine.root), tree)
+
+
+def test_an_uncompressed_image_needs_twice_its_size(
+    machine: FakeMachine, parts: Parts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(images, "check_space_for_update", check := Mock())
+    model = image(parts.folder, "model", ["registry.example/model:1"], content=os.urandom(1_000_000))
+    images.offer(System(machine.root), service.add_generation(machine.root, [model], {}))
+    assert check.call_args.args[2] == pytest.approx(2_000_000, rel=0.02)
 
 
 @pytest.mark.parametrize("present", [True, False], ids=["present", "removed by hand"])

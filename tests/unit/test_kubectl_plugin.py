@@ -13,7 +13,9 @@ from unittest.mock import Mock, call
 import pytest
 
 from nodebake import kubectl_plugin as plugin
+from nodebake.agent.host.files import write_atomic
 from nodebake.agent.update import progress
+from nodebake.agent.update.command import stored_bundles
 from nodebake.builder.sources.debian.runtime import PYTHON
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import Assignment, Phase, Rollout, RolloutState
@@ -37,6 +39,22 @@ def test_it_knows_the_agents_options_python_and_output() -> None:
     line = re.findall(r'print\("(.*)"\)', inspect.getsource(progress.follow))[0]
     assert plugin.ROLLOUT_STARTED.search(f"{line}\n".encode())
     assert not plugin.ROLLOUT_STARTED.search(f"worker-1: {line}\n".encode())
+
+
+def test_an_upload_takes_no_space_once_its_bundle_is_stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    last_line = re.findall(r'print\("(.*)"\)', inspect.getsource(stored_bundles.distribute))[-1]
+    uploads = [tmp_path / "update.tar", tmp_path / "blobs" / "digest"]
+    for file in uploads:
+        write_atomic(file, "content")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(plugin, "threading", Mock())
+    process = Mock(returncode=0)
+    process.stdout.read1.side_effect = [b"copying\n", last_line[:5].encode(), f"{last_line[5:]}\n".encode(), b""]
+    monkeypatch.setattr(plugin, "subprocess", Mock(Popen=Mock(return_value=process)))
+    sizes = []
+    channel = Mock(send=lambda *_: sizes.append(sum(file.stat().st_size for file in uploads)))
+    plugin.run_nodebake(channel, has_download=False)
+    assert sizes == [14, 14, 0, 0]
 
 
 @pytest.mark.parametrize("is_rollback", [False, True])

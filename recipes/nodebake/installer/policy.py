@@ -30,6 +30,7 @@ class Policy(NamedTuple):
         reinstall: The operator has chosen the reinstallation in the boot menu.
         link_target: The device that the rule's path leads to.
         chosen: The disks that the operator has chosen at the console. They replace the rule.
+        disk_gib: From the settings. It is no part of the rule, or the system could move to a disk meant for data.
     """
 
     disks: Sequence[Disk]
@@ -39,6 +40,7 @@ class Policy(NamedTuple):
     reinstall: bool = False
     link_target: str | None = None
     chosen: Sequence[Disk] = ()
+    disk_gib: int = 0
 
     @property
     def installed(self) -> list[Disk]:
@@ -65,7 +67,11 @@ class Policy(NamedTuple):
             # If one boot disk is dead or late, a disk that was meant for data must not take its place.
             if max(sizes) > min(sizes) * _MIRROR_SIZE_RATIO:
                 raise refusal("the two disks for the mirror differ in size", "attach two disks of the same size")
-        return tuple(sorted(targets, key=lambda disk: disk.size))
+        targets.sort(key=lambda disk: disk.size)
+        if not self.chosen and targets[0].size < self.disk_gib << 30:
+            reason = f"{targets[0].path} is too small for the images and their updates, which need {self.disk_gib} GiB"
+            raise refusal(reason, "attach a larger disk. To install anyway, choose the disk below")
+        return tuple(targets)
 
     def _further_disks(self, taken: Sequence[Disk]) -> list[Disk]:
         if self.rule.wipe and not self.rule.identifies_disk:

@@ -62,7 +62,7 @@ class Survey:
         reserved = [disk.path for disk in data_disks.values() if disk]
         owner = disk_layout.esp_name(settings.marker)
         link_target = settings.rule.path and os.path.realpath(settings.rule.path)
-        self.policy = Policy(disks, settings.rule, reserved, owner, reinstall, link_target, chosen)
+        self.policy = Policy(disks, settings.rule, reserved, owner, reinstall, link_target, chosen, settings.disk_gib)
         self._check_system_disks()
         moved = {
             device: disk.port or disk.path

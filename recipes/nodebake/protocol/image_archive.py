@@ -30,6 +30,7 @@ _MAX_DOCUMENT_BYTES = 64 << 20  # of all documents together, which stay in memor
 _MAX_DEPTH = 3  # of nested indices, and of links to links
 _LAYER_TYPES = (f"{OCI}.layer.", "application/vnd.docker.image.rootfs.", "application/vnd.erofs.layer.")
 _COMPRESSION_SUFFIXES = {b"\x1f\x8b": "+gzip", b"\x28\xb5": "+zstd"}  # first bytes of a layer -> end of its media type
+_EXPANSION = 3  # an estimate of how much a compressed layer grows
 
 
 class FalseDigest(InvalidArchive):
@@ -134,6 +135,11 @@ def check_architectures(name: str, architectures: Collection[str], machines: Col
             f"the image {name} is for {', '.join(sorted(architectures))},"
             f" but the machines are {', '.join(sorted(machines))}"
         )
+
+
+def unpacked_size(head: bytes, size: int) -> int:
+    """Return about how many bytes a layer's files take, from the layer's first two bytes and its size."""
+    return size * _EXPANSION if head in _COMPRESSION_SUFFIXES else size
 
 
 def parts_at(file: IO[bytes], span: Span, part_bytes: int = 1 << 20) -> Iterator[bytes]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gzip
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple, cast
 
@@ -22,11 +22,13 @@ class BakedBlob(NamedTuple):
         part: SHA-256 (hex) of the payload's part. If it differs from the blob's digest, the part is compressed.
         size: Bytes of the blob.
         pools: The pools whose nodes may pull the blob. Empty if all nodes may.
+        unpacked: Bytes that containerd needs for the blob's files, from image_archive.unpacked_size().
     """
 
     part: str
     size: int
     pools: Sequence[str]
+    unpacked: int = 0
 
 
 class Catalog(NamedTuple):
@@ -49,6 +51,15 @@ class Catalog(NamedTuple):
     def encode(self) -> bytes:
         """Return the content of FILE."""
         return json.dumps(self._asdict(), sort_keys=True).encode() + b"\n"
+
+    def containerd_bytes(self, digests: Collection[str], stored: Container[str] = ()) -> int:
+        """Return the space that containerd needs for the blobs of some images.
+
+        Args:
+            stored: The blobs that containerd has already. It still unpacks all layers above a changed layer again.
+        """
+        unpacked = sum(self.blobs[digest].unpacked for digest in digests)
+        return unpacked + sum(self.blobs[digest].size for digest in digests if digest not in stored)
 
     def open(self, digest: str, store: Path) -> IO[bytes]:
         """Open a blob in the directory that has the payload's parts."""

@@ -75,6 +75,7 @@ class Settings(NamedTuple):
         recovery_recipient: The age recipient of the recovery key, or None if the disk is not to be encrypted.
         kernel_args: The operator's kernel arguments, separated by spaces.
         is_worker: After installBy, the installer ignores `wipe`, and the machine waits for admission.
+        disk_gib: The least size of the disk that the rule selects.
     """
 
     name: str
@@ -89,6 +90,7 @@ class Settings(NamedTuple):
     recovery_recipient: str | None = None
     kernel_args: str = ""
     is_worker: bool = False
+    disk_gib: int = 0
 
     def to_json(self) -> str:
         return json.dumps(self._asdict() | {"rule": self.rule._asdict()})

@@ -127,6 +127,12 @@ def test_a_long_list_has_pages(installer: Installer) -> None:
     assert installer.plan().targets == (disk("bay7"),)
 
 
+def test_a_disk_that_is_too_small_for_the_images_can_be_chosen(installer: Installer) -> None:
+    installer.start(disk_gib=448)
+    assert "/dev/blank is too small for the images" in installer.expect("for the system:", "blank")
+    assert installer.plan().targets == (EMPTY,)
+
+
 def test_the_time_comes_through_the_chosen_interface(installer: Installer) -> None:
     installer.machine = installer.machine._replace(clock=0)
     installer.start("enp0s5", ntp=["10.0.0.2"])

@@ -114,6 +114,15 @@ def test_a_doubtful_choice_is_refused(case: Policy, reason: str, started: str) -
     assert [disk.path for disk in case.systems_to_start()] == started.split()
 
 
+def test_a_disk_that_is_too_small_for_the_images_needs_the_operators_choice() -> None:
+    """The larger disk may be meant for data."""
+    case = policy("empty large", smallest=True)
+    assert case._replace(disk_gib=100).choose() == (DISKS["empty"],)
+    with pytest.raises(AgentError, match=r"empty is too small .* need 101 GiB"):
+        case._replace(disk_gib=101).choose()
+    assert case._replace(disk_gib=101, chosen=[DISKS["empty"]]).choose() == (DISKS["empty"],)
+
+
 def test_no_pair_of_disks_loses_data_without_permission() -> None:
     for names, (wipe, smallest, reinstall) in product(combinations(DISKS, 2), product((False, True), repeat=3)):
         for path in (None, *names, *(LINK + name for name in names)):

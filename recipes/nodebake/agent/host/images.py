@@ -29,7 +29,6 @@ log = logging.getLogger(__name__)
 
 _CATALOG = f"{paths.CURRENT_PAYLOAD}/{image_catalog.FILE}"
 _PINNED = "io.cri-containerd.pinned"
-_UNPACK_FACTOR = 4  # how many times its size an image needs in containerd, with its unpacked layers
 _TIMEOUT_S = 3600
 _SLOWEST_RATE = 1e6  # bytes per second; extends the time limit of an import
 _REMEDY = "Read the log on that machine: journalctl -u containerd"
@@ -53,8 +52,9 @@ def offer(system: System, payload: Path) -> None:
     changed = [blobs for name, blobs in offered.pinned.items() if blobs != installed.pinned.get(name)]
     if not changed:
         return
-    size = sum(offered.blobs[digest].size for digest in {digest for blobs in changed for digest in blobs})
-    check_space_for_update(system, paths.CONTAINERD_DATA, _UNPACK_FACTOR * size)
+    stored = {digest for blobs in installed.pinned.values() for digest in blobs}
+    size = offered.containerd_bytes({digest for blobs in changed for digest in blobs}, stored)
+    check_space_for_update(system, paths.CONTAINERD_DATA, size)
     write_atomic(system.path(paths.UPDATE_PINNED_IMAGES), offered.encode())
     for name, problem in _sync(system).items():
         if name in names:  # the update may be the repair for the other images

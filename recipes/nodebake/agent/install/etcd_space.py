@@ -10,6 +10,7 @@ import os
 import shutil
 
 from nodebake.protocol import paths
+from nodebake.protocol.disk_layout import ETCD_MAX_BYTES, ETCD_SHARE
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
@@ -21,7 +22,6 @@ from .layers import UNIT_FOLDER
 log = logging.getLogger(__name__)
 
 _IMAGE = "/var/lib/etcd.img"  # also in 90-nodebake-etcd.rules
-_MAX_BYTES = 32 << 30  # the largest database (8 GiB), two copies during a recovery, and the log
 # Discarding blocks, or zeroing inode tables later, would punch holes into the file.
 _MKFS = ("mkfs.ext4", "-q", "-m0", "-b4096", "-Tlargefile", "-Enodiscard,assume_storage_prezeroed=1")
 _FSCK = "nodebake-etcd-fsck.service"  # systemd-fsck checks only block devices
@@ -53,7 +53,7 @@ def reserve(system: System, artifact: Artifact) -> None:
         return
     image = system.path(_IMAGE)
     if not image.exists():
-        size = min(shutil.disk_usage(image.parent).total // 4, _MAX_BYTES) >> 20 << 20
+        size = min(int(shutil.disk_usage(image.parent).total * ETCD_SHARE), ETCD_MAX_BYTES) >> 20 << 20
         log.info("reserving %.1f GiB for etcd", size / (1 << 30))
         partial = files.temporary(image)
         partial.touch(0o600)

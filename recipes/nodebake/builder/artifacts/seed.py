@@ -139,13 +139,14 @@ def network_config(cluster: Cluster, node: Node) -> bytes:
 
 
 def documents(
-    cluster: Cluster, node: Node, secrets: Secrets, *, sha256: str, boot: Sequence[Part] = ()
+    cluster: Cluster, node: Node, secrets: Secrets, *, sha256: str, boot: Sequence[Part] = (), disk_gib: int = 0
 ) -> dict[str, bytes]:
     """Return the documents of a seed and its signed manifest: name -> content.
 
     Args:
         sha256: SHA-256 (hex) of the packed node files. It changes with every file in the tarball.
         boot: The boot files. Empty if the cluster has no operating system image.
+        disk_gib: The least size of the disk that the installer accepts.
     """
     user = user_data(cluster)
     network = network_config(cluster, node)
@@ -157,7 +158,7 @@ def documents(
     }
     fields = {"node-files": sha256, "media": node.media, **_validity(node, secrets.life(node.name))}
     if boot:
-        settings = installer_settings(cluster, node, secrets)
+        settings = installer_settings(cluster, node, secrets)._replace(disk_gib=disk_gib)
         fields["installer"] = settings.to_json()
         arguments = kernel_memory.without_reservations(node.kernel_args)
         files[GRUB_VARIABLES] = os_image.environment_block({"marker": settings.marker, "args": arguments})

@@ -15,7 +15,7 @@ from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import OCI, ArchivedImage
+from nodebake.protocol.image_archive import OCI, ArchivedImage, unpacked_size
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import IMAGES
@@ -66,6 +66,20 @@ def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]])
     return [File(f"{CURRENT}/{image_catalog.FILE}", data=catalog.encode())], parts
 
 
+def containerd_bytes(files: Sequence[File]) -> dict[str, int]:
+    """Return pool -> space in containerd for the images that are limited to pools, and "" -> that for pinned images.
+
+    Args:
+        files: From for_payload().
+    """
+    catalog = image_catalog.parse(files[0].data or b"") if files else Catalog()
+    digests = defaultdict(set, {"": {digest for blobs in catalog.pinned.values() for digest in blobs}})
+    for digest, blob in catalog.blobs.items():
+        for pool in blob.pools:
+            digests[pool].add(digest)
+    return {pool: catalog.containerd_bytes(blobs) for pool, blobs in digests.items()}
+
+
 def _manifest_for_all(variants: Mapping[Arch, ArchivedImage], architectures: int) -> bytes:
     """Return the manifest or index for a name from an archive, or for one of Nodebake's own images.
 
@@ -110,7 +124,8 @@ class _Builder:
 
     def _add_blob(self, digest: str, size: int, stored: Blob, pools: Sequence[str]) -> None:
         """Add a blob. If images share the blob, a node may pull it if the node may pull one of the images."""
-        first = self.blobs.get(digest, BakedBlob(stored.part.digest, size, pools))
+        unpacked = unpacked_size(stored.head(2), size) if stored.part.digest == digest else size
+        first = self.blobs.get(digest, BakedBlob(stored.part.digest, size, pools, unpacked))
         self.blobs[digest] = first._replace(pools=sorted({*first.pools, *pools}) if first.pools and pools else [])
         self.parts.setdefault(first.part, stored)
 

@@ -185,6 +185,8 @@ def finish(
         if kind in kinds:
             nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]
             print(summarize(build, nodes))
+    if "update" in selected and "node" not in selected:
+        print(report.disk_needs(build, build.cluster.nodes))
     if "update" in selected:
         print(report.update(build, next(path for path in build.paths.updates if f"updates/{path.name}" in current)))
     if kinds & {"node", "disk", "update"}:

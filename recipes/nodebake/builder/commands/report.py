@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
+from textwrap import shorten
 
 from nodebake.builder import addons
 from nodebake.builder.artifacts import disk, payload
@@ -17,7 +18,7 @@ from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import public_chain
-from nodebake.builder.site import handover, iso_renewal
+from nodebake.builder.site import disk_space, handover, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.history import bundle_scope
 from nodebake.builder.sources.debian.versions import security_status
@@ -45,6 +46,7 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
     lines = [
         "",
         *_machine_table(head, nodes, row),
+        disk_needs(build, nodes),
         "",
         f"Sources: {_sources(build)}",
         security_status(build.host.choices),
@@ -55,6 +57,20 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
     ]
     return "\n".join(lines)
+
+
+def disk_needs(build: Build, nodes: Sequence[Node]) -> str:
+    """Describe the disk space that each role needs. Machines whose needs differ from their role's get their own row."""
+    built = {kind for kind in build.cluster.payloads if build.paths.payload_record(*kind).exists()}
+    names: dict[tuple[str, disk_space.Need], list[str]] = {}
+    for node in nodes:
+        if (node.role, node.arch) in built:
+            names.setdefault((node.role, disk_space.need(build, node)), []).append(node.name)
+    rows = [
+        (role, f"{need.disk} GiB", f"{need.update} GiB", shorten(join_ranges(group), 60, placeholder=" ..."))
+        for (role, need), group in names.items()
+    ]
+    return "\n" + table([("ROLE", "SMALLEST DISK", "FREE FOR AN UPDATE", "MACHINES"), *rows])
 
 
 def up_to_date(build: Build) -> str:

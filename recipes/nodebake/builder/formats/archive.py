@@ -29,6 +29,14 @@ class Blob(NamedTuple):
     def of(cls, name: str, data: bytes) -> Blob:
         return cls(Part(name, hashlib.sha256(data).hexdigest(), len(data)), data)
 
+    def head(self, size: int) -> bytes:
+        """Return the first bytes of the content."""
+        if isinstance(self.source, bytes):
+            return self.source[:size]
+        with self.source.open("rb") as file:
+            file.seek(self.offset)
+            return file.read(min(size, self.part.size))
+
     def copy_to(self, out: IO[bytes]) -> None:
         """Write the content, or raise BakeError if its file has become shorter."""
         if isinstance(self.source, bytes):

@@ -61,7 +61,7 @@ def test_a_bundle_starts_a_rollout_and_a_second_one_is_refused(site: Site, clust
 def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Output) -> None:
     site.objects.lines = ["deleted: Secret shop/login"]
     site.update(REKEYED, dry_run=True)
-    assert capsys.readouterr().out.splitlines()[2:-1] == [
+    assert capsys.readouterr().out.splitlines()[3:-1] == [
         "runc: v1.5.1 -> v1.5.2",
         "workers, updated as one canary per kind of change and then in batches of 25%: worker-1",
         "drained before their update: worker-1",

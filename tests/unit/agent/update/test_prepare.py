@@ -15,7 +15,7 @@ from nodebake.agent.content.client import ContentError, NotFoundError
 from nodebake.agent.host import files, systemd
 from nodebake.agent.host.system import System
 from nodebake.agent.install import blobs, changes
-from nodebake.agent.update.machine import prepare
+from nodebake.agent.update.machine import image_links, prepare
 from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import Bundles, LocalState, Software, Step
 from nodebake.builder.artifacts import node
@@ -80,6 +80,37 @@ def test_a_small_update_repairs_the_blobs_of_a_failing_machine(
     files.write_atomic(System(tmp_path).path(paths.IMPORTED_IMAGES), json.dumps({"example.org/app:1": imported}))
     stage(tmp_path, [INTACT, DAMAGED], Mock())
     assert download.called == is_repaired
+
+
+def stored_copy(root: Path, part: Part, content: str) -> Path:
+    file = System(root).path(f"{paths.CONTENT_STORE}/files/{part.digest}")
+    files.write_atomic(file, content)
+    return file
+
+
+def test_the_content_store_gets_links_to_verified_images_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Even a small update verifies these blobs: a damaged blob must not replace an intact copy."""
+
+    def fetch(file: Path, part: Part, *_: object) -> None:
+        file.write_text(part.name.removeprefix("images/"))
+
+    monkeypatch.setattr(blobs, "fetch_to", fetch)
+    monkeypatch.setattr(files, "sync", Mock())
+    monkeypatch.setattr(changes, "parts_to_verify", Mock(return_value=[]))
+    layer = Blob.of("layers/role", b"layer").part
+    files.write_atomic(blobs.path(System(tmp_path), layer), "layer")
+    copies = {part: stored_copy(tmp_path, part, "the service's") for part in (NEW, INTACT, DAMAGED, layer)}
+    stage(tmp_path, list(copies), Mock(address="192.0.2.1"))
+    assert [file.read_text() for file in copies.values()] == ["new", "intact", "damaged", "the service's"]
+    assert [file.stat().st_nlink for file in copies.values()] == [2, 2, 2, 1]
+    assert image_links.duplicates(System(tmp_path), copies) == []
+
+
+def test_the_content_service_cannot_redirect_a_link(tmp_path: Path, download: Mock) -> None:
+    folder = stored_copy(tmp_path, INTACT, "another file").parent
+    folder.symlink_to(folder.rename(tmp_path / "elsewhere"))
+    stage(tmp_path, [INTACT])
+    assert [file.read_text() for file in folder.iterdir()] == ["another file"]
 
 
 def test_a_blob_counts_as_written_once_its_damage_is_found(tmp_path: Path) -> None:

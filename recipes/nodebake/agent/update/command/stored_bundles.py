@@ -32,6 +32,7 @@ def distribute(bundle: Bundle, content: Client, *, has_peers: bool) -> None:
         content.send("PUT", f"/blobs/{part.digest}", bundle.read(part))
     content.send("PUT", f"/blobs/{bundle.digest}", bundle.signed_manifest)
     _put(content, OFFERED, [bundle.digest, *_blobs(manifest, content)], has_peers=has_peers)
+    print("the update bundle is stored")  # the kubectl plug-in now empties its upload, so nothing may read it later
 
 
 def distribute_list(machines: UpdateRound, content: Client, *, has_peers: bool) -> dict[str, UpdateRound]:

@@ -39,7 +39,7 @@ from ...install import (
 )
 from ...install.artifact import Artifact
 from ...install.fetch import Servers
-from . import os_trial
+from . import image_links, os_trial
 from .convergence import Bundles, LocalState, Step
 
 log = logging.getLogger(__name__)
@@ -192,9 +192,11 @@ def stage(
         # After the reboot into another operating system, all services read their layers again.
         verifies_all = step.os_version or _may_have_damaged_blobs(system)
         parts = artifact.payload.parts if verifies_all else changes.parts_to_verify(system, artifact)
-        if missing := blobs.missing(system, parts):
+        duplicates = image_links.duplicates(system, artifact.payload.parts)
+        if missing := blobs.missing(system, dict.fromkeys([*parts, *duplicates])):
             with _downloading(system, bundles.software, missing, control_planes, paths.BLOBS) as servers:
                 blobs.download(system, missing, servers)
+        image_links.link(system, duplicates)
     return artifact
 
 

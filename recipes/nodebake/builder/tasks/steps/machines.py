@@ -7,12 +7,14 @@ from functools import cached_property
 from pathlib import Path
 
 from nodebake.builder.artifacts import node, seed
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Node
-from nodebake.builder.site import history, inputs
+from nodebake.builder.site import disk_space, history, inputs
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.boot_media import boot_files
 from nodebake.builder.tasks.steps.step import MachineStep
+from nodebake.builder.util.errors import BakeError
 
 
 class Seeds(MachineStep):
@@ -47,13 +49,29 @@ class Seeds(MachineStep):
         # The tarball has the secrets in plain text that a passphrase protects in the ISO.
         return [self.build.paths.seed(key)] if self.build.cluster.needs_passphrase(key) else self.outputs(key)
 
+    def _disk_gib(self, key: Node) -> int:
+        """Return the size that the boot disk needs. Raise BakeError if the installer's rule excludes such a disk."""
+        disk_gib = disk_space.need(self.build, key).disk
+        if key.install_disk and key.install_disk.max_size and key.install_disk.max_size < disk_gib << 30:
+            document = locations.parse(self.build.cluster.file)
+            shared = ("operatingSystem", "installDisk", "maxSize")
+            own = (*document.entry_of(key.name), *shared)
+            raise BakeError(
+                f"cannot install {key.name} on a disk up to maxSize: its images and their updates need {disk_gib} GiB",
+                where=document.place(*(own if document.contains(*own) else shared)),
+                remedy="raise maxSize, or limit large images to the pools that need them",
+            )
+        return disk_gib
+
     def run(self, key: Node) -> None:
         build = self.build
         paths = self.build.paths
         packed = self.files.packed(key)
         boot = boot_files(build, key.arch) if build.cluster.has_os_image else None
         boot_parts = boot.parts if boot else ()
-        documents = seed.documents(build.cluster, key, build.secrets, sha256=packed.sha256, boot=boot_parts)
+        documents = seed.documents(
+            build.cluster, key, build.secrets, sha256=packed.sha256, boot=boot_parts, disk_gib=self._disk_gib(key)
+        )
         build.audit.seed(documents, key)
         payload = self.files.payload_of(key)
         full = key.media == "full"

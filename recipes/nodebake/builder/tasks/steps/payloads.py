@@ -124,7 +124,10 @@ class Payloads(PayloadStep):
         sizes = [("Debian packages", "", "debian", len(debian_files), archive.size), *_sizes(files, carried)]
         record, sbom_path = self.outputs(key)
         atomic.write(sbom_path, document.as_json(self.name(key), built.release, build.mtime))
-        payload.write_record(record, built, build.host.cache, closure=checked.as_record(), components=sizes)
+        containerd = served_images.containerd_bytes(image_files)
+        payload.write_record(
+            record, built, build.host.cache, closure=checked.as_record(), components=sizes, containerd=containerd
+        )
         for path in (record, sbom_path):
             records.remember(path, build.record_digests)
         built_payload(build, role, arch)  # checks the blobs
