@@ -323,6 +323,7 @@ A workload attacks the host of a rehearsal:
   - unit/builder/site/test_earlier.py::test_the_repositorys_configuration_runs_no_command
 
 The cluster file is malicious:
+  - unit/builder/clusterfile/test_base_file.py::test_a_base_must_be_a_file
   - integration/test_hostile_clusterfile.py::test_any_text_in_a_field
   - integration/test_hostile_clusterfile.py::test_any_text_without_quotes
   - integration/test_hostile_clusterfile.py::test_templates_quote_text_that_no_rule_has_checked

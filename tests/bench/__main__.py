@@ -19,6 +19,7 @@ from tests.bench import (
     restore,
     rollout,
     scale,
+    sites,
     updates,
 )
 from tests.conftest import ROOT
@@ -31,6 +32,7 @@ BENCHMARKS = {
     "boot": (boot, "rounds"),
     "compare-scale": (compare_scale, "rounds"),
     "bundles": (bundles, None),
+    "sites": (sites, "sites"),
     "loop": (loop, "rounds"),
     "updates": (updates, "rounds"),
     "rollout": (rollout, "machines"),

@@ -155,7 +155,7 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     inside.step(7, *first)
     inside.run(f"rm {first[0]}")
     inside.step(8)
-    old = debian_versions(lock_file.beside(inside.file))
+    old = debian_versions(lock_file.beside(inside.file), "")
 
     [control_plane] = yaml.safe_load(inside.file.read_text())["nodes"]
     edit(inside.file, f"nodes: {[control_plane | {'taints': []}]}")
@@ -170,7 +170,7 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     edit(inside.file, CHART % "6.9.2")
     assert "old-security-index:missing" not in inside.step(12)
 
-    new = debian_versions(lock_file.beside(inside.file))
+    new = debian_versions(lock_file.beside(inside.file), "")
     newer = {new[name] for name in old.keys() & new.keys() if Version(new[name]) > Version(old[name])}
     built = inside.site / "build/fra1"
     system = json.loads((built / "os/amd64.cdx.json").read_text())

@@ -24,7 +24,7 @@ from nodebake.builder.commands import outdated
 from nodebake.builder.commands.result import Result
 from nodebake.builder.model.cluster import Cluster, DownloadHost
 from nodebake.builder.model.files import Origin
-from nodebake.builder.site.context import Build
+from nodebake.builder.site.context import Build, SharedWork
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import apt, mirrors, packages, versions
 from nodebake.builder.sources.debian.packages import Request
@@ -575,7 +575,7 @@ def test_all_requests_share_one_set_of_versions(world: World) -> None:
         choose(refresh=True)
     assert choose(refresh=True) == ["amd64/libc 1.2+deb13u2 -> 1.3"]
     assert all("libc_1.3_amd64.deb" in world.obtain(name) for name in ("haproxy", "libssl"))
-    assert versions.debian_versions(lock)["amd64/libc"] == "1.3"
+    assert versions.debian_versions(lock, "")["amd64/libc"] == "1.3"
     assert "security fixes up to 2026-01-01 00:00 UTC" in versions.security_status(lock)
     assert "fixes" not in lock.path.read_text(), "the lock file does not depend on the mirror"
 
@@ -606,6 +606,27 @@ def test_outdated_lists_pending_updates(world: World, monkeypatch: pytest.Monkey
 
 
 @needs_apt
+def test_sites_share_versions_and_keep_their_own_packages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lock_all(debian: str) -> list[dict[str, str]]:
+        shared = SharedWork()
+        for name in ("haproxy", "libssl"):  # each site is named after its package
+            host = replace(world.build_host(), site=name)
+            build = Build(world.cluster(name=name), host, world.tmp / name, NOW, debian=debian, shared=shared)
+            debian_versions.lock_debian_versions(build)
+        return [versions.debian_versions(host.choices, name) for name in ("haproxy", "libssl")]
+
+    monkeypatch.setattr(debian_versions, "_shipped", lambda cluster: [Request.of([cluster.name], "whole", "amd64")])
+    monkeypatch.setattr(debian_versions, "_tools", lambda _: [])
+    first, second = lock_all("locked")
+    assert "amd64/haproxy" in first and first.items() > second.items()
+    security = world.security
+    security.add("libssl", "3.5.10-1")
+    security.publish(apt.SECURITY)
+    assert lock_all("locked") == [first, second]
+    assert lock_all("current") == [site | {"amd64/libssl": "3.5.10-1"} for site in (first, second)]
+
+
+@needs_apt
 def test_an_update_keeps_its_versions_and_names_pending_fixes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def update(debian: str | None = None) -> str:
         world.progress = RecordedProgress()
@@ -626,7 +647,7 @@ def test_an_update_keeps_its_versions_and_names_pending_fixes(world: World, monk
     assert update().endswith("for libssl. To take them, run: doit update os=current [security-fixes]")
     assert lock.read() == before
     assert update("current") == update() == ""
-    assert versions.debian_versions(lock)["amd64/libssl"] == "3.5.10-1"
+    assert versions.debian_versions(lock, "")["amd64/libssl"] == "3.5.10-1"
     shutil.rmtree(security.root)
     assert update().endswith("[unchecked-security-fixes]")
     assert update("locked") == ""

@@ -354,8 +354,8 @@ def test_a_copied_cluster_file_touches_nothing_of_the_first_cluster(small: Build
     before = small.times()
     for words in (["clean"], ["clean", "node"], ["lab:down"], []):
         output = small.project.doit(*words, f"cluster={copy}", fails=True).stdout
-        assert f"{copy}:2:7: " in output and "belongs to another cluster named small" in output
-        assert f"store is {small.store}" in output and tasks_in(output) == set()
+        assert f"{copy}:2:7: " in output and "change name in copy.yaml" in output
+        assert tasks_in(output) == set()
     assert small.times() == before
     assert not list(copy.with_name("copy.yaml.secrets").rglob("*.key"))
 

@@ -193,6 +193,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 EXEMPT = {
     "acknowledgedWarnings": "only concerns the build host",
     "apiVersion": "has only one value",
+    "base": "only supplies other keys: see tests/unit/builder/clusterfile/test_base_file.py",
     "name": "another name is another cluster: see tests/unit/builder/site/test_ownership.py",
     "kubernetes.etcd.topology": "needs other machines too: see tests/unit/builder/checks/test_changes.py",
     "nodes.extraNetworks.firstAddress": "is never valid",

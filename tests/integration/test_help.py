@@ -40,7 +40,7 @@ TASK_HELP = ("help update", "update --help", "--since 5 update -h")
 COMMAND_HELP = ("help clean", "clean -h", "cluster=x.yaml clean --help")
 WRONG_OPTIONS = ("--colour", "info --colour", "list -x", "list --status", "run -v")
 EMPTY_ARGUMENT = "diff --exit-code ''"
-WRONG_PATHS = ("validate cluster=.", "validate cluster=/")
+WRONG_PATHS = ("validate cluster=missing/", "validate cluster=/dev/null/file")
 BUILDS = ("schema --cluster valid.yaml", "clean cluster=valid.yaml schema")
 OTHERS = ("--version", "new -h", "list", "list cluster=valid.yaml", "-f missing/dodo.py", EMPTY_ARGUMENT)
 
@@ -127,7 +127,7 @@ def test_an_empty_argument_does_not_get_the_exit_code_for_differences(outputs: d
 
 @pytest.mark.parametrize("line", WRONG_PATHS)
 def test_a_wrong_path_of_the_cluster_file_gives_no_traceback(outputs: dict[str, str], line: str) -> None:
-    assert outputs[line].startswith(f"ERROR: {line.partition('=')[2]}: cannot read")
+    assert outputs[line].startswith(f"ERROR: {Path(line.partition('=')[2])}: cannot read")
 
 
 def test_the_list_speaks_of_nodebake(outputs: dict[str, str]) -> None:

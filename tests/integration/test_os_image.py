@@ -140,7 +140,7 @@ def test_the_lock_file_cannot_replace_a_payloads_libraries(baked: Project, syste
 def test_image_and_payloads_have_the_locked_set_of_versions(baked: Project, system: OsImage) -> None:
     debs = [deb for record in baked.root.glob("build/ha/packages/*.json") for deb in read_fetched(record)[1:]]
     used = {(f"amd64/{deb.origin.component}", deb.origin.version) for deb in [*debs, *system.packages]}
-    assert debs and used <= debian_versions(baked.lock("ha")).items()
+    assert debs and used <= debian_versions(baked.lock("ha"), "").items()
     assert re.search("security (fixes up to|index of) 20", (baked.root / "build/ha/report.html").read_text())
 
 

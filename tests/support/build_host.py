@@ -45,10 +45,11 @@ class Host:
         """Return a build. `fields` are further attributes of Build."""
         store_dir = secrets or store.default_directory(file)
         accepted = frozenset(filter(None, accept.split(",")))
-        choices = lock_file.beside(file)
         cluster = validation.load(file, now=NOW)
+        choices = lock_file.of(cluster) if cluster.base_file else lock_file.beside(file)
         progress = Lines(cluster.acknowledged_warnings)
         build_host = BuildHost(build=self.root / "build", progress=progress, choices=choices, accepted=accepted)
+        build_host.site = cluster.name if cluster.base_file else ""
         build_host.hosts = cluster.download_hosts
         build_host.named_hosts = known_hosts.named_in(cluster)
         return Build(cluster, build_host, store_dir, NOW, **fields)

@@ -14,6 +14,7 @@ from nodebake.agent.install import changes
 from nodebake.agent.install.artifact import files_below
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol.archive import Archive, read_manifest
 from nodebake.protocol.manifest import parse
 from nodebake.protocol.payload import Payload
@@ -51,7 +52,7 @@ def write_image(host: BuildHost, name: str, size: int) -> None:
     tar_of(host.file.with_name(f"{name}.tar"), members)
 
 
-def release_patch(host: BuildHost, name: str, mirror: Path) -> None:
+def release_patch(host: BuildHost, name: str, mirror: Path, lock: StateFile | None = None) -> None:
     """Pin the next patch version of kubernetes or runc. The mirror gets the present binaries with some bytes added."""
     path = host.project.root / "recipes/nodebake/builder/sources/components.yaml"
     components = yaml.safe_load(path.read_text())
@@ -69,6 +70,6 @@ def release_patch(host: BuildHost, name: str, mirror: Path) -> None:
             digests[file.name] = hashlib.sha256(content).hexdigest()
     release["sha256"]["amd64"] = digests.get(name, digests)
     path.write_text(yaml.safe_dump(components, sort_keys=False))
-    lock = host.project.lock(host.name)
+    lock = lock or host.project.lock(host.name)
     others = {key: entry for key, entry in lock.section("components").items() if key != f"{name}/amd64"}
     lock.replace({"components": others})

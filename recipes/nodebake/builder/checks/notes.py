@@ -31,25 +31,26 @@ class Notes:
 
     Attributes:
         earlier: The results of the last run.
+        used: The results of this run.
     """
 
     def __init__(self) -> None:
         self.earlier: dict[str, Any] = {}
-        self._used: dict[str, Any] = {}
+        self.used: dict[str, Any] = {}
 
     def recall(self, name: str, compute: Callable[[], Result]) -> Result:
         """Return the known result, or compute it. An earlier tuple returns as a list."""
-        if name not in self._used:
-            self._used[name] = self.earlier[name] if name in self.earlier else compute()
-        result: Result = self._used[name]
+        if name not in self.used:
+            self.used[name] = self.earlier[name] if name in self.earlier else compute()
+        result: Result = self.used[name]
         return result
 
     def keep(self, name: str, result: object) -> None:
-        self._used[name] = result
+        self.used[name] = result
 
     def forget(self) -> None:
         self.earlier = {}
-        self._used = {}
+        self.used = {}
 
     def read(self, file: Path, key: bytes) -> None:
         """Read `earlier` from a file, unless the file is missing, was changed, or has another key (32 bytes)."""
@@ -61,5 +62,5 @@ class Notes:
     def write(self, file: Path, key: bytes) -> None:
         """Write the results that this run has used."""
         nonce = os.urandom(_NONCE_BYTES)
-        plain = zlib.compress(json.dumps(self._used).encode(), 1)
+        plain = zlib.compress(json.dumps(self.used).encode(), 1)
         atomic.write(file, nonce + AESGCM(key).encrypt(nonce, plain, None), mode=0o600)

@@ -1,4 +1,4 @@
-"""Parse YAML into plain data and keep the line and column of every value.
+"""Parse YAML into plain data and keep the file, line and column of every value. Merge a cluster file with its base.
 
 This is stricter than YAML. Anchors, aliases, merge keys, tags, duplicate keys, invisible characters and further
 documents are errors. YAML 1.1 and 1.2 read some bare words differently (no, 0644, 12:34:56, 1.10, 2027-02-01). Such a
@@ -7,9 +7,10 @@ word becomes an AmbiguousScalar, and the error message says what to write instea
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ _NOT_IN_FILE: Final = re.compile(f"[{_INVISIBLE}]")
 _NOT_IN_VALUE: Final = re.compile(f"[\t\n\r{_INVISIBLE}]")
 # Only here a text may have several lines: certificates in PEM format, and expressions.
 _MULTILINE: Final = ("kubernetes", "apiServer", "authentication")
+_RELEASE: Final = ("helmCharts", 0)  # stands for each entry of that list
 _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
 
 
@@ -43,6 +45,7 @@ class YamlValue:
     """
 
     value: Any
+    file: Path
     line: int
     column: int
     raw: str
@@ -58,13 +61,19 @@ class YamlValue:
             nodes.append(child)
         return nodes
 
+    def with_children(self, children: Mapping[str | int, YamlValue], *, is_list: bool) -> YamlValue:
+        """Return a list or a mapping at the place of this value."""
+        values = {key: child.value for key, child in children.items()}
+        return replace(self, value=list(values.values()) if is_list else values, raw="", children=children)
+
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A YAML file."""
+    """A YAML file, merged with the base file that it names, if any."""
 
     file: Path
     root: YamlValue
+    base: Path | None = None
 
     def place(self, *loc: str | int, key: bool = False) -> Location:
         """Return the location of a value, or of its key. A missing value has the location of its parent."""
@@ -72,7 +81,7 @@ class Document:
         node = nodes[-1]
         if key and len(nodes) > len(loc):
             node = node.key or node
-        return Location(self.file, node.line, node.column)
+        return Location(node.file, node.line, node.column)
 
     def contains(self, *loc: str | int) -> bool:
         """Return whether the file has a value at loc."""
@@ -88,11 +97,73 @@ class Document:
 
 
 def parse(file: Path) -> Document:
-    """Parse a file that holds one mapping.
+    """Parse a file that holds one mapping, and merge it with the file that its key `base` names.
 
     Raises:
         BakeError: For the first error.
     """
+    site = _parse_one(file)
+    name = site.root.value.get("base")
+    if name is None:
+        return site
+    path = Path(os.path.normpath(file.parent / name)) if isinstance(name, str) else None
+    if path is None or not os.path.isfile(path):  # noqa: PTH113 - takes any text
+        remedy = "Specify the path of a YAML file, relative to this file."
+        raise BakeError("cannot read the base file: there is no such file", where=site.place("base"), remedy=remedy)
+    base = _parse_one(path)
+    for key in filter(base.contains, ("name", "base")):
+        remedy = f"Remove the key. Only the file of each site has {key}."
+        raise BakeError(f"a base file cannot have the key {key}", where=base.place(key, key=True), remedy=remedy)
+    return Document(file, _merged(base.root, site.root, ()), path)
+
+
+def place_in(file: Path, *loc: str | int) -> Location:
+    """Return the location of a value in a cluster file or its base. If they are unreadable now, return the file."""
+    try:
+        return parse(file).place(*loc)
+    except BakeError:
+        return Location(file)
+
+
+def _merged(base: YamlValue, site: YamlValue, loc: Loc) -> YamlValue:
+    """Return the value at loc. Mappings and releases merge, and any other value of the site replaces the base's."""
+    if isinstance(base.value, dict) and isinstance(site.value, dict):
+        children = dict(base.children)
+        for key, child in site.children.items():
+            children[key] = _merged(children[key], child, (*loc, key)) if key in children else child
+        # Errors about a release name its entry, and belong in the file that selects the chart.
+        is_chart_of_base = loc == _RELEASE and site.children.keys().isdisjoint(("chart", "repo", "version"))
+        return (base if is_chart_of_base else site).with_children(children, is_list=False)
+    if loc == (*_RELEASE, "valuesFile"):
+        return site.with_children(dict(enumerate([*_items(base), *_items(site)])), is_list=True)
+    if loc == _RELEASE[:1] and site.value and isinstance(base.value, list) and isinstance(site.value, list):
+        return site.with_children(dict(enumerate(_merged_releases(_items(base), _items(site)))), is_list=True)
+    return site
+
+
+def _merged_releases(base: list[YamlValue], site: list[YamlValue]) -> list[YamlValue]:
+    """Return the base's releases in their order, each merged with the site's entry, and then the site's others."""
+    releases = []
+    for release in base:
+        if entry := next((entry for entry in site if _extends(entry, release)), None):
+            site = [other for other in site if other is not entry]
+        releases.append(_merged(release, entry, _RELEASE) if entry else release)
+    return [*releases, *site]
+
+
+def _extends(entry: YamlValue, release: YamlValue) -> bool:
+    """Return whether a site's entry has the name of a release, and no other namespace."""
+    if not (isinstance(entry.value, dict) and isinstance(release.value, dict)):
+        return False
+    namespace = release.value.get("namespace", "default")
+    return entry.value.get("name") == release.value.get("name") and entry.value.get("namespace") in (None, namespace)
+
+
+def _items(value: YamlValue) -> list[YamlValue]:
+    return list(value.children.values()) if isinstance(value.value, list) else [value]
+
+
+def _parse_one(file: Path) -> Document:
     try:
         data = file.read_bytes()
     except (OSError, ValueError) as error:
@@ -165,7 +236,7 @@ class _Parser:
                 problem = f"the text contains the invisible character U+{ord(invisible[0]):04X}"
                 raise self._error(event, problem, "Write the text on one line, without that character.")
             is_bare_word = event.implicit[0] and not event.style
-            return YamlValue(resolve(raw) if is_bare_word else raw, line, column, raw, _NO_CHILDREN)
+            return YamlValue(resolve(raw) if is_bare_word else raw, self._file, line, column, raw, _NO_CHILDREN)
         if len(parents) == MAX_DEPTH:
             raise self._error(event, f"nested deeper than {MAX_DEPTH} levels", "Check brackets and indentation.")
         children: dict[str | int, YamlValue] = {}
@@ -177,9 +248,8 @@ class _Parser:
             value: Any = self._node((*parents, child.raw))  # PyYAML gives every key a value
             value.key = child
             children[child.raw] = value
-        if isinstance(event, yaml.SequenceStartEvent):
-            return YamlValue([child.value for child in children.values()], line, column, "", children)
-        return YamlValue({key: child.value for key, child in children.items()}, line, column, "", children)
+        start = YamlValue(None, self._file, line, column, "", _NO_CHILDREN)
+        return start.with_children(children, is_list=isinstance(event, yaml.SequenceStartEvent))
 
     def _check_key(self, key: YamlValue, siblings: Mapping[str | int, YamlValue]) -> None:
         if isinstance(key.value, str) and key.raw not in siblings and key.raw != "<<":

@@ -593,6 +593,7 @@ class ClusterFile(Section):
     model_config = ConfigDict(title="Nodebake cluster file", json_schema_extra={"examples": [_EXAMPLE]})
 
     api_version: Literal["nodebake/v1"] = Field(description="File format version")
+    base: Text | None = Field(None, description="File with the settings that several sites share")
     name: ClusterName = Field(description="Cluster name (RFC 1123 label)")
     arch: Arch = Field("amd64", description="CPU architecture")
     machine_network: MachineNetwork = _group(MachineNetwork, "Network settings that all machines share")
@@ -639,9 +640,17 @@ class _ForEditors(GenerateJsonSchema):
         return False
 
 
-def json_schema() -> dict[str, Any]:
-    """Return the JSON Schema of the cluster file, for editors."""
-    return {"$schema": _ForEditors.schema_dialect, **ClusterFile.model_json_schema(schema_generator=_ForEditors)}
+class _ForPartialFiles(_ForEditors):
+    """Requires no key, because the other one of a base file and a site's file may have that key."""
+
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        return False
+
+
+def json_schema(*, is_partial: bool = False) -> dict[str, Any]:
+    """Return the JSON Schema for editors: of a whole cluster file, or of a base file and the files that name one."""
+    generator = _ForPartialFiles if is_partial else _ForEditors
+    return {"$schema": generator.schema_dialect, **ClusterFile.model_json_schema(schema_generator=generator)}
 
 
 def read(file: Path) -> tuple[ClusterFile, Document]:
@@ -664,10 +673,9 @@ def read(file: Path) -> tuple[ClusterFile, Document]:
 
 
 def in_order(errors: list[BakeError]) -> BakeErrors:
-    """Return errors in the order of the file."""
-    return BakeErrors(
-        sorted(errors, key=lambda error: (getattr(error.where, "line", 0), getattr(error.where, "column", 0)))
-    )
+    """Return errors by file, in the order of each file."""
+    parts = ("file", "line", "column")
+    return BakeErrors(sorted(errors, key=lambda error: [getattr(error.where, part, 0) for part in parts]))
 
 
 # pydantic's type of error -> what the value must be, and the remedy.

@@ -180,6 +180,7 @@ class _Rules:
         settings: dict[str, Any] = dict(chain(spec, *groups))
         settings |= {
             "file": self._resolve(self.document.file.name),
+            "base_file": self._resolve(spec.base) if spec.base else None,
             "nodes": tuple([machine.node for machine in machines]),
             "kubernetes_version": spec.kubernetes.version,
             "versions": tuple(sorted(spec.versions.items())),
@@ -719,7 +720,7 @@ class _Rules:
 
     def _check_password_links(self, text: str | None, loc: Loc) -> None:
         """Refuse a link with which a supplier's token file would send another secret to the supplier's server."""
-        if text and os.path.exists(self._resolve(text)):  # noqa: PTH110 - takes any text
+        if text and os.path.exists(self._resolve(text, *loc, "passwordFile")):  # noqa: PTH110 - takes any text
             self._check_links(text, *loc, "passwordFile")
 
     def _backup_target(self) -> BackupTarget | None:
@@ -746,8 +747,8 @@ class _Rules:
                 problem = f"cannot use a CA or login for {entry.host}: the build host contacts only its mirror"
                 remedy = f"Move the mirror's CA and login to an entry with host: {urlsplit(entry.mirror).netloc}."
                 self.error(problem, remedy, *loc, "mirror")
-            ca = self._resolve(entry.ca) if entry.ca else None
-            password = self._resolve(entry.password_file) if entry.password_file else None
+            ca = self._resolve(entry.ca, *loc, "ca") if entry.ca else None
+            password = self._resolve(entry.password_file, *loc, "passwordFile") if entry.password_file else None
             self._check_password_links(entry.password_file, loc)
             host = server_of(entry.host.removesuffix(":443"))
             yield DownloadHost(host, self.document.place(*loc), entry.mirror, ca, entry.username, password)
@@ -778,7 +779,7 @@ class _Rules:
     def _image(self, text: str, at: int) -> str:
         """Return an archive's path, or a reference."""
         if not re.search("[^@]@[a-z0-9]+:", text):
-            path = self._resolve(text)
+            path = self._resolve(text, "images", at)
             if re.search(r"^[./]|\.(tar|tar\.gz|tar\.zst|tgz|oci)$", text) or os.path.exists(path):  # noqa: PTH110 - takes any text
                 self._file(text, "images", at)
                 return str(path)
@@ -828,7 +829,7 @@ class _Rules:
             loc = ("extraObjects", at, "path")
             self._check_links(entry.path, *loc)
             names = [entry.path]
-            folder = self._resolve(entry.path)
+            folder = self._resolve(entry.path, *loc)
             if os.path.isdir(folder):  # noqa: PTH112 (Path.is_dir() raises errors that _file() reports)
                 try:
                     files = manifests_in(folder, self.document.file)
@@ -867,7 +868,7 @@ class _Rules:
         self._check_links(text, *loc)
         if text.endswith((".tgz", ".tar.gz")):
             return self._file(text, *loc)
-        folder = self._resolve(text)
+        folder = self._resolve(text, *loc)
         if not os.path.isfile(folder / "Chart.yaml"):  # noqa: PTH113 - takes any text
             remedy = "Correct the path. For a chart in a repository, add repo: and version:."
             self.error(f"{text} is neither a packaged chart (.tgz) nor a directory with Chart.yaml", remedy, *loc)
@@ -890,13 +891,13 @@ class _Rules:
 
     def _check_links(self, text: str, *loc: str | int) -> None:
         """Refuse a path that a supplier may have redirected, such as sample values that link to another release's."""
-        if link := links.first_leaving(self._resolve(text), self._resolve(".")):
+        if link := links.first_leaving(self._resolve(text, *loc), self._resolve(".", *loc)):
             problem = f"cannot use {text}: {link} is a link that is broken or leaves its directory"
             self.error(problem, "If you mean the link's target, write the target's path here.", *loc)
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""
-        path = self._resolve(text)
+        path = self._resolve(text, *loc)
         try:
             if path.is_file():
                 path.open("rb").close()
@@ -904,14 +905,16 @@ class _Rules:
             reason = "it is not a regular file" if path.exists() else "there is no such file"
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error)
-        remedy = "Specify the path of a readable file, relative to the cluster file."
+        remedy = "Specify the path of a readable file, relative to this file."
         self.error(f"cannot read {text}: {reason}", remedy, *loc)
         return None
 
-    def _resolve(self, text: str) -> Path:
-        path = self.document.file.parent / text
+    def _resolve(self, text: str, *loc: str | int) -> Path:
+        """Return the absolute path for a text at loc. It is relative to the file that has the text: site or base."""
+        folder = self.document.place(*loc).file.parent
+        path = folder / text
         if self.fallback and not os.path.lexists(path):
-            path = self.fallback / text
+            path = self.fallback / os.path.relpath(folder, self.document.file.parent) / text
         return Path(os.path.abspath(path))  # noqa: PTH100 (a link stays a link)
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from nodebake.builder.clusterfile import validation
+from nodebake.builder.commands import sites
 from nodebake.builder.credentials import store
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.model.cluster import Node, Source
@@ -38,12 +39,14 @@ class CommandLine:
         options: The values of the options that the command line or the site's dodo.py sets, by name.
         tasks: The requested tasks, patterns or targets. dodo.py creates subtasks for these only: creating those of
             5,000 machines takes longer than building one machine.
-        build: The build for dodo.py in place of the site's, during a rehearsal.
+        build: The build for dodo.py in place of the site's: during a rehearsal, or for one of several sites.
+        sites: The build of each site if `cluster=` names a directory, after dodo.py has run.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
     tasks: Sequence[str] = ("*",)
     build: Build | None = None
+    sites: Sequence[Build] = ()
 
 
 command_line = CommandLine()
@@ -55,7 +58,7 @@ def argument(name: str) -> str | None:
 
 
 def read_build(*, default: Path) -> Build:
-    """Read name=value arguments and the cluster file.
+    """Read name=value arguments and the cluster file. For a directory, read all sites, and return the first one.
 
     Args:
         default: The cluster file, if no argument names one.
@@ -65,8 +68,15 @@ def read_build(*, default: Path) -> Build:
     """
     if command_line.build:
         return command_line.build
+    path = Path(argument("cluster") or default)
+    if not os.path.isdir(path):  # noqa: PTH112 - never raises
+        return _read_site(path)
+    command_line.sites = sites.read(path, _read_site, command_line.options)
+    return command_line.sites[0]
+
+
+def _read_site(file: Path) -> Build:
     now = datetime.now(UTC)
-    file = Path(argument("cluster") or default)
     key = argument("key")
     number = argument("round")
     since = argument("since")
@@ -84,12 +94,13 @@ def read_build(*, default: Path) -> Build:
         named_hosts=known_hosts.named_in(cluster),
         source=cast(Source | None, argument("source")),
         progress=for_this_terminal(cluster.acknowledged_warnings),
-        choices=lock_file.beside(file),
+        choices=lock_file.of(cluster) if cluster.base_file else lock_file.beside(file),
+        site=cluster.name if cluster.base_file else "",
         accepted=accepted,
     )
     with suppress(BakeError):  # only the commands that need the lock file report a damaged one
         cluster = with_sources(cluster, host)
-    atexit.register(_return_to_user, store_dir, file)
+    atexit.register(_return_to_user, store_dir, file, host.choices.path)
     return Build(
         cluster,
         host,
@@ -132,7 +143,7 @@ def requested_machines(build: Build, *kinds: str, needed_by: Collection[str] = (
     return [build.cluster.node(name) for name in names]
 
 
-def _return_to_user(store_dir: Path, cluster_file: Path) -> None:
+def _return_to_user(store_dir: Path, cluster_file: Path, lock: Path) -> None:
     """Under sudo, give the files that root created in the user's folders to the user.
 
     The folders in build/lab/runs stay as they are: they hold machines' disks.
@@ -150,6 +161,6 @@ def _return_to_user(store_dir: Path, cluster_file: Path) -> None:
             for path in (Path(folder), *(Path(folder, file) for file in files)):
                 if path.lstat().st_uid == 0:
                     os.chown(path, user, group, follow_symlinks=False)
-    for path in (ownership.beside(cluster_file, suffix) for suffix in (".id", ".history", ".lock")):
+    for path in (ownership.beside(cluster_file, ".id"), ownership.beside(cluster_file, ".history"), lock):
         if path.exists() and path.lstat().st_uid == 0 and path.absolute().parent.stat().st_uid == user:
             os.chown(path, user, group, follow_symlinks=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -38,25 +38,30 @@ _CARRIERS = "carriers"  # section of an export's record: SHA-256 (hex) of a file
 _ACCEPT_OLDER = "olderExport"  # for `doit accept=`
 
 
-def write_export(build: Build, base: str | None = None) -> None:
+def write_export(build: Build, base: str | None = None, sites: Sequence[Build] = ()) -> None:
     """Download what builds of the cluster file need, and write it into one file. Print the file's SHA-256.
 
     Args:
         base: SHA-256 (hex) of an earlier export. Leave out the files that a site has after importing that export.
+        sites: Export for all these sites, which share the lock file of `build`. The first is `build`.
     """
     host = build.host
     if host.imported:
         remedy = f'export on the connected host. If this is that host, remove the section "{IMPORTED}" from this file'
         raise BakeError("cannot export: this site builds from an import", where=host.choices.path, remedy=remedy)
-    carriers = _carriers(build, base.lower()) if base else {}
-    build.examine_host()
+    owner = "sites" if sites else build.cluster.name
+    records = host.build / f"{owner}.exports"  # lists the content of each export so far. `doit clean` keeps it
+    carriers = _carriers(records, base.lower()) if base else {}
+    sites = sites or [build]
+    for site in sites:
+        site.examine_host()
     for leftover in host.build.glob(".*-export*.tar*"):  # of killed exports. The build lock excludes running ones
         leftover.unlink()
     suffix = f"-after-{base.lower()[:12]}" if base else ""  # the base must not be overwritten
-    path = host.build / f"{build.cluster.name}-export{suffix}.tar"
+    path = host.build / f"{owner}-export{suffix}.tar"
     nodebake = hashlib.sha256(wheels.own_wheel()).hexdigest()
     with host.cache.temporary_folder() as folder:
-        downloads = {file.name: file for file in _downloads(build)}
+        downloads = {file.name: file for site in sites for file in _downloads(site)}
         needed = sorted([nodebake, *downloads])
         files = {export_file.DOWNLOADS + name: file for name, file in downloads.items() if name not in carriers}
         if nodebake not in carriers:  # all wheels or none, because pip installs from one export
@@ -74,23 +79,24 @@ def write_export(build: Build, base: str | None = None) -> None:
         )
         digest = export_file.write(path, manifest, blobs, host, build.cluster.max_file_size)
     title = f"{_date(build.now)}: {path.name}, SHA-256 {digest}"
-    StateFile(build.paths.export_records / digest).replace({_CARRIERS: dict.fromkeys(needed, title) | manifest.omitted})
+    StateFile(records / digest).replace({_CARRIERS: dict.fromkeys(needed, title) | manifest.omitted})
     # The connected host runs no build, and inside the air gap another version would cost another trip.
-    for warning in (*advisories.warnings(build.cluster), *secret_files.warnings(build)):
-        host.progress.warn(warning)
+    for site in sites:
+        for warning in (*advisories.warnings(site.cluster), *secret_files.warnings(site)):
+            host.progress.warn(warning)
     print(f"Wrote {path} ({split.describe(path)}). {security_status(host.choices)}")
     if build.cluster.max_file_size:
         print(f"Copy all pieces and {path.name}{export_file.CHECKSUMS} into one directory, and import the first piece.")
     print(f"Transfer its SHA-256 separately from the file: {digest}")
 
 
-def _carriers(build: Build, base: str) -> dict[str, str]:
+def _carriers(folder: Path, base: str) -> dict[str, str]:
     """Return the record of an earlier export, or raise BakeError."""
-    records = {path.name: path for path in build.paths.export_records.glob("*")}
+    records = {path.name: path for path in folder.glob("*")}
     if base not in records:
         raise BakeError(
             f"cannot use base={base}: this site has no record of an export with that SHA-256",
-            where=build.paths.export_records,
+            where=folder,
             remedy=f'use the 64 digits in the section "{IMPORTED}" of the inside host\'s lock file, or omit base=',
         )
     return StateFile(records[base]).section(_CARRIERS)

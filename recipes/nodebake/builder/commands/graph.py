@@ -11,8 +11,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.commands import report
-from nodebake.builder.commands.arguments import argument, command_line
+from nodebake.builder.commands import report, sites
+from nodebake.builder.commands.arguments import argument, command_line, is_update
 from nodebake.builder.commands.main import finish
 from nodebake.builder.commands.parser import suggest
 from nodebake.builder.commands.result import ExitCode, Result
@@ -47,20 +47,30 @@ def load(file: Path) -> dict[str, Any]:
     return names
 
 
-def with_build(implementation: Implementation) -> Implementation:
-    """Return a command that passes the site's Build to its implementation, before the operands."""
-    return lambda *operands: implementation(load(enter_site())["build"], *operands)
+def with_build(implementation: Implementation, *, takes_sites: bool = False) -> Implementation:
+    """Return a command that passes the site's Build to its implementation, before the operands.
+
+    Args:
+        takes_sites: Whether the implementation also handles a directory of sites. It gets the first site's Build.
+    """
+    return lambda *operands: implementation(_load_site(takes_sites=takes_sites)["build"], *operands)
 
 
-def with_lock(implementation: Implementation) -> Implementation:
+def with_lock(implementation: Implementation, *, takes_sites: bool = False) -> Implementation:
     """Return a command as with_build() does. The command waits for a running build, and keeps other builds waiting."""
 
-    def command(*operands: object) -> Result | None:
-        build = load(enter_site())["build"]
+    def command(build: Build, *operands: object) -> Result | None:
         with _build_lock():
             return implementation(build, *operands)
 
-    return command
+    return with_build(command, takes_sites=takes_sites)
+
+
+def _load_site(*, takes_sites: bool) -> dict[str, Any]:
+    dodo = load(enter_site())
+    if command_line.sites and not takes_sites:
+        raise sites.only_for_one("run this command", dodo["build"])
+    return dodo
 
 
 def _build_lock() -> AbstractContextManager[None]:
@@ -80,13 +90,40 @@ def run(names: Sequence[str], commands: Collection[str]) -> int:
         dodo = load(file)
         names = names or dodo["DOIT_CONFIG"]["default_tasks"]
         command_line.tasks = names
-        tasks = runner.create_tasks(dodo)
-        _check_names(tasks, names, commands)
-        return _build(dodo["build"], tasks, names)
+        return _build_sites(file, names, commands) if command_line.sites else _build(dodo, names, commands)
 
 
-def _build(build: Build, tasks: Sequence[Any], names: Sequence[str]) -> int:
+def _build_sites(file: Path, names: Sequence[str], commands: Collection[str]) -> int:
+    """Run the tasks for one site after the other, and print a table. Return the highest exit code."""
+    builds = command_line.sites
+    if any(fnmatch(task, name) for task in ("lab", "lab:down") for name in names):
+        raise sites.only_for_one("run a lab", builds[0])
+    exit_codes = {}
+    agreeing = []
+    for build in builds:
+        print(f"\n{sites.heading(build, builds)}", flush=True)
+        command_line.build = build
+        exit_codes[build] = _build(load(file), names, commands)
+        if exit_codes[build] and "continue" not in command_line.options:
+            break
+        if not exit_codes[build] and build.agrees_with_lock():
+            agreeing.append(build)
+    for build in agreeing:
+        build.remember_lock()  # later sites have only added entries, so the next build need not repeat any step
+    print(sites.summary(builds, exit_codes, _bundle))
+    return max(exit_codes.values())
+
+
+def _bundle(build: Build) -> Path | None:
+    number = build.ownership.history().newest.number
+    return build.paths.update(number, is_complete=argument("include") is not None) if is_update() else None
+
+
+def _build(dodo: dict[str, Any], names: Sequence[str], commands: Collection[str]) -> int:
     """Run the tasks. Print warnings and errors last, where they do not scroll away."""
+    build = dodo["build"]
+    tasks = runner.create_tasks(dodo)
+    _check_names(tasks, names, commands)
     flags = command_line.options
     build.host.progress.warning_log.is_deferred = True
     is_idle = False
@@ -126,7 +163,7 @@ def list_tasks(names: Sequence[str]) -> None:
 
 def clean(names: Sequence[str]) -> None:
     """Remove the targets of the named tasks, or all artifacts. The secret store and the cache are not targets."""
-    dodo = load(enter_site())
+    dodo = _load_site(takes_sites=False)
     is_dry_run = "dry_run" in command_line.options
     with _build_lock():
         tasks = _select(dodo, names)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.commands import report
+from nodebake.builder.commands import report, sites
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.diff import describe, preview_of
 from nodebake.builder.commands.result import Result
@@ -53,6 +53,10 @@ def diff(build: Build, file: str | None) -> Result:
 
 def validate(build: Build) -> Result:
     """Check the cluster file and the files that it names, without secrets. Only --fetch uses the network."""
+    return sites.combine(command_line.sites, _validate) if command_line.sites else _validate(build)
+
+
+def _validate(build: Build) -> Result:
     if "fetch" in command_line.options:
         fetch(build)
     return run_checks(replace(build, generates=False))

@@ -73,7 +73,7 @@ def _row(status: _Status) -> tuple[str, ...]:
 
 
 def _describe_updates(build: Build, updates: Sequence[pending.Update]) -> list[str]:
-    if not debian_versions(build.host.choices):
+    if not debian_versions(build.host.choices, build.host.site):
         return ["No Debian package is locked yet. The first build takes Debian's current versions."]
     if not updates:
         return ["Debian has no updates for the locked packages."]

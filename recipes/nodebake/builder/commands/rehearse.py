@@ -59,7 +59,7 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
         devices.restrict(disks.name)
         old_site = earlier.load(site, origin, disks / ".earlier") if origin else site.cluster
         shrink = partial(_lab_cluster, site.cluster, _without_jobs(seeds | tests, disks), archives)
-        first = site.throwaway(shrink(old_site), disks / ".site", lock_file.beside(old_site.file))
+        first = site.throwaway(shrink(old_site), disks / ".site", lock_file.of(old_site))
         if origin:
             first.debian = "locked"  # os=current is for the update
         machines = [node.name for node in first.cluster.nodes]

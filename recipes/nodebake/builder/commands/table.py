@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodebake.builder.commands import export, graph, main, new, outdated, rehearse
-from nodebake.builder.commands.arguments import command_line
+from nodebake.builder.commands.arguments import argument, command_line
 from nodebake.builder.commands.graph import with_build, with_lock
 from nodebake.builder.commands.parser import Command, Option, assigned_name, suggest
 from nodebake.builder.util.errors import BakeError
@@ -17,7 +17,12 @@ from nodebake.protocol.tables import table
 
 # Every command except `new` accepts all of these, so that a script can pass the same arguments to each command.
 ARGUMENTS = (
-    Option("cluster", "FILE", "the cluster file. Default: the site's, or the sample in Nodebake's checkout"),
+    Option(
+        "cluster",
+        "FILE",
+        "the cluster file, or a directory with those of many sites. "
+        "Default: the site's, or the sample in Nodebake's checkout",
+    ),
     Option("secrets", "DIR", "the secret store, if it is not next to the cluster file"),
     Option("key", "FILE", "the passphrase or the key of an encrypted secret store"),
     Option("source", "release|modules", "download the components, or build them from Go modules"),
@@ -109,7 +114,7 @@ _ROWS: Sequence[Command] = (
     ),
     Command(
         "validate",
-        with_build(main.validate),
+        with_build(main.validate, takes_sites=True),
         "check the cluster file and the files that it names, without secrets and without the network",
         options=[
             _JSON,
@@ -162,7 +167,7 @@ _ROWS: Sequence[Command] = (
     ),
     Command(
         "export",
-        with_lock(lambda build: export.write_export(build, command_line.options.get("base"))),
+        with_lock(lambda build: export.write_export(build, argument("base"), command_line.sites), takes_sites=True),
         "write the lock file, all downloads and Nodebake into one file, for a build host in the air gap",
         options=[
             Option("base", "SHA256", "leave out what a site has after it has imported the export with this digest"),
@@ -171,7 +176,7 @@ _ROWS: Sequence[Command] = (
     ),
     Command(
         "import",
-        with_lock(export.import_export),
+        with_lock(export.import_export, takes_sites=True),
         "verify the file from doit export, and build only from its contents from now on",
         "FILE may be the first piece. SHA256 is the digest that `doit export` printed.",
         operands={"FILE": None, "SHA256": None},

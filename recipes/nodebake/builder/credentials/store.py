@@ -54,6 +54,7 @@ from typing import Any, NamedTuple, TypedDict
 import pyrage
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials import passphrases, pki, shared
 from nodebake.builder.credentials.encryption import (
     ENCRYPTED,
@@ -452,7 +453,7 @@ def _new_cluster(cluster: Cluster, now: datetime) -> _Contents:
     if (install_by := _life(cluster, now).install_by) <= now:
         raise BakeError(
             f"installBy has passed: no machine could join this cluster after {install_by:%Y-%m-%d %H:%M} UTC",
-            where=cluster.file,
+            where=locations.place_in(cluster.file, "media", "installBy"),
             remedy=f"write a later date, such as media.installBy: {(now + timedelta(days=90)).date()}",
         )
     end = now + cluster.validity.ca
@@ -661,14 +662,14 @@ def _check_authorities(
         days = lifetime.days
         raise BakeError(
             f"validity.ca must stay {days}d, got {cluster.validity.ca.days}d: the CA certificates already exist",
-            where=cluster.file,
+            where=locations.place_in(cluster.file, "certificates", "validity", "ca"),
             remedy=f"write ca: {days}d under validity, or replace the CAs: doit rekey ca",
         )
     if record.end <= now:
         raise BakeError(
             f"the CA certificates of this cluster expired on {record.end.date()}",
             where=directory,
-            remedy=_create_new_cluster(directory),
+            remedy=create_new_cluster(directory),
         )
 
 
@@ -739,19 +740,20 @@ def _read_record(files: PlainFiles, cluster: Cluster) -> _Record | None:
         raise BakeError(
             "cannot read the secret store: another version of Nodebake wrote it",
             where=files.directory / _RECORD,
-            remedy=f"use that version. {_create_new_cluster(files.directory)}",
+            remedy=f"use that version. {create_new_cluster(files.directory)}",
         ) from None
     if record.cluster != cluster.name:
         raise BakeError(
             f"this secret store belongs to the cluster {record.cluster}, but the cluster file describes {cluster.name}",
             where=files.directory,
-            remedy=f"write name: {record.cluster} in the cluster file, or specify another directory with secrets=DIR",
+            remedy=f"write name: {record.cluster} in the cluster file, or specify another directory with secrets=DIR\n"
+            f"  -> A copy of a site needs keys of its own. {create_new_cluster(files.directory)}",
         )
     if record.keyType != cluster.key_type:
         raise BakeError(
             f"keyType must stay {record.keyType}, got {cluster.key_type}: the cluster's keys already exist",
-            where=cluster.file,
-            remedy=f"write certificates.keyType: {record.keyType}. {_create_new_cluster(files.directory)}",
+            where=locations.place_in(cluster.file, "certificates", "keyType"),
+            remedy=f"write certificates.keyType: {record.keyType}. {create_new_cluster(files.directory)}",
         )
     return record
 
@@ -802,7 +804,7 @@ def _digest(content: object) -> str:
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
-def _create_new_cluster(directory: Path) -> str:
+def create_new_cluster(directory: Path) -> str:
     """Return the remedy that always works, and what it costs."""
     return (
         f"To create a new cluster, move the directory {shlex.quote(str(directory))} away, and the .id and .history "
@@ -814,7 +816,7 @@ def _damaged(files: PlainFiles, name: str, problem: str) -> BakeError:
     return BakeError(
         f"{name} in the secret store {problem}",
         where=files.directory / name,
-        remedy=f"restore the whole directory from a backup. {_create_new_cluster(files.directory)}",
+        remedy=f"restore the whole directory from a backup. {create_new_cluster(files.directory)}",
     )
 
 

@@ -425,6 +425,7 @@ class Cluster:
     ingress: bool
     extra_objects: tuple[ManifestFile, ...]  # in the order in which they are applied; folders are resolved
     warnings: tuple[BakeWarning, ...] = field(compare=False)  # printed by each build, which continues
+    base_file: Path | None = None  # the file with the settings that it shares with other sites
     acknowledged_warnings: tuple[str, ...] = field(default=(), compare=False)  # names
     image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
     public_images: tuple[str, ...] = ()  # the entries of `images` that anybody may read
@@ -475,9 +476,9 @@ class Cluster:
         return tuple(registry.host for registry in self.registries if registry.pull_all)
 
     def without_download_settings(self) -> Cluster:
-        """Return the cluster with constant values for `downloads` and maxFileSize, which must change no generation."""
+        """Return the cluster with constant `downloads`, maxFileSize and `base`, which change no generation."""
         cluster = replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
-        return replace(cluster, max_file_size=None)
+        return replace(cluster, max_file_size=None, base_file=None)
 
     def needs_passphrase(self, node: Node) -> bool:
         """Return whether the node files in a machine's ISO are encrypted."""

@@ -9,7 +9,9 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
+from nodebake.builder.checks.charts import Examination
 from nodebake.builder.checks.secret_placement import Audit
 from nodebake.builder.credentials import rotation, store
 from nodebake.builder.credentials.encryption import Key
@@ -27,6 +29,21 @@ from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol.generation import Generation
 
 
+@dataclass
+class SharedWork:
+    """The results that the builds of several sites share, in the memory of one command.
+
+    Attributes:
+        has_updated_debian: Whether a build has taken Debian's updates into the shared lock file.
+        examinations: Digest of all inputs -> the result of a check of objects and charts, and the notes that it used.
+        notes: Digest of the API server's inputs -> the notes of all checks with such a server.
+    """
+
+    has_updated_debian: bool = False
+    examinations: dict[str, tuple[Examination, dict[str, Any]]] = field(default_factory=dict)
+    notes: dict[str, dict[str, Any]] = field(default_factory=dict)
+
+
 @dataclass(eq=False)  # functions cache results for a Build
 class Build:
     """A cluster, the build host and the secret store.
@@ -41,6 +58,7 @@ class Build:
         since: The number of a generation that the cluster has finished.
         debian: The value of `os=`: "current" with Debian's updates, "locked" without them.
         scratch: The folder for the artifacts, ID and history of a throwaway cluster.
+        shared: None unless the command builds a directory of sites.
     """
 
     cluster: Cluster
@@ -54,6 +72,7 @@ class Build:
     since: int | None = None
     debian: str | None = None
     scratch: Path | None = None
+    shared: SharedWork | None = field(default=None, repr=False)
 
     @cached_property
     def paths(self) -> Paths:
@@ -154,9 +173,13 @@ class Build:
 
     def follow_lock(self) -> None:
         """Make the steps that read the lock file run again if something else has changed it, such as `git pull`."""
-        if self.record_digests.get("lock", "sha256") != self._lock_digest():
+        if not self.agrees_with_lock():
             self.record_digests.path.unlink(missing_ok=True)
             self.remember_lock()
+
+    def agrees_with_lock(self) -> bool:
+        """Return whether the lock file is unchanged since remember_lock()."""
+        return self.record_digests.get("lock", "sha256") == self._lock_digest()
 
     def _lock_digest(self) -> str:
         return hash_file(self.host.choices.path) if self.host.choices.path.exists() else ""

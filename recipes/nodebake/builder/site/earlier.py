@@ -93,8 +93,12 @@ def load(site: Build, origin: Origin, folder: Path) -> Cluster:
 
 
 def _inputs(cluster: Cluster) -> set[Path]:
-    """Return the image archives, manifests, charts and values files, with their links resolved."""
-    paths: list[str | Path] = [*cluster.images, *(entry.path for entry in cluster.extra_objects)]
+    """Return the base file, image archives, manifests, charts and values files, with their links resolved."""
+    paths: list[str | Path] = [
+        cluster.base_file or "",
+        *cluster.images,
+        *(entry.path for entry in cluster.extra_objects),
+    ]
     paths += [path for chart in cluster.helm_charts for path in (chart.file or "", *chart.values_files)]
     return {path.resolve() for path in map(Path, paths) if path.is_absolute()}
 

@@ -76,7 +76,7 @@ def built(build: Build) -> Facts:
         BLOBS: _holders(build),
         _SHARED_FILES: _shared_files(build),
         iso_renewal.TOPIC: iso_renewal.digests(build),
-        Topic.PACKAGES: debian_versions(build.host.choices),
+        Topic.PACKAGES: debian_versions(build.host.choices, build.host.site),
         PRIVATE: dict.fromkeys(_private_images(build), ""),
         REQUESTED: dict.fromkeys(build.cluster.extra_packages, ""),
         Topic.PROGRAMS: dict(nodebake),

@@ -26,7 +26,7 @@ _STATE = "state"
 _DECLARED = "declared"
 _ALL = "all"
 _ROUNDS = "rounds of key rotations"
-_RETURNING = "returningMachines"  # for accept=
+RETURNING = "returningMachines"  # for accept=
 
 
 @cache
@@ -180,13 +180,13 @@ def replace_revoked(build: Build) -> None:
 def check_returning(build: Build) -> set[str]:
     """Return the removed machines that are back. Raise BakeError until the operator accepts their old credentials."""
     returning = _returning(build, with_base(build, build.ownership.history()))
-    if returning and _RETURNING not in build.host.accepted:
+    if returning and RETURNING not in build.host.accepted:
         machines = sorted(returning, key=natural_order)
         raise BakeError(
             f"cannot add {join_ranges(machines)} again: the removal in an earlier build has revoked the credentials",
             where=build.cluster.file,
             remedy="if that build never reached the cluster, discard its media, and keep the credentials: build with "
-            f"`accept={','.join(sorted({*build.host.accepted, _RETURNING}))}`\n"
+            f"`accept={','.join(sorted({*build.host.accepted, RETURNING}))}`\n"
             f"  -> Otherwise run `doit rekey {' '.join(machines)}`, and build again. Earlier ISOs then cannot join",
         )
     return returning

@@ -70,7 +70,7 @@ def _digest(build: Build, node: Node, life: Life) -> str:
 @cache
 def _common(build: Build) -> str:
     cluster = inputs.portable_cluster(build)
-    packages = debian_versions(build.host.choices)
+    packages = debian_versions(build.host.choices, build.host.site)
     parts = {
         "nodebake": NODEBAKE_VERSION,  # another version's agent may be unable to catch up
         # `nodebake apply` skips no minor version, and an older etcd cannot join.

@@ -1,16 +1,22 @@
-"""The lock file: what the builds of a cluster have resolved. It has no secret, and does not name the cluster.
+"""The lock file: what the builds of a cluster have resolved. It has no secret.
 
-The file is beside the cluster file, and belongs into version control. Its content must not depend on the build host's
-paths or on the time, so that a build of the same state leaves the file as it is. The modules in builder/sources/
-write its sections.
+The file is beside the cluster file or its base file, and belongs into version control. Its content must not depend on
+the build host's paths or on the time, so that a build of the same state leaves the file as it is. The modules in
+builder/sources/ write its sections.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.site import ownership
 from nodebake.builder.util.statefile import StateFile
+
+
+def of(cluster: Cluster) -> StateFile:
+    """Return the lock file of a cluster. All sites whose base files are in one directory share sites.lock there."""
+    return beside(cluster.base_file.with_name("sites") if cluster.base_file else cluster.file)
 
 
 def beside(cluster_file: Path) -> StateFile:

@@ -145,8 +145,8 @@ def listing_of(files: Iterable[File]) -> Listing:
 
 def _identity(build: Build, component: Component, arch: Arch) -> str:
     """Return a digest that changes with the binaries of a component."""
-    lock = build.host.choices
-    locked = lock.get("components", f"{component.name}/{arch}") or lock.get(images.SECTION, f"{component.name} {arch}")
+    entry = binaries.lock_entry(component, arch, build.host)
+    locked = entry.claimed() or build.host.choices.get(images.SECTION, f"{component.name} {arch}")
     source = binaries.source_of(component, arch, build.host)
     return digest({"version": component.version, "locked": locked, "source": source})
 

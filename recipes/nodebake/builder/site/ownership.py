@@ -22,7 +22,7 @@ from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials.encryption import ENCRYPTED
-from nodebake.builder.credentials.store import Secrets, Summary, has_secrets
+from nodebake.builder.credentials.store import Secrets, Summary, create_new_cluster, has_secrets
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.history import History
 from nodebake.builder.site import git_log, history_file
@@ -32,7 +32,7 @@ from nodebake.builder.util.locks import locked
 from nodebake.builder.util.statefile import StateFile
 
 RECORD = "cluster.json"  # in the build folder
-_OLDER_STORE = "secretStore"  # for accept=
+OLDER_STORE = "secretStore"  # for accept=
 NO_HISTORY = "history"  # for accept=
 
 
@@ -95,7 +95,25 @@ class Ownership:
                 "run doit encrypt on the host that has them.\n  -> To create a new cluster, which the installed "
                 f"machines cannot join: rm {shlex.join(existing)}",
             )
+        for other in sorted(self.cluster.file.parent.glob("*.yaml")):
+            if beside(other, ".id").exists() and _name_in(other) == self.cluster.name:
+                raise self.name_error(other)
         self._check_folder(None)
+
+    def name_error(self, other: Path) -> BakeError:
+        """Return the error for a copy of another cluster file, whose name was not changed."""
+        return BakeError(
+            f"cannot use the name {self.cluster.name}: {other.name} has the same name",
+            where=locations.parse(self.cluster.file).place("name"),
+            remedy=self._renaming(),
+        )
+
+    def _renaming(self) -> str:
+        """Return the remedy that makes a copy a cluster of its own. Keys that it has already contain the old name."""
+        remedy = f"change name in {self.cluster.file.name}"
+        if not has_secrets(self.store):
+            return remedy
+        return f"{remedy}. Its keys have the old name, so it needs new ones. {create_new_cluster(self.store)}"
 
     def check_store(self, accepted: Collection[str], summary: Summary) -> None:
         """Refuse a secret store that is forged or was reverted, or whose history is missing or was reverted."""
@@ -110,7 +128,7 @@ class Ownership:
         history = self.history()
         if NO_HISTORY not in accepted:
             self._check_history(history, summary)
-        if history.store_revision not in ("", *summary.revisions) and _OLDER_STORE not in accepted:
+        if history.store_revision not in ("", *summary.revisions) and OLDER_STORE not in accepted:
             raise BakeError(
                 f"cannot use this secret store: it is older than {self.history_path}, or from another branch. "
                 "It may have keys and recipients that were revoked",
@@ -132,7 +150,7 @@ class Ownership:
             command = git_log.restore_command(files, git_log.object_id(self._history_copy, self.history_path.parent))
             has_store = command or copy.store_revision in summary.revisions
             command = command or shlex.join(["cp", str(self._history_copy), str(self.history_path)])
-            restore = f"run `{command}`, and build " + ("again" if has_store else f"with `accept={_OLDER_STORE}`")
+            restore = f"run `{command}`, and build " + ("again" if has_store else f"with `accept={OLDER_STORE}`")
         elif summary.last_build not in ("", *digests) or (self.id_path.exists() and not self.history_path.exists()):
             problem = "the file is missing, or lacks the secret store's last build"
             restore = "restore the newest history from git or from a backup"
@@ -211,7 +229,14 @@ class Ownership:
             f"cannot use {self.folder}: it belongs to another cluster named {self.cluster.name}. Its secret store is "
             f"{other_store}, this cluster file's secret store is {self.store}",
             where=locations.parse(self.cluster.file).place("name"),
-            remedy="if the cluster file was renamed, also rename its .id, .history, .lock and .secrets. For a second "
-            "cluster, change name in the cluster file. If the other cluster no longer exists, run "
-            f"rm -r {shlex.quote(str(self.folder))}",
+            remedy="if the cluster file was renamed, also rename its .id, .history, .lock and .secrets. If the other "
+            f"cluster no longer exists, run rm -r {shlex.quote(str(self.folder))}\n"
+            f"  -> For a second cluster, {self._renaming()}",
         )
+
+
+def _name_in(cluster_file: Path) -> object:
+    try:
+        return locations.parse(cluster_file).root.value.get("name")
+    except BakeError:
+        return None

@@ -144,17 +144,13 @@ class Paths:
         return self.folder / "checksums"
 
     @property
-    def export_records(self) -> Path:
-        """A folder that lists the content of each export so far, for `doit export base=`. `doit clean` keeps it."""
-        return self.build / f"{self.cluster.name}.exports"
-
-    @property
     def report(self) -> Path:
         return self.folder / "report.html"
 
     @property
-    def schema(self) -> Path:
-        return self.build / "cluster-file.schema.json"
+    def schemas(self) -> tuple[Path, Path]:
+        """The JSON Schemas of a whole cluster file, and of a base file and the files that name one."""
+        return self.build / "cluster-file.schema.json", self.build / "partial-cluster-file.schema.json"
 
     @property
     def artifacts(self) -> list[Path]:

@@ -136,6 +136,12 @@ def source_of(component: Component, arch: Arch, build_host: BuildHost) -> Source
     return _Target(component, arch, build_host).source
 
 
+def lock_entry(component: Component, arch: Arch, build_host: BuildHost) -> LockEntry:
+    """Return a component's entry. Sites that share a lock file may set different versions, so each gets an entry."""
+    version = f" {component.version}" if build_host.site and not component.is_pinned else ""
+    return LockEntry(build_host, "components", f"{component.name}/{arch}{version}")
+
+
 def with_sources(cluster: Cluster, build_host: BuildHost, *, probe: bool = False) -> Cluster:
     """Return the cluster with the default versions of the sources that its components come from.
 
@@ -223,7 +229,7 @@ class _Target:
         self.component = component
         self.arch: Arch = arch
         self.build_host = build_host
-        self.entry = LockEntry(build_host, "components", f"{component.name}/{arch}")
+        self.entry = lock_entry(component, arch, build_host)
         self.inputs = _inputs(component, arch)
         self.remembered: dict[str, Any] = self.entry.claimed() or {}
         if self.remembered and not _is_well_formed(self.remembered):
@@ -237,7 +243,13 @@ class _Target:
     @property
     def source(self) -> Source | None:
         """The required source, from `doit source=` or from an earlier run. None if both sources are allowed."""
-        return self.build_host.source or self.remembered.get("source")
+        source: Source | None = self.build_host.source or self.remembered.get("source")
+        if source or not self.build_host.site:
+            return source
+        for key, entry in self.build_host.choices.section("components").items():  # another version keeps the source
+            if key.split()[:1] == self.entry.key.split()[:1] and _is_well_formed(entry):
+                source = entry["source"]
+        return source
 
     def remembered_digests(self, source: Source) -> Mapping[str, str] | None:
         """Return the digests that an earlier run stored for the cluster: file -> SHA-256.

@@ -25,6 +25,7 @@ class BuildHost:
     build: Path
     progress: Progress
     choices: StateFile  # the cluster's lock file
+    site: str = ""  # the cluster's name if other sites share the lock file
     mirror: str | None = None  # URL or directory that replaces upstream: https://HOST/PATH -> MIRROR/HOST/PATH
     hosts: tuple[DownloadHost, ...] = ()  # `downloads.hosts`
     named_hosts: frozenset[str] = frozenset()  # the result of known_hosts.named_in()

@@ -65,7 +65,8 @@ def _possible_payloads(cluster: Cluster) -> Iterator[Request]:
 
 def _lock(build: Build, others: list[Request], command: str | None) -> None:
     """Lock the shipped packages and others. `command` is None unless it brings updates to a site."""
-    refresh = build.updates_debian if command else build.debian == "current"
+    is_updated = build.shared and build.shared.has_updated_debian  # a second update would drop other sites' packages
+    refresh = not is_updated and (build.updates_debian if command else build.debian == "current")
     cluster = build.cluster
 
     def check(chosen: dict[str, str]) -> None:  # otherwise a lagging mirror leaves a lock file that no build accepts
@@ -90,6 +91,8 @@ def _lock(build: Build, others: list[Request], command: str | None) -> None:
             where=error.where,
             remedy=f"{error.remedy}. To continue without Debian's updates, use os=locked",
         ) from error
+    if refresh and build.shared:
+        build.shared.has_updated_debian = True
     for change in changes:
         build.host.progress.note(f"Debian package {change}")
     if refresh and had_versions and not changes:

@@ -20,7 +20,7 @@ from tests.support.certificates import private_ca
 
 # Keys that choose programs or images, or only concern the build host
 CHOICES = (
-    "apiVersion arch debianMirror debianSecurityMirror debianVersions helmCharts hosts images ingress loadBalancer"
+    "apiVersion arch base debianMirror debianSecurityMirror debianVersions helmCharts hosts images ingress loadBalancer"
     " metricsServer networkPolicy podNetwork role topology version versions acknowledgedWarnings coreDNS backupTarget"
 )
 BASE: dict[str, Any] = {

@@ -321,7 +321,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         8,
         30,
         "cannot read ca.pem: there is no such file",
-        "relative to the cluster file",
+        "relative to this file",
     ),
     "CA that is none": ("registries: [{host: r.x, ca: c.yaml}]", 8, 30, "not a PEM certificate", "PEM"),
     "missing objects": ("extraObjects: [a.yaml]", 8, 16, "cannot read a.yaml", "relative"),

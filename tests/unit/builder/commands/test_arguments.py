@@ -22,5 +22,5 @@ def test_after_sudo_root_keeps_only_the_disks_of_a_lab(tmp_path: Path, monkeypat
     monkeypatch.setenv("SUDO_UID", "4711")
     os.chown(tmp_path, 4711, 4711)
     Path("build/lab/runs/1234/control-1").mkdir(parents=True)
-    _return_to_user(Path("ha.yaml.secrets"), Path("ha.yaml"))
+    _return_to_user(Path("ha.yaml.secrets"), Path("ha.yaml"), Path("ha.lock"))
     assert {path.name for path in tmp_path.rglob("*") if path.stat().st_uid == 0} == {"1234", "control-1"}

@@ -23,6 +23,7 @@ from nodebake.builder.sources.download import fetch_unpinned
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
+from tests.support import many_sites
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.kills import copies_at_each_step
 from tests.support.sources import plant, sha256
@@ -68,6 +69,25 @@ def test_an_import_trusts_only_what_the_exporting_host_has_verified(outside: Bui
     assert inside.host.cache.find(LockEntry(inside.host, "charts", "app").verified())
     assert LockEntry(inside.host, "charts", "forged").verified() is None
     assert not outside.store_dir.exists() and not inside.store_dir.exists()
+
+
+def test_one_export_has_the_downloads_of_all_sites(outside: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+    def downloads(build: Build) -> list[Path]:
+        with build.host.cache.temporary() as file:
+            file.write_text(build.cluster.name)
+            return [build.host.cache.add(file, hash_file(file))]
+
+    def builds(root: Path) -> list[Build]:
+        root.mkdir(exist_ok=True)
+        return [Host(root).create_build(file) for file in many_sites.write(root, ams1="", fra1="")]
+
+    monkeypatch.setattr(export, "_downloads", downloads)
+    sites = builds(outside.cluster.file.parent)
+    export.write_export(sites[0], None, sites)
+    path = outside.host.build / "sites-export.tar"
+    first, second = builds(outside.cluster.file.parent.with_name("inside"))
+    export.import_export(first, str(path), hash_file(path))
+    assert second.host.imported and all(second.host.cache.find(sha256(name)) for name in (b"ams1", b"fra1"))
 
 
 def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) -> None:

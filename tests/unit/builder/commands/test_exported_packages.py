@@ -49,7 +49,7 @@ def export_and_import(build: Build) -> None:
 
 def shipped(build: Build) -> dict[str, str]:
     lock_debian_versions(build)
-    return debian_versions(build.host.choices)
+    return debian_versions(build.host.choices, "")
 
 
 def test_the_placeholder_of_an_architecture_outlasts_builds_without_it(tmp_path: Path) -> None:

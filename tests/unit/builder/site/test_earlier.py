@@ -8,12 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.site import earlier, lock_file
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import Lines
+from tests.support import many_sites
 from tests.support.cluster_files import NOW, SMALL, load
 from tests.support.git import commit, git
 
@@ -158,3 +160,18 @@ def test_a_repository_that_git_refuses_is_an_error(site: Build, name: str | None
         earlier.find(site, name)
     shutil.rmtree(tmp_path / "repository/.git")
     assert earlier.find(site, None) is None
+
+
+def test_the_earlier_state_has_its_own_base_and_lock_file(site: Build) -> None:
+    root = site.cluster.file.parent.parent
+    base = "extraObjects: [ignored.yaml]\nkubelet: {maxPods: 50}"
+    [file] = many_sites.write(root, base, ams1="")
+    (root / "sites.lock").write_text('{"tags": {"app": "earlier"}}')
+    commit(root)
+    (root / "ignored.yaml").write_text(OBJECT)
+    (root / "sites.lock").write_text("{}")
+    many_sites.write(root, base.replace("50", "60"))
+    site.cluster = validation.load(file, now=NOW)
+    cluster = load_earlier(site, "HEAD")
+    assert cluster.max_pods == 50 and lock_file.of(cluster).get("tags", "app") == "earlier"
+    assert [entry.path for entry in cluster.extra_objects] == [root / "ignored.yaml"]

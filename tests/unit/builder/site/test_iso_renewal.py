@@ -96,7 +96,7 @@ def test_a_minor_version_counts_and_a_patch_does_not(tmp_path: Path) -> None:
 
 def test_a_new_shim_counts_and_other_packages_do_not(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     for digit, package, expected in (("a", "openssl", ""), ("b", "shim-signed", BOTH)):
-        monkeypatch.setattr(iso_renewal, "debian_versions", lambda _, name=package: {f"amd64/{name}": "2"})
+        monkeypatch.setattr(iso_renewal, "debian_versions", lambda *_, name=package: {f"amd64/{name}": "2"})
         host.set_payload(digit * 64)
         assert renewed(host) == expected
 

@@ -81,9 +81,10 @@ def test_an_empty_encrypted_store_does_not_become_a_new_cluster(host: Host) -> N
 
 def test_the_store_of_another_cluster_is_refused_and_stays_as_it_is(host: Host) -> None:
     shutil.rmtree(host.root / "build")
-    host.build(host.file("other.yaml"))
+    (host.root / "other").mkdir()
+    host.build(host.file("other/ha.yaml"))
     shutil.rmtree(host.root / "build")
-    other_store = host.root / "other.yaml.secrets"
+    other_store = host.root / "other/ha.yaml.secrets"
     before = (other_store / "tokens.json").read_bytes(), (host.root / "ha.history").read_bytes()
     with pytest.raises(BakeError, match=r"belongs to a different cluster than \S+ha\.id"):
         host.build(host.file("ha.yaml", FILE + WORKER), other_store)

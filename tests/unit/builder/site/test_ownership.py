@@ -64,7 +64,7 @@ def test_a_copied_cluster_file_with_an_encrypted_empty_store_is_refused(host: Ho
     identity.chmod(0o600)
     encryption.encrypt(store.default_directory(copy), encryption.Key(identity), [])
     build = replace(host.create_build(copy), key=encryption.Key(identity))
-    with pytest.raises(BakeError, match="belongs to another cluster"):
+    with pytest.raises(BakeError, match=r"ha\.yaml has the same name"):
         prepare_build(build)
     with pytest.raises(BakeError, match="has no secrets yet"):
         store.open(build.store_dir, build.cluster, now=NOW, generate=False, key=build.key)
@@ -72,7 +72,8 @@ def test_a_copied_cluster_file_with_an_encrypted_empty_store_is_refused(host: Ho
 
 def test_clusters_with_the_same_name_do_not_share_a_build_folder(host: Host) -> None:
     first = host.file("a.yaml")
-    second = host.file("b.yaml")
+    (host.root / "other").mkdir()
+    second = host.file("other/b.yaml")
     host.build(first)
     shutil.rmtree(host.root / "build")
     host.build(second)
@@ -80,6 +81,31 @@ def test_clusters_with_the_same_name_do_not_share_a_build_folder(host: Host) -> 
     with pytest.raises(BakeError, match="belongs to another cluster"):  # also for `doit clean` and `doit lab:down`
         host.create_build(first).ownership.check()
     host.create_build(second).ownership.check()
+
+
+def test_a_copy_in_a_new_clone_gets_no_keys_until_it_has_its_own_name(host: Host) -> None:
+    host.build(host.file("ha.yaml"))
+    shutil.rmtree(host.root / "build")
+    copy = host.file("copy.yaml")
+    assert error(host, copy).endswith(
+        "2:7: cannot use the name ha: ha.yaml has the same name\n  -> change name in copy.yaml"
+    )
+    assert host.build(host.file("copy.yaml", FILE.replace("name: ha", "name: copy"))) == 1
+
+
+def test_a_copy_that_has_keys_becomes_a_cluster_of_its_own(host: Host) -> None:
+    copy = host.file("copy.yaml")
+    host.build(copy)
+    shutil.rmtree(host.root / "build")
+    (host.root / "first").mkdir()
+    host.build(host.file("first/ha.yaml"))
+    remedy = f"move the directory {copy}.secrets away, and the .id and .history files too"
+    assert "change name in copy.yaml" in error(host, copy) and remedy in error(host, copy)
+    host.file("copy.yaml", FILE.replace("name: ha", "name: copy"))
+    assert remedy in error(host, copy)
+    for name in ("copy.yaml.secrets", "copy.id", "copy.history"):
+        (host.root / name).rename(host.root / f"old-{name}")
+    assert host.build(copy) == host.build(host.root / "first/ha.yaml") == 1
 
 
 def test_a_store_without_its_keys_is_refused(host: Host) -> None:

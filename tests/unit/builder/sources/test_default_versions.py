@@ -11,7 +11,7 @@ import yaml
 from nodebake.builder.checks import advisories
 from nodebake.builder.model.cluster import Source
 from nodebake.builder.model.versions import numbers
-from nodebake.builder.sources.binaries import with_sources
+from nodebake.builder.sources.binaries import lock_entry, with_sources
 from nodebake.builder.sources.components import COMPONENTS, load_components, versions_of
 from tests.support import samples
 from tests.support.release_hosts import CDNS, ReleaseHosts, hosts
@@ -43,6 +43,14 @@ def test_the_argument_or_the_lock_decides(
     assert versions_of(cluster)["containerd"] == version
     for chosen in (COMPILED, RELEASED):
         assert versions_of(replace(cluster, versions=(("containerd", chosen),)))["containerd"] == chosen
+
+
+def test_sites_with_other_versions_share_the_source_but_not_the_entry(tmp_path: Path) -> None:
+    host = replace(new_run(tmp_path), site="fra1")
+    other = CONTAINERD.at("v2.99.0")
+    lock_entry(other, "amd64", host).replace({"source": "modules", "toolchain": "", "files": {}})
+    assert lock_entry(CONTAINERD, "amd64", host).claimed() is None
+    assert versions_of(with_sources(samples.ha(), host))["containerd"] == COMPILED
 
 
 def test_only_a_first_build_asks_the_release_hosts(hosts: ReleaseHosts, tmp_path: Path) -> None:

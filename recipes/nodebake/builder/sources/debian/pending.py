@@ -28,7 +28,7 @@ class Update(NamedTuple):
 
 def updates(cluster: Cluster, host: BuildHost, *, security_only: bool = False) -> Iterator[Update]:
     """Yield the updates of the packages that machines get. Raise BakeError without a current security index."""
-    all_locked = debian_versions(host.choices)
+    all_locked = debian_versions(host.choices, host.site)
     for arch in sorted({arch for _, arch in cluster.payloads}):
         locked = {key.partition("/")[2]: version for key, version in all_locked.items() if key.startswith(f"{arch}/")}
         if not locked:

@@ -15,7 +15,8 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.warnings import BakeWarning
 
-# Section of the lock file: architecture -> "securityIndex", and the keys of the "requests" that machines get
+# Section of the lock file: architecture -> "securityIndex", and the keys of the "requests" that machines get.
+# A shared lock file has "requests of SITE" for each site.
 SECTION = "debian"
 
 
@@ -40,13 +41,19 @@ def choose(
         BakeError: The mirror or its security index is unusable, or a package would have two versions. The lock file
             is then unchanged.
     """
-    before = debian_versions(host.choices)
+    before = debian_versions(host.choices, host.site)
     locked = {} if refresh else host.choices.section(packages.SECTION)
     indexes = {} if refresh else _security_indexes(host.choices)
     requests = list(dict.fromkeys([*shipped, *tools]))
     sets: dict[str, Any] = {}
-    if host.imported:  # the site could not choose versions again for the first machine of an exported architecture
-        sets = {arch: {"securityIndex": asdict(index), "requests": []} for arch, index in indexes.items()}
+    shared = host.choices.section(SECTION) if host.site else {}
+
+    def entry(arch: str, keys: list[str]) -> dict[str, Any]:
+        return {**shared.get(arch, {}), "securityIndex": asdict(indexes[arch]), _requests_of(host.site): keys}
+
+    # Other sites may have other architectures. After an import, the site could not choose their versions again.
+    if host.imported or host.site:
+        sets = {arch: entry(arch, []) for arch in indexes}
     for arch in sorted({request.arch for request in requests}):
         keys = sorted({request.key for request in shipped if request.arch == arch})
         is_new = bool(keys) and arch not in indexes
@@ -61,8 +68,8 @@ def choose(
             locked |= chosen
         if keys:
             require_one_version(keys, locked, host.choices)
-            sets[arch] = {"securityIndex": asdict(indexes[arch]), "requests": keys}
-    after = _versions(sets, locked, host.choices)
+            sets[arch] = entry(arch, keys)
+    after = _versions(sets, locked, host.choices, host.site)
     if after != before:
         check(after)
     host.choices.replace({packages.SECTION: locked, SECTION: sets})
@@ -70,16 +77,25 @@ def choose(
     return list(_differences(before, after)) if before else []
 
 
-def debian_versions(choices: StateFile) -> dict[str, str]:
-    """Return the locked version of each package that machines get: "amd64/openssl" -> "3.5.4-1~deb13u1"."""
-    return _versions(choices.section(SECTION), choices.section(packages.SECTION), choices)
+def debian_versions(choices: StateFile, site: str) -> dict[str, str]:
+    """Return the locked version of each package that machines get: "amd64/openssl" -> "3.5.4-1~deb13u1".
+
+    Args:
+        site: The value of BuildHost.site.
+    """
+    return _versions(choices.section(SECTION), choices.section(packages.SECTION), choices, site)
 
 
-def _versions(sets: Mapping[str, Any], locked: Mapping[str, Any], choices: StateFile) -> dict[str, str]:
+def _requests_of(site: str) -> str:
+    return f"requests of {site}" if site else "requests"
+
+
+def _versions(sets: Mapping[str, Any], locked: Mapping[str, Any], choices: StateFile, site: str) -> dict[str, str]:
     versions: dict[str, str] = {}
     with packages.reading(choices):
         for arch, entry in sets.items():
-            versions |= {f"{arch}/{deb.name}": deb.version for deb in _debs(entry["requests"], locked, choices)}
+            keys = entry.get(_requests_of(site), ()) if site else entry["requests"]
+            versions |= {f"{arch}/{deb.name}": deb.version for deb in _debs(keys, locked, choices)}
     return versions
 
 

@@ -17,7 +17,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site import earlier_forms, history, inputs, last_build
 from nodebake.builder.site.context import Build
-from nodebake.builder.site.fingerprint import stamp
+from nodebake.builder.site.fingerprint import digest, stamp
 from nodebake.builder.sources import binaries, charts, definitions, records
 from nodebake.builder.sources.components import used_components, versions_of
 from nodebake.builder.sources.golang import native_arch
@@ -41,30 +41,8 @@ class Charts(ClusterStep):
         return [None] if self.build.cluster.helm_charts else []
 
     def inputs(self, key: None) -> Mapping[str, object]:
-        """Return only what the checks read, so that a change of machines or kubelets starts no server."""
-        cluster = self.build.cluster
-        images = [stamp(Path(image)) if image.startswith("/") else image for image in cluster.images]
-        return {
-            **self._inputs_of_server(),
-            "base": history.with_base(self.build, self.build.ownership.history()).since,
-            "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
-            "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
-            "backup": cluster.backup_target is not None,
-            "acknowledged": cluster.acknowledged_warnings,
-            "entries": [[chart.ignored_images for chart in cluster.helm_charts], cluster.extra_objects],
-            "images": images if cluster.helm_charts else [],  # they may include one that a chart looks up
-            "charts": inputs.charts(self.build),
-            "objects": inputs.extra_objects(self.build),
-        }
-
-    def _inputs_of_server(self) -> Mapping[str, object]:
-        cluster = self.build.cluster
-        flags = [flag for flag in cluster.settings.api_server if flag[0] in api_server.CLUSTER_FLAGS.split()]
-        return {
-            "versions": versions_of(cluster),
-            "API server": [flags, cluster.settings.pod_security, cluster.service_cidrs],
-            "overlays": inputs.digest_of_overlays("control-plane"),
-        }
+        base = history.with_base(self.build, self.build.ownership.history()).since
+        return {**_inputs_of_checks(self.build), "base": base}
 
     def outputs(self, key: None) -> Sequence[Path]:
         return [self.build.paths.record(*_RECORD), self.build.paths.record("charts", "crds")]
@@ -79,7 +57,7 @@ class Charts(ClusterStep):
         kept = last_build.read(build).forms
         generations = history.with_base(build, build.ownership.history())
         notes = Notes()
-        notes_key = bytes.fromhex(inputs.keyed_digest(build, {"notes": build.code, **self._inputs_of_server()}))
+        notes_key = bytes.fromhex(inputs.keyed_digest(build, {"notes": build.code, **_inputs_of_server(build)}))
         notes.read(build.paths.check_notes, notes_key)
         examination = obtain_and_check(build, earlier_forms.first_and_last(kept, generations), notes)
         notes.write(build.paths.check_notes, notes_key)
@@ -88,6 +66,33 @@ class Charts(ClusterStep):
         for record, content in zip(self.outputs(key), (examination.images, examination.crds), strict=True):
             atomic.write(record, json.dumps(content).encode())
             records.remember(record, self.build.record_digests)
+
+
+def _inputs_of_checks(build: Build) -> Mapping[str, object]:
+    """Return only what the checks read, so that a change of machines or kubelets starts no server."""
+    cluster = build.cluster
+    images = [stamp(Path(image)) if image.startswith("/") else image for image in cluster.images]
+    return {
+        **_inputs_of_server(build),
+        "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],
+        "effects": [cluster.pod_network, cluster.storage_classes, cluster.has_os_image, cluster.pulled_registries],
+        "backup": cluster.backup_target is not None,
+        "acknowledged": cluster.acknowledged_warnings,
+        "entries": [[chart.ignored_images for chart in cluster.helm_charts], cluster.extra_objects],
+        "images": images if cluster.helm_charts else [],  # they may include one that a chart looks up
+        "charts": inputs.charts(build),
+        "objects": inputs.extra_objects(build),
+    }
+
+
+def _inputs_of_server(build: Build) -> Mapping[str, object]:
+    cluster = build.cluster
+    flags = [flag for flag in cluster.settings.api_server if flag[0] in api_server.CLUSTER_FLAGS.split()]
+    return {
+        "versions": versions_of(cluster),
+        "API server": [flags, cluster.settings.pod_security, cluster.service_cidrs],
+        "overlays": inputs.digest_of_overlays("control-plane"),
+    }
 
 
 def needed_programs(cluster: Cluster) -> list[str]:
@@ -126,6 +131,22 @@ def obtain_materials(build: Build, programs: Mapping[str, Path]) -> chart_checks
 
 
 def examine(build: Build, materials: chart_checks.Materials) -> chart_checks.Examination:
+    """Check the objects and charts. Sites of one command share the result, or else the notes about equal parts."""
+    if build.shared is None:
+        return _examine(build, materials)
+    notes = materials.notes
+    places = [chart.where for chart in build.cluster.helm_charts]  # warnings name them
+    key = digest({**_inputs_of_checks(build), "previous": materials.previous, "places": places})
+    if key not in build.shared.examinations:
+        shared_notes = build.shared.notes.setdefault(digest(_inputs_of_server(build)), {})
+        notes.earlier |= shared_notes
+        build.shared.examinations[key] = _examine(build, materials), notes.used
+        shared_notes |= notes.used
+    examination, notes.used = build.shared.examinations[key]
+    return examination
+
+
+def _examine(build: Build, materials: chart_checks.Materials) -> chart_checks.Examination:
     """Run checks.charts.check(), and print the charts' images."""
     build.host.progress.note(f"Checking the objects with kube-apiserver{' and Helm' if materials.charts else ''}")
     examination = chart_checks.check(build.cluster, materials, build.host)

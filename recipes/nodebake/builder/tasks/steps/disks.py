@@ -7,6 +7,7 @@ from pathlib import Path
 
 from nodebake.builder.artifacts import disk, seed
 from nodebake.builder.artifacts import node as node_recipe
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials import pki
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.sources.debian import packages
@@ -38,13 +39,13 @@ class Disks(MachineStep):
         if not cluster.has_os_image:
             raise BakeError(
                 "cannot build disk images: the cluster has operatingSystem.type: none",
-                where=cluster.file,
+                where=locations.place_in(cluster.file, "operatingSystem", "type"),
                 remedy="remove that key, or install your own Linux and attach the machine's ISO",
             )
         if cluster.disk_encryption:
             raise BakeError(
                 "cannot build disk images: operatingSystem.diskEncryption needs the machine's own TPM",
-                where=cluster.file,
+                where=locations.place_in(cluster.file, "operatingSystem", "diskEncryption"),
                 remedy=f"install the machine from its ISO: doit node:{nodes[0].name}",
             )
         for node in nodes:
@@ -63,7 +64,7 @@ class Disks(MachineStep):
             if cluster.needs_passphrase(node):
                 raise BakeError(
                     f"cannot build disk images: media.isoPassphrase cannot protect the image of {node.name}",
-                    where=cluster.file,
+                    where=locations.place_in(cluster.file, "media", "isoPassphrase"),
                     remedy="install this machine from its ISO. Name the other machines: doit disk:NAME",
                 )
 

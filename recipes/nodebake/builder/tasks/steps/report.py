@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -55,5 +56,6 @@ class Report(ClusterStep):
         build = self.build
         warnings = map(str, build.host.progress.warning_log.select(acknowledged=acknowledged))
         # The report must not depend on where the site is checked out.
-        site = build.cluster.file.parent
+        files = (build.cluster.file, build.cluster.base_file or build.cluster.file)
+        site = Path(os.path.commonpath([file.parent for file in files]))
         return [warning.removeprefix(f"{site}/").replace(f"{site.resolve()}/", "") for warning in warnings]

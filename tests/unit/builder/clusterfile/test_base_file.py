@@ -1,0 +1,135 @@
+"""A cluster file is merged with its base file, and each value keeps its own file."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import jsonschema  # type: ignore[import-untyped]
+import pytest
+import yaml
+
+from nodebake.builder.clusterfile import schema, validation
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.util.errors import BakeError, single_errors
+from tests.support import many_sites
+from tests.support.build_host import NOW, Host
+from tests.support.certificates import private_ca
+from tests.support.charts import package
+
+CHARTS = """\
+helmCharts:
+  - {name: db, namespace: data, chart: app.tgz}
+  - {name: shop, namespace: shop, chart: app.tgz, valuesFile: values.yaml}
+"""
+# Every key that names a file. The files' contents fit.
+PATHS = """\
+images: [app.tgz, {image: "a.test/a:1", signedBy: missing.pem}]
+extraObjects: [objects, values.yaml]
+registries: [{host: a.test, ca: ca.pem, username: u, passwordFile: values.yaml, machinesPull: missing}]
+downloads: {hosts: [{host: b.test, ca: ca.pem, username: u, passwordFile: values.yaml}]}
+operatingSystem: {trustedCAs: [ca.pem], files: [{path: /etc/a, source: values.yaml}]}
+monitoring: {syslog: {server: 10.0.1.5, ca: ca.pem}}
+kubernetes: {etcd: {backupTarget: {url: "https://10.0.1.6/a", username: u, passwordFile: values.yaml}}}
+"""
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    for folder in (tmp_path, tmp_path / "sites"):
+        folder.mkdir(exist_ok=True)
+        package(folder / "app.tgz")
+        (folder / "values.yaml").write_text("a: 1\n")
+    return tmp_path
+
+
+def load(root: Path, base: str = "", site: str = "") -> Cluster:
+    return validation.load(many_sites.write(root, base, fra1=site)[0], now=NOW)
+
+
+def errors(root: Path, base: str = "", site: str = "") -> list[str]:
+    with pytest.raises(BakeError) as caught:
+        load(root, base, site)
+    return [str(error).replace(f"{root}/", "") for error in single_errors(caught.value)]
+
+
+def test_mappings_merge_and_other_values_replace(root: Path) -> None:
+    base = "access: {clusterAdmins: [alice, bob], approval: group}\nkubelet: {maxPods: 50}\n"
+    cluster = load(root, base, "access: {clusterAdmins: [carol]}\nkubelet: {maxPods: 60}\n")
+    assert (cluster.admins, cluster.approval, cluster.max_pods) == (("carol",), "group", 60)
+    assert cluster.nodes[0].network.device == "eno1" and str(cluster.nodes[0].address) == "10.0.1.11"
+
+
+def test_a_site_adds_values_and_releases_to_those_of_the_base(root: Path) -> None:
+    own = "helmCharts: [{name: db, namespace: other, chart: app.tgz}, {name: shop, valuesFile: [values.yaml]}]"
+    database, shop, other = load(root, CHARTS, own).helm_charts
+    assert [database.title, shop.title, other.title] == ["data/db", "shop/shop", "other/db"]
+    assert shop.values_files == (root / "values.yaml", root / "sites/values.yaml")
+    assert (shop.file, other.file) == (root / "app.tgz", root / "sites/app.tgz")
+    assert str(shop.where) == f"{root}/base.yaml:5:5"
+    _, shop = load(root, CHARTS, "helmCharts: [{name: shop, chart: app.tgz}]").helm_charts
+    assert (shop.file, shop.where.file) == (root / "sites/app.tgz", root / "sites/fra1.yaml")
+    assert load(root, CHARTS, "helmCharts: []").helm_charts == ()
+
+
+def test_each_path_of_the_base_is_relative_to_the_base(root: Path) -> None:
+    private_ca(root, "a.test")[0].rename(root / "ca.pem")
+    (root / "objects").mkdir()
+    (root / "objects/a.yaml").touch()
+    assert [error.partition(": there")[0] for error in errors(root, PATHS)] == [
+        "base.yaml:3:51: cannot read missing.pem"
+    ]
+    cluster = load(root, PATHS.replace(", signedBy: missing.pem", "") + CHARTS)
+    assert set(re.findall(rf"{root}/sites/[\w.]*", repr(cluster))) == {f"{root}/sites/fra1.yaml"}
+    assert cluster.images[0] == f"{root}/app.tgz"
+
+
+@pytest.mark.parametrize(
+    ("base", "site", "expected"),
+    [
+        ("kubelet: {maxPod: 1}", "kubelet: {config: {}}", "base.yaml:3:11: unknown key kubelet.maxPod"),
+        ("kubelet: {maxPods: 1}", "kubelet: {maxPods: 0}", "sites/fra1.yaml:5:20: maxPods must be at least 1"),
+        ("kubelet: {maxPods: 900}", "", "base.yaml:3:20: a node has room for 253 pods"),
+        ("kubelet: [", "", "base.yaml:4:1: invalid YAML"),
+        ("name: all", "", "base.yaml:3:1: a base file cannot have the key name"),
+        ("base: base.yaml", "", "base.yaml:3:1: a base file cannot have the key base"),
+        (CHARTS, "helmCharts: [{name: shop, valuesFile: no}]", "sites/fra1.yaml:5:39: each item of valuesFile must"),
+        (CHARTS, "helmCharts: [{name: shop, valuesFile: a.yaml}]", "sites/fra1.yaml:5:39: cannot read a.yaml"),
+        (CHARTS, "helmCharts: [{name: shpo}]", "sites/fra1.yaml:5:14: this entry of helmCharts has no chart"),
+        (CHARTS, "helmCharts: [shop]", "sites/fra1.yaml:5:14: each item of helmCharts must be a mapping"),
+        (CHARTS.replace("values.", "a."), "helmCharts: [{name: shop, valuesFile: values.yaml}]", "base.yaml:5:63: "),
+    ],
+)
+def test_an_error_names_the_file_with_the_mistake(root: Path, base: str, site: str, expected: str) -> None:
+    [error] = errors(root, f"{base}\n", site)
+    assert error.startswith(expected)
+
+
+@pytest.mark.parametrize("value", ["missing.yaml", ".", "[a]", "", "a" * 5000])
+def test_a_base_must_be_a_file(root: Path, value: str) -> None:
+    file = Host(root).file("fra1.yaml", f"name: fra1\nbase: {value}\n")
+    with pytest.raises(BakeError, match=r"fra1.yaml:2:\d: cannot read the base file"):
+        validation.load(file, now=NOW)
+
+
+def test_an_error_about_existing_keys_names_the_line_in_the_base(root: Path) -> None:
+    Host(root).build(many_sites.write(root, fra1="")[0])
+    with pytest.raises(BakeError, match=r"base.yaml:3:25: keyType must stay"):
+        Host(root).build(many_sites.write(root, "certificates: {keyType: rsa-2048}", fra1="")[0])
+
+
+def test_only_merged_values_make_a_new_generation(root: Path) -> None:
+    host = Host(root)
+    [file] = many_sites.write(root, fra1="")
+    with_base = file.read_text()
+    own = with_base.replace("base: ../base.yaml", "apiVersion: nodebake/v1").replace("/24", "/24, interface: eno1")
+    assert host.build(host.file("sites/fra1.yaml", own)) == 1
+    assert host.build(host.file("sites/fra1.yaml", with_base)) == 1
+    assert host.build(many_sites.write(root, "kubelet: {maxPods: 50}", fra1="")[0]) == 2
+
+
+def test_editors_accept_both_files_and_find_unknown_keys(root: Path) -> None:
+    [file] = many_sites.write(root, CHARTS, fra1="helmCharts: [{name: shop, valuesFile: values.yaml}]")
+    validator = jsonschema.Draft202012Validator(schema.json_schema(is_partial=True))
+    assert all(validator.is_valid(yaml.safe_load(path.read_text())) for path in (file, root / "base.yaml"))
+    assert not validator.is_valid({"kubelet": {"maxPod": 1}})

@@ -1,0 +1,103 @@
+"""Commands for a directory of sites. integration/test_many_sites.py builds their artifacts."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from nodebake.builder.commands.new import create_site
+from tests.support import many_sites
+
+Doit = Callable[..., subprocess.CompletedProcess[str]]
+
+
+@pytest.fixture
+def doit(tmp_path: Path) -> Doit:
+    """Run doit in a repository with three sites, whose dodo.py names their directory."""
+    create_site(tmp_path, {"name": "fra1", "subnet": "192.168.10.0/24"})
+    dodo = tmp_path / "dodo.py"
+    dodo.write_text(dodo.read_text().replace("fra1.yaml", "sites"))
+    many_sites.write(tmp_path, ams1="", fra1="", lon1="")
+    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
+
+    def run(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "doit", *words, "source=modules"]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, input=stdin, capture_output=True, text=True)
+        assert "Traceback" not in done.stderr, done.stderr
+        return done
+
+    return run
+
+
+def results(output: str) -> list[str]:
+    """Return the first two columns of the table at the end of the output."""
+    return [" ".join(line.split()[:2]) for line in output.splitlines()[-4:]]
+
+
+def test_a_failure_stops_the_other_sites_unless_the_command_continues(doit: Doit, tmp_path: Path) -> None:
+    (tmp_path / "sites/fra1.id").write_text("its keys are missing")
+    done = doit("admin")
+    assert done.returncode and results(done.stdout) == ["SITE RESULT", "ams1 built", "fra1 failed", "lon1 not"]
+    assert not (tmp_path / "sites/lon1.id").exists()
+    done = doit("admin", "--continue")
+    assert done.returncode and results(done.stdout) == ["SITE RESULT", "ams1 built", "fra1 failed", "lon1 built"]
+    assert (tmp_path / "sites/ams1.id").read_text() != (tmp_path / "sites/lon1.id").read_text()
+
+
+def test_a_key_in_a_pipe_opens_all_stores(doit: Doit, tmp_path: Path) -> None:
+    (tmp_path / "sites/lon1.yaml").unlink()
+    key = f"{pyrage.x25519.Identity.generate()}\n"
+    for name in ("ams1", "fra1"):
+        assert doit("encrypt", f"cluster=sites/{name}.yaml", "key=/dev/stdin", stdin=key).returncode == 0
+    done = doit("admin", "key=/dev/stdin", stdin=key)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("line", ["update since=1", "accept=history", "rekey ca", "clean", "lab:down"])
+def test_what_concerns_one_cluster_needs_its_file(doit: Doit, line: str) -> None:
+    done = doit(*line.split())
+    assert done.returncode == 3 and "-> name one site, as in cluster=sites/ams1.yaml" in done.stderr
+
+
+def test_a_mistake_in_the_base_is_reported_once_and_nothing_is_built(doit: Doit, tmp_path: Path) -> None:
+    many_sites.write(tmp_path, "kubelet: {maxPods: 900}", ams1="kubelet: {maxPods: 90}")
+    done = doit()
+    assert [line.partition(" a node")[0] for line in done.stderr.splitlines() if line.startswith("ERROR")] == [
+        "ERROR: base.yaml:3:20:",
+        "ERROR: cannot read these sites: fra1.yaml, lon1.yaml",
+    ]
+    assert not list(tmp_path.glob("sites/*.id"))
+
+
+def test_a_copy_with_the_same_name_is_named_and_its_remedy_works(doit: Doit, tmp_path: Path) -> None:
+    assert doit("admin", "cluster=sites/fra1.yaml").returncode == 0
+    copy = Path(shutil.copy(tmp_path / "sites/fra1.yaml", tmp_path / "sites/ber1.yaml"))
+    assert doit("admin").stderr.endswith(
+        "sites/ber1.yaml:2:7: cannot use the name fra1: fra1.yaml has the same name\n  -> change name in ber1.yaml\n"
+    )
+    copy.write_text(copy.read_text().replace("fra1", "ber1"))
+    assert doit("admin").returncode == 0
+
+
+def test_a_site_with_another_lock_file_is_refused(doit: Doit, tmp_path: Path) -> None:
+    shutil.copy(tmp_path / "fra1.yaml", tmp_path / "sites")
+    assert "sites/fra1.yaml:5:1: cannot build this site with the others" in doit("validate").stderr
+    assert "cannot find a site" in doit("cluster=build").stderr
+
+
+def test_validate_checks_each_site(doit: Doit, tmp_path: Path) -> None:
+    many_sites.write(tmp_path, fra1="extraObjects: [../object.yaml]")
+    (tmp_path / "object.yaml").write_text("kind: [")
+    done = doit("validate", "--json")
+    document = json.loads(done.stdout)
+    statuses = {name: {check["status"] for check in site["checks"]} for name, site in document["sites"].items()}
+    assert done.returncode == 3 and statuses == {"ams1": {"passed"}, "fra1": {"passed", "failed"}, "lon1": {"passed"}}
+    assert document["errors"][-1]["problem"].endswith("these sites: fra1")
