@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
@@ -30,6 +31,7 @@ from nodebake.builder.tasks.steps import update
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
+from tests.support import runbook
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
 from tests.support.doit_runs import last_bundle, size_with_blobs
@@ -158,6 +160,24 @@ def test_the_list_has_only_the_sites_own_files(tmp_path: Path) -> None:
     bundle = write_bundle(north, SMALL)
     assert {file.resolve() for file in handover.current_files(north)} == {bundle, *files_of(bundle)}
     assert "intact" in Verifier(north).verify(*files_of(bundle))
+
+
+def test_a_reviewer_checks_the_directory_with_the_lists_of_all_sites(tmp_path: Path) -> None:
+    copy, compare = (step for step in runbook.steps("../how-to/carry-updates") if "SHA256SUMS" in step.commands)
+    media = tmp_path / "media"
+    write_bundle(site(tmp_path, "south"), SMALL, b"private")
+    [blob] = files_of(write_bundle(site(tmp_path, "north"), SMALL))
+
+    def review(manipulation: str) -> str:
+        script = f"rm -rf DIR; mkdir DIR; {copy.commands} cd DIR; {manipulation}; {compare.commands}"
+        command = ["bash", "-ec", script.replace("DIR", str(media))]
+        return subprocess.run(command, cwd=tmp_path / "build", capture_output=True, text=True).stdout
+
+    assert review("true").splitlines() == compare.promised
+    path = f"updates/blobs/{blob.name}"
+    for manipulation in (f"echo >>{path}", f"rm {path}", f"touch {path}.exe", f"ln -s / {path}.link"):
+        output = review(manipulation)
+        assert path in output and "all intact" not in output
 
 
 def test_sites_with_different_limits_share_the_directory(tmp_path: Path) -> None:
