@@ -86,7 +86,8 @@ def inputs(project: Project) -> list[Path]:
     files = [file for record in folder.glob("binaries/*.json") for file in records.read_fetched(record)]
     # Packages are only listed in the bill of materials. Their programs are in the first file, an archive.
     files += [records.read_fetched(record)[0] for record in folder.glob("packages/*.json")]
-    files += [image.archive for record in folder.glob("images/*.json") for image in records.read_images(record)]
+    images = [image for record in folder.glob("images/*.json") for image in records.read_images(record)]
+    files += [blob for image in images for blob in image.blobs]
     layers = {path for role in ("control-plane", "worker") for path in layer_files(folder, role).values()}
     return sorted({project.root / file.path for file in files} | layers)
 

@@ -19,14 +19,11 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.lab import host
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.sources import binaries, golang
-from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
-from nodebake.builder.sources.oci.archive import Member, build_image
 from nodebake.builder.sources.records import read_fetched
-from nodebake.builder.util.progress import Lines
-from nodebake.builder.util.statefile import StateFile
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine
+from tests.lab.workload import write_image
 
 _PACKAGE = "k8s.io/kubernetes/cmd/kubeadm"
 _STATIC_PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
@@ -49,13 +46,12 @@ def build(baked: Path, folder: Path) -> Path:
     host.run([go.program, "list", "-C", module, "-mod=mod", "-deps", _PACKAGE], timeout=900)  # adds missing modules
     recipe = replace(kubernetes, module=module, packages=[_PACKAGE])
     result = golang.go_build(recipe, golang.Toolchain(go, "amd64"), folder, lambda: None, title="kubeadm")
-    build_host = BuildHost(build=folder, progress=Lines(), choices=StateFile(folder / "choices.json"))
     for program in read_fetched(baked / "binaries" / "amd64.json"):
         if program.name in _STATIC_PODS:
             reference = f"{_REPOSITORY}/{program.name}:{program.origin.version}"
-            members = [Member(program.name, 0o755, source=program.path)]
-            image = build_image(program.name, reference, "amd64", members, {}, build_host, program.origin)
-            image.archive.path.rename(result / f"{program.name}.tar")
+            binary = Path(shutil.copyfile(program.path, folder / f"{program.name}.bin"))
+            binary.chmod(0o755)
+            write_image(result / f"{program.name}.tar", reference, {program.name: binary}, Env=["PATH=/"])
     return result
 
 

@@ -93,7 +93,7 @@ def pull(build: Build) -> tuple[str, str]:
     """Return the SHA-256 of the image's archive, and the lock file."""
     image = images._operators_reference(IMAGE, "amd64", build.host)
     assert image and image.reference == IMAGE
-    return image.archive.sha256, build.host.choices.path.read_text()
+    return image.manifest.sha256, build.host.choices.path.read_text()
 
 
 def mirror(address: str) -> dict[str, str]:

@@ -501,12 +501,12 @@ def test_a_file_that_was_deleted_from_the_cache_is_obtained_again(small: BuildHo
         for path in (shared_cache / "sha256").iterdir():  # the other folders have temporary files of other tests
             (cache / "sha256" / path.name).symlink_to(path)
         record = json.loads((small.build / "images/amd64.json").read_text())
-        archive = Path(next(image["archive"]["path"] for image in record if image["name"] == "coredns"))
-        digest = sha256(archive)
+        layer = Path(next(image["blobs"][-1]["path"] for image in record if image["name"] == "coredns"))
+        digest = sha256(layer)
         before = small.times()
-        archive.unlink()
+        layer.unlink()
         assert tasks_in(small.doit()) == {"images:amd64"}
-        assert sha256(archive) == digest
+        assert sha256(layer) == digest
         assert small.times() == before
     finally:
         shutil.rmtree(cache)
@@ -519,7 +519,7 @@ def test_a_changed_record_is_replaced_and_not_used(small: BuildHost, name: str) 
     record = small.build / name
     before = small.times()
     text = record.read_text()
-    digest = json.loads(text)[0].get("archive", json.loads(text)[0])["sha256"]
+    digest = json.loads(text)[0].get("blobs", json.loads(text))[0]["sha256"]
     record.write_text(text.replace(digest, "0" * 64))
     assert tasks_in(small.doit()) == {name.removesuffix(".json").replace("/", ":")}
     assert record.read_text() == text

@@ -25,13 +25,11 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.model.cluster import Registry
-from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.model.files import Image
 from nodebake.builder.render import overlays, registries
-from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.images import _operators_reference
-from nodebake.builder.sources.oci.archive import compress_layers
-from nodebake.builder.util.progress import Lines
-from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.sources.oci import assemble
 from nodebake.protocol import image_catalog, paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.image_archive import read_archive
@@ -91,11 +89,12 @@ def image(
         named = [{**top, "annotations": {annotation: reference}} for reference in names]
         index = json.dumps({"schemaVersion": 2, "manifests": named})
         data = packed({**blobs, "index.json": index, "oci-layout": '{"imageLayoutVersion":"1.0.0"}'})
-    sha256 = hashlib.sha256(data).hexdigest()
-    (folder / sha256).write_bytes(data)
-    fetched = Fetched(f"{name}.tar", folder / sha256, sha256, len(data), Origin(name, "1", "operator"))
-    host = BuildHost(build=folder, progress=Lines(), choices=StateFile(folder / "choices.json"))
-    return Image(name, names[0], fetched, compressed=tuple(compress_layers(fetched, host)))
+    cache = Cache(folder / "downloads")
+    with cache.temporary_folder() as extracted:
+        (extracted / "image.tar").write_bytes(data)
+        archived = read_archive(extracted / "image.tar", extracted)[0]
+        result = assemble.with_compressed_layers(assemble.from_archive(archived, extracted, cache), cache)
+    return replace(result, name=name, reference=names[0])
 
 
 def packed(files: Mapping[str, str | bytes]) -> bytes:
@@ -567,8 +566,8 @@ def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, plane
 
 
 def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Parts) -> None:
-    [by_tag] = read_archive(image(parts.folder, "digest", ["registry.example/by/digest:1.0"]).archive.path)
-    digest = f"sha256:{by_tag.digest}"
+    by_tag = image(parts.folder, "digest", ["registry.example/by/digest:1.0"])
+    digest = f"sha256:{by_tag.manifest.sha256}"
     reference = f"registry.example/by/digest:1.0@{digest}"
     by_digest = image(
         parts.folder, "digest", [f"registry.example/by/digest@{digest}", "registry.example/by/digest:1.0"]

@@ -96,7 +96,7 @@ def update(plane: Layout, build: Build) -> list[Image]:
 
 
 def contents(build: Build) -> dict[str, str]:
-    return {image.reference: image.archive.sha256 for image in obtain(build, "amd64")}
+    return {image.reference: image.manifest.sha256 for image in obtain(build, "amd64")}
 
 
 def verify(publisher: Publisher, plane: Layout, name: str, key: str = "cosign") -> None:

@@ -193,7 +193,6 @@ def test_the_same_archives_are_baked_and_added(plane: Layout, tmp_path: Path, co
     archive.write_bytes(compress(plain))
     images = bake(plane, archive)
     assert [image.reference for image in images] == added.add(client(plane), archive)
-    assert images[0].archive.path.read_bytes() == plain, "blobs are copied from their offsets"
     assert client(plane, NODE).call("GET", "/v2/many/tags/list?n=1&last=1") == {"name": "many", "tags": ["2"]}
     archive.write_bytes(compress(plain[:1030]))
     with pytest.raises(BakeError) as baking:

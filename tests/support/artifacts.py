@@ -6,9 +6,9 @@ The layers of such an artifact are not real images. Tests that mount a layer bui
 from __future__ import annotations
 
 import hashlib
-import io
-import tarfile
+import json
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -69,15 +69,14 @@ class Parts:
         head = b"\x7fELF\x02\x01\x01" + bytes(9) + b"\x02\x00" + number.to_bytes(2, "little")
         return self.fetched(name, head + name.encode() * 100, component)
 
-    def image(self, name: str, reference: str | None, arch: str | None = None) -> Image:
-        members = oci(reference or "", arch or self.arch)
-        out = io.BytesIO()
-        with tarfile.open(fileobj=out, mode="w") as tar:
-            for path, data in members.items():
-                info = tarfile.TarInfo(path)
-                info.size = len(data)
-                tar.addfile(info, io.BytesIO(data))
-        return Image(name, reference or "", self.fetched(f"{name}.tar", out.getvalue(), name))
+    def image(self, name: str, reference: str, origin: Origin | None = None) -> Image:
+        members = oci(reference, self.arch)
+        blobs = {path: self.fetched(name, data, name) for path, data in members.items() if path.startswith("blobs/")}
+        [entry] = json.loads(members["index.json"])["manifests"]
+        manifest = blobs.pop(f"blobs/{entry['digest'].replace(':', '/')}")
+        manifest = replace(manifest, origin=origin or manifest.origin)
+        descriptor = {"mediaType": entry["mediaType"], "digest": entry["digest"], "size": manifest.size}
+        return Image(name, reference, (manifest, *blobs.values()), {self.arch: descriptor})
 
     def _runtime(self) -> dict[str, Path]:
         """Return Debian's programs: path in the payload -> file."""

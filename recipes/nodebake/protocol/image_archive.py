@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import posixpath
 import re
 import tarfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple, cast
 
@@ -65,10 +67,13 @@ class ArchivedImage(NamedTuple):
         return hashlib.sha256(self.manifest).hexdigest()
 
 
-def read_archive(path: Path) -> list[ArchivedImage]:
+def read_archive(path: Path, extract_to: Path | None = None) -> list[ArchivedImage]:
     """Check an archive, and return its named images, one for each name.
 
     If the archive has both formats, the image layout is read, as containerd does.
+
+    Args:
+        extract_to: A directory that gets a copy of each file in the archive, named by its SHA-256 (hex).
 
     Raises:
         InvalidArchive: The archive is damaged or unsafe, a part of an image is missing, no image has a name, or pods
@@ -78,9 +83,9 @@ def read_archive(path: Path) -> list[ArchivedImage]:
     """
     images: dict[str, ArchivedImage] = {}
     with untrusted.opened(path) as tar:
-        contents = _Contents(tar)
+        contents = _Contents(tar, extract_to)
         for image in contents.images():
-            _check_name(image.name)
+            check_name(image.name)
             if not image.platforms:
                 raise InvalidArchive(f"it contains {image.name} for no architecture, or as an OCI artifact")
             if not contents.proves_digest(image):
@@ -151,7 +156,8 @@ def parts_at(file: IO[bytes], span: Span, part_bytes: int = 1 << 20) -> Iterator
         yield part
 
 
-def _check_name(name: str) -> None:
+def check_name(name: str) -> None:
+    """Raise InvalidArchive unless a name is valid, and containerd would look for exactly this name."""
     expected = image_names.containerd_name(name)
     if name != expected:
         raise InvalidArchive(f"an image has the name {name!r}, but containerd looks for {expected!r}")
@@ -191,7 +197,8 @@ class _File(NamedTuple):
 class _Contents:
     """The digests and places of all files in an archive, and its JSON documents."""
 
-    def __init__(self, tar: tarfile.TarFile) -> None:
+    def __init__(self, tar: tarfile.TarFile, extract_to: Path | None) -> None:
+        self._extract_to = extract_to
         self._files: dict[str, _File] = {}
         self._links: dict[str, str] = {}
         self._kept_bytes = 0
@@ -234,15 +241,25 @@ class _Contents:
 
     def _add(self, name: str, member: tarfile.TarInfo, content: IO[bytes]) -> None:
         head = content.read(untrusted.LARGEST_DOCUMENT)
-        sha256 = hashlib.sha256(head)
-        while part := content.read(1 << 20):
-            sha256.update(part)
+        digest = self._digest_of(chain([head], iter(lambda: content.read(1 << 20), b"")))
         if not re.match(rb"\s*[{\[]", head):
             head = head[:2]
         self._kept_bytes += len(head)
         if self._kept_bytes > _MAX_DOCUMENT_BYTES:
             raise InvalidArchive(f"its JSON documents exceed {_MAX_DOCUMENT_BYTES >> 20} MiB")
-        self._files[name] = _File(sha256.hexdigest(), Span(member.offset_data, member.size), head)
+        self._files[name] = _File(digest, Span(member.offset_data, member.size), head)
+
+    def _digest_of(self, parts: Iterable[bytes]) -> str:
+        """Hash a file, and extract it in the same pass, so that the copy has exactly the checked bytes."""
+        sha256 = hashlib.sha256()
+        copy = self._extract_to / "incomplete" if self._extract_to else Path(os.devnull)
+        with copy.open("wb") as out:
+            for part in parts:
+                sha256.update(part)
+                out.write(part)
+        if self._extract_to:
+            copy.replace(self._extract_to / sha256.hexdigest())
+        return sha256.hexdigest()
 
     def _has(self, name: str) -> bool:
         return name in self._files or name in self._links

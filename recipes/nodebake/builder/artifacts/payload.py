@@ -145,12 +145,10 @@ def entry(debian: Part, agent: Part) -> str:
 def write_record(record: Path, built: BuiltPayload, cache: Cache, **details: object) -> None:
     """Write the JSON record of a payload, with `details` as further keys. Add blobs from memory to the cache."""
     blobs = []
-    for part, source, offset in built.blobs:
+    for part, source, _ in built.blobs:
         if isinstance(source, bytes) and cache.find(part.digest) is None:
-            with cache.temporary() as temporary:
-                temporary.write_bytes(source)
-                cache.add(temporary, part.digest)
-        blobs.append({"part": part, "file": source.name if isinstance(source, Path) else part.digest, "offset": offset})
+            cache.store([source])
+        blobs.append({"part": part, "file": source.name if isinstance(source, Path) else part.digest})
     document = {"release": built.release, "entry": built.payload.entry, "blobs": blobs, **details}
     atomic.write(record, json.dumps(document, indent=1, sort_keys=True).encode() + b"\n")
 
@@ -158,7 +156,7 @@ def write_record(record: Path, built: BuiltPayload, cache: Cache, **details: obj
 def read(record: Path, cache: Cache) -> BuiltPayload:
     """Return the payload in a record, without checking its files. The errors are those of read_record()."""
     listed, command = read_record(record, "blobs", "entry")
-    blobs = [Blob(Part(*blob["part"]), cache.path(blob["file"]), blob["offset"]) for blob in listed]
+    blobs = [Blob(Part(*blob["part"]), cache.path(blob["file"])) for blob in listed]
     return BuiltPayload.of(blobs, command)
 
 

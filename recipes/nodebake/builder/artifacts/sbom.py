@@ -29,8 +29,7 @@ from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources import licenses
 from nodebake.builder.sources.components import Component, load_components
 from nodebake.builder.sources.debian.metadata import Package, SourcePackage
-from nodebake.builder.sources.oci.archive import contents_of
-from nodebake.protocol.image_names import containerd_name, parse
+from nodebake.protocol.image_names import parse
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 PATH = f"{CURRENT}/payload.cdx.json"
@@ -60,7 +59,7 @@ def payload(
         if file.source and file.origin and file.sha256:  # fetched, and not written by Nodebake
             document.add_program(PurePosixPath(file.path).name, file.source, file.origin, file.sha256, file.path)
     for image in images:
-        programs = binaries.get(image.archive.origin.component, ())
+        programs = binaries.get(image.origin.component, ())
         document.add_image(image, [program for program in programs if program.name == image.name])
     return document
 
@@ -189,23 +188,21 @@ class Document:
 
     def add_image(self, image: Image, programs: Sequence[Fetched]) -> None:
         """Add an image. If Nodebake built the image, also add what it contains."""
-        origin = image.archive.origin
+        origin = image.origin
         reference = parse(image.reference)
-        archived = {entry.name: entry for entry in contents_of(image)}
-        architectures = archived[containerd_name(image.reference)].platforms
         url = purl(
             "oci",
             reference.repository.rpartition("/")[2].lower(),
-            reference.digest or f"sha256:{archived[containerd_name(image.reference)].digest}",
+            reference.digest or f"sha256:{image.manifest.sha256}",
             qualifiers={
-                "arch": self._arch if self._arch in architectures else min(architectures, default=""),
+                "arch": self._arch if self._arch in image.platforms else min(image.platforms, default=""),
                 "repository_url": f"{reference.registry}/{reference.repository}".lower(),
                 "tag": reference.tag,
             },
         )
         image_origin = replace(origin, version=reference.tag or reference.digest)
         kind = "data" if image.is_artifact else "container"
-        ref = self._add(kind, image_origin, url, image.archive.sha256, "", name=image.reference)
+        ref = self._add(kind, image_origin, url, image.manifest.sha256, "", name=image.reference)
         if origin in self._packages:
             self._needs[ref] = {self._packages[origin]}
         elif programs:

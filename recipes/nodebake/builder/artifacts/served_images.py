@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import File, Image
 from nodebake.builder.render.overlays import CURRENT
-from nodebake.builder.sources.oci.archive import contents_of, upstream_manifest
 from nodebake.builder.util.compact_json import canonical_json
-from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import OCI, ArchivedImage, unpacked_size
+from nodebake.protocol.image_archive import OCI, unpacked_size
 from nodebake.protocol.image_catalog import BakedBlob, Catalog
+from nodebake.protocol.image_names import containerd_names
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import IMAGES
 
@@ -27,30 +25,24 @@ def for_payload(images: Sequence[Image], served: Mapping[Arch, Sequence[Image]])
     Args:
         images: The images that the machines keep in containerd.
         served: For control planes, each architecture of the cluster's nodes -> the images to serve.
-
-    Raises:
-        BakeError: A file in the cache has changed.
     """
     if not images and not served:
         return [], []
     builder = _Builder()
-    pinned = {
-        archived.name: list(dict.fromkeys([archived.digest, *archived.blobs]))
-        for image in images
-        for archived in builder.add_image(image)
-    }
-    by_name: dict[str, dict[Arch, ArchivedImage]] = defaultdict(dict)
+    pinned: dict[str, list[str]] = {}
+    for image in images:
+        pinned |= dict.fromkeys(containerd_names(image.reference), builder.add_image(image))
+    by_name: dict[str, dict[Arch, Image]] = defaultdict(dict)
     sources: dict[str, list[Image]] = defaultdict(list)
     public: dict[str, set[str]] = defaultdict(set)
     for arch, listed in sorted(served.items()):
         for image in listed:
-            for archived in builder.add_image(image):
-                by_name[archived.name][arch] = archived
-                sources[archived.name].append(image)
+            digests = builder.add_image(image)
+            for name in containerd_names(image.reference):
+                by_name[name][arch] = image
+                sources[name].append(image)
                 if image.is_public:
-                    public[archived.name].update([archived.digest, *archived.blobs])
-            if image.digest:
-                builder.add_document(upstream_manifest(image), image.pools)
+                    public[name].update(digests)
     names = {}
     for name, variants in by_name.items():
         digest, *others = {image.digest for image in sources[name]}
@@ -80,15 +72,15 @@ def containerd_bytes(files: Sequence[File]) -> dict[str, int]:
     return {pool: catalog.containerd_bytes(blobs) for pool, blobs in digests.items()}
 
 
-def _manifest_for_all(variants: Mapping[Arch, ArchivedImage], architectures: int) -> bytes:
+def _manifest_for_all(variants: Mapping[Arch, Image], architectures: int) -> bytes:
     """Return the manifest or index for a name from an archive, or for one of Nodebake's own images.
 
     containerd accepts a plain manifest for any architecture. So a cluster with several architectures needs an index,
     or a node would replace its working image by one that it cannot run.
     """
-    manifests = {image.manifest for image in variants.values()}
+    manifests = {image.manifest.path for image in variants.values()}
     if len(manifests) == 1 and len(variants) == architectures:
-        return manifests.pop()
+        return manifests.pop().read_bytes()
     entries = [
         {**image.platforms[arch], "platform": {"os": "linux", "architecture": arch}} for arch, image in variants.items()
     ]
@@ -102,19 +94,13 @@ class _Builder:
         self.blobs: dict[str, BakedBlob] = {}
         self.parts: dict[str, Blob] = {}
 
-    def add_image(self, image: Image) -> Iterator[ArchivedImage]:
-        """Add the blobs of an image, and yield the image once for each of its names."""
-        for file in (image.archive, *image.compressed):
-            if sha256_of(file.path) != file.sha256:
-                problem = f"cannot pack the image {image.reference}: its content changed after it was checked"
-                raise BakeError(problem, where=file.path, remedy="remove the changed file, then run doit again")
-        compressed = {file.name: Blob(_part(file.sha256, file.size), file.path) for file in image.compressed}
-        for archived in contents_of(image):
-            self.add_document(archived.manifest, image.pools)
-            for digest, span in archived.blobs.items():
-                plain = Blob(_part(digest, span.size), image.archive.path, span.offset)
-                self._add_blob(digest, span.size, compressed.get(digest, plain), image.pools)
-            yield archived
+    def add_image(self, image: Image) -> list[str]:
+        """Add the blobs of an image, and return their SHA-256 (hex), beginning with the manifest's."""
+        compressed = {file.name: file for file in image.compressed}
+        for blob in image.blobs:
+            stored = compressed.get(blob.sha256, blob)
+            self._add_blob(blob.sha256, blob.size, Blob(_part(stored.sha256, stored.size), stored.path), image.pools)
+        return [blob.sha256 for blob in image.blobs]
 
     def add_document(self, content: bytes, pools: Sequence[str]) -> str:
         """Add a manifest or an index, and return its SHA-256 (hex)."""

@@ -21,13 +21,10 @@ from nodebake.builder.model.cluster import Arch, Cluster, Node, Role
 from nodebake.builder.model.files import File, Image, folders_of
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.sources.debian.runtime import PYTHON
-from nodebake.builder.sources.oci.archive import images_in
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol import image_catalog
-from nodebake.protocol.image_archive import check_architectures
 from nodebake.protocol.image_names import containerd_names
 from nodebake.protocol.paths import DECLARED_VOLUMES
-from nodebake.protocol.untrusted import InvalidArchive
 
 MACHINES: dict[Arch, int] = {"amd64": 62, "arm64": 183}  # ELF's e_machine
 
@@ -73,7 +70,7 @@ def check_payload(
         cluster: The cluster that the payload is for.
         role: The role of the machines that get the payload.
         arch: The architecture of these machines.
-        images: The images of the payload. Each reference must be a name in one of the image archives.
+        images: The images of the payload. Each reference must be a name in the payload's catalog.
 
     Returns:
         The contents of the payload, and the requirements that are left for check_machine().
@@ -91,7 +88,6 @@ def check_payload(
     ]
     if role in ("control-plane", "worker"):
         requirements += chain.from_iterable(map(_required_names, images))
-        requirements += chain.from_iterable(_invalid_archive(image, arch) for image in images)
     return _check_shared(_contents_of(files), requirements)
 
 
@@ -240,17 +236,6 @@ def _folder(pattern: str) -> str:
 # -- errors that the node files of a machine cannot correct ----------------------------------------------------------
 
 
-def _invalid_archive(image: Image, arch: Arch) -> Iterator[Requirement]:
-    """Yield an error if the archive of an image is invalid or for another architecture."""
-    try:
-        for archived in images_in(image.archive.path, image.archive.sha256):
-            if archived.name in containerd_names(image.reference):
-                check_architectures(archived.name, archived.platforms, [arch])
-    except InvalidArchive as error:
-        problem = f"cannot use this image archive: {error}"
-        yield Requirement(problem, f"image {image.name}", remedy="create or download the archive again")
-
-
 def _invalid_program(file: File, arch: Arch) -> Iterator[Requirement]:
     head = _first_bytes(file)
     remedy = "correct the component in recipes/nodebake/builder/sources/components.yaml"
@@ -274,5 +259,5 @@ def _first_bytes(file: File) -> bytes:
 def _required_names(image: Image) -> Iterator[Requirement]:
     """Yield a requirement for each name by which containerd looks for an image."""
     for name in containerd_names(image.reference):
-        problem = f"no image archive in the artifact contains {name}"
-        yield Requirement(problem, f"image {image.name}", (name,), remedy="correct the image's name in its archive")
+        problem = f"the artifact lacks the image {name}"
+        yield Requirement(problem, f"image {image.name}", (name,), remedy="correct the image's name")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import tarfile
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -125,9 +124,8 @@ def _downloads(build: Build) -> Iterator[Path]:
         files += Binaries(build).obtain(arch)
         for image in images.obtain(cluster, arch, host, (), chart_images):
             obtained.append(image)
-            if image.archive.origin.version and not image.reference.startswith(images.OURS):  # from a registry
-                with tarfile.open(image.archive.path) as tar:
-                    yield from (host.cache.path(Path(name).name) for name in tar.getnames() if "blobs/" in name)
+            if image.origin.version and not image.reference.startswith(images.OURS):  # from a registry
+                yield from (blob.path for blob in image.blobs)
     # Inside the air gap, a missing image would cost another trip.
     for warning in named_images.check(cluster, obtained, ignored=(f"{images.OURS}/*",), of_charts=chart_images):
         host.progress.warn(warning)

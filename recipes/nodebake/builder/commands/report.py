@@ -432,7 +432,7 @@ def _programs(build: Build) -> list[tuple[str, str, str]]:
     for record in sorted((build.paths.folder / "images").glob("*.json")):
         for image in read_images(record):
             kind = "OCI artifact" if image.is_artifact else "image"
-            components.add((f"{kind} {image.reference}", "", image.archive.origin.source))
+            components.add((f"{kind} {image.reference}", "", image.origin.source))
     for arch in {node.arch for node in build.cluster.nodes}:
         record = build.paths.record("os", arch)
         if build.cluster.has_os_image and record.exists():

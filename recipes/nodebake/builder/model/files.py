@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 # Users on the machine: name -> uid, which is also the gid. The ids are fixed because tarballs contain them.
 # systemd-sysusers creates the users, and first boot stops if an id is already taken. Debian's adduser assigns ids from
@@ -71,9 +72,9 @@ class File:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """A verified file in the content-addressed cache: a binary, an image archive or a Debian package."""
+    """A verified file in the content-addressed cache: a binary, a blob of an image or a Debian package."""
 
-    name: str  # "kube-apiserver", "coredns.tar", "haproxy_3.0.11-1_amd64.deb"
+    name: str  # "kube-apiserver", "haproxy_3.0.11-1_amd64.deb"
     path: Path
     sha256: str
     size: int  # bytes
@@ -87,22 +88,33 @@ class Image:
     Attributes:
         name: "pause", "coredns", or the operator's reference.
         reference: The name that pods use, such as "nodebake.local/coredns:v1.14.6".
-        archive: The image archive in the cache.
+        blobs: The manifest or index that containerd gets, and then all other blobs, each once.
+        platforms: Architecture -> OCI descriptor of its manifest. Empty for an artifact.
         pools: If not empty, no node has the image in advance, and only the nodes of these pools may pull it.
-        compressed: Copies with gzip of the archive's uncompressed layers, each named after the layer's SHA-256 (hex).
-        digest: For a pulled workload image, "sha256:<hex>" of upstream's index or manifest. The archive has that blob.
+        compressed: Copies with gzip of the uncompressed layers, each named after the layer's SHA-256 (hex).
+        digest: For a pulled workload image, "sha256:<hex>" of upstream's index or manifest. It is among the blobs.
         is_artifact: True for a chart, a signature or other data. Control planes serve it, and no node imports it.
         is_public: Control planes serve it to anybody.
     """
 
     name: str
     reference: str
-    archive: Fetched
+    blobs: tuple[Fetched, ...]
+    platforms: Mapping[str, Mapping[str, Any]] = field(hash=False)
     pools: tuple[str, ...] = ()
     compressed: tuple[Fetched, ...] = ()
     digest: str = ""
     is_artifact: bool = False
     is_public: bool = False
+
+    @property
+    def manifest(self) -> Fetched:
+        """The manifest or index, whose digest identifies the image."""
+        return self.blobs[0]
+
+    @property
+    def origin(self) -> Origin:
+        return self.manifest.origin
 
     @property
     def is_pinned(self) -> bool:

@@ -112,7 +112,7 @@ def _private_images(build: Build) -> list[str]:
     """Return the names that a rollback must not make public."""
     obtained = [arch for arch in build.cluster.node_architectures if build.paths.record("images", arch).exists()]
     images = [image for arch in obtained for image in records.read_images(build.record("images", arch))]
-    names = provided_by([image for image in images if image.archive.origin.source == "operator"])
+    names = provided_by([image for image in images if image.origin.source == "operator"])
     return sorted(names - provided_by([image for image in images if image.is_public]))
 
 

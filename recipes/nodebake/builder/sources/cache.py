@@ -13,7 +13,7 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from nodebake.builder.sources import cache_key
@@ -98,6 +98,16 @@ class Cache:
         fsync(path.parent)
         remember(path.stat(), sha256)
         return path
+
+    def store(self, chunks: Iterable[bytes]) -> Path:
+        """Write a file into the cache, and return its path. The file is hashed while it is written."""
+        digest = hashlib.sha256()
+        with self.temporary() as temp:
+            with temp.open("wb") as out:
+                for chunk in chunks:
+                    digest.update(chunk)
+                    out.write(chunk)
+            return self.find(digest.hexdigest()) or self.add(temp, digest.hexdigest())
 
     @functools.cached_property
     def key_file(self) -> Path:

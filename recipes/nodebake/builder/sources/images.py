@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 from nodebake.builder import addons
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
-from nodebake.builder.model.files import Fetched, Image, NamedImage, Origin
+from nodebake.builder.model.files import Fetched, File, Image, NamedImage, Origin
 from nodebake.builder.sources import known_hosts, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, components_of
@@ -19,8 +19,7 @@ from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.http_client import NotServed, Unreachable
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci import signatures
-from nodebake.builder.sources.oci.archive import Member, build_image, compress_layers, pack_artifact, pack_image
+from nodebake.builder.sources.oci import assemble, signatures
 from nodebake.builder.sources.oci.pull import (
     NotAnImage,
     OtherPlatform,
@@ -30,9 +29,7 @@ from nodebake.builder.sources.oci.pull import (
     resolve_tag,
 )
 from nodebake.builder.util.errors import BakeError, BakeErrors
-from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import untrusted
 from nodebake.protocol.image_archive import SAVE_AGAIN, FalseDigest, check_architectures, read_archive
 from nodebake.protocol.image_names import containerd_name, containerd_names, parse
 from nodebake.protocol.untrusted import InvalidArchive
@@ -89,7 +86,7 @@ def obtain(
     for image in images:
         for name in containerd_names(image.reference):
             first = by_name.setdefault(name, image)
-            is_same = (first.digest or first.archive.sha256) == (image.digest or image.archive.sha256)
+            is_same = (first.digest or first.manifest.sha256) == (image.digest or image.manifest.sha256)
             if "@" not in name and not is_same:  # read_archive() has verified the names with a digest
                 raise BakeError(
                     f"two different images have the name {name}",
@@ -118,6 +115,21 @@ def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
     return [Request.of([name], "only", arch) for name in names]
 
 
+def build_image(
+    name: str,
+    reference: str,
+    arch: Arch,
+    files: Sequence[File],
+    config: dict[str, Any],
+    build_host: BuildHost,
+    origin: Origin,
+) -> Image:
+    """Build an image with one layer. `config` is that of assemble.build_parts()."""
+    cache = build_host.cache
+    parts = assemble.build_parts([assemble.build_layer(files, cache)], arch, config, cache)
+    return assemble.with_compressed_layers(assemble.from_parts(name, reference, arch, parts, origin), cache)
+
+
 def _pause(component: Component, arch: Arch, build_host: BuildHost, cluster: Cluster) -> Image:
     """Return upstream's pause image. If no release host is reachable, build an image from Debian's catatonit.
 
@@ -137,12 +149,13 @@ def _pause(component: Component, arch: Arch, build_host: BuildHost, cluster: Clu
         else:
             build_host.choices.remember(SECTION, key, "release")
             origin = Origin(component.name, component.version, "release")
-            return pack_image(component.name, reference, parts, build_host, origin)
+            image = assemble.from_parts(component.name, reference, arch, parts, origin)
+            return assemble.with_compressed_layers(image, build_host.cache)
     program = packages.static_program("catatonit", "catatonit", arch, build_host, cluster)
     config = {"User": "65535:65535", "Entrypoint": ["/pause", "-P"], "WorkingDir": "/"}
-    members = [Member("pause", 0o755, source=program.path)]
+    files = [File("/pause", source=program.path, mode=0o755)]
     reference = f"{OURS}/pause:{component.version}"
-    image = build_image(component.name, reference, arch, members, config, build_host, program.origin)
+    image = build_image(component.name, reference, arch, files, config, build_host, program.origin)
     build_host.choices.remember(SECTION, key, "modules")  # the value of `doit source=` that repeats this choice
     return image
 
@@ -156,22 +169,21 @@ def _with_program(arch: Arch, build_host: BuildHost, program: Fetched) -> Image:
         "Entrypoint": [f"/{name}"],
         "WorkingDir": "/",
     }
-    members = [
-        Member(name, 0o755, source=program.path),
-        Member("etc/", 0o755),
-        Member("etc/group", 0o644, b"root:x:0:\nnonroot:x:65532:\n"),
-        Member("etc/passwd", 0o644, b"root:x:0:0:root:/:/none\nnonroot:x:65532:65532:nonroot:/:/none\n"),
+    files = [
+        File(f"/{name}", source=program.path, mode=0o755),
+        File("/etc/group", data=b"root:x:0:\nnonroot:x:65532:\n"),
+        File("/etc/passwd", data=b"root:x:0:0:root:/:/none\nnonroot:x:65532:65532:nonroot:/:/none\n"),
     ]
     reference = f"{OURS}/{name}:v{version.removeprefix('v')}"
-    return build_image(name, reference, arch, members, config, build_host, program.origin)
+    return build_image(name, reference, arch, files, config, build_host, program.origin)
 
 
 def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) -> Image:
     """Build an image with BusyBox's shell, which has mkdir and rm built in."""
     program = packages.static_program("busybox-static", "busybox", arch, build_host, cluster)
-    members = [Member("bin/", 0o755), Member("bin/sh", 0o755, source=program.path)]
+    files = [File("/bin/sh", source=program.path, mode=0o755)]
     # The tag has no version, because Debian's versions may differ between architectures.
-    return build_image(name, f"{OURS}/{name}:1", arch, members, {}, build_host, program.origin)
+    return build_image(name, f"{OURS}/{name}:1", arch, files, {}, build_host, program.origin)
 
 
 # -- images from the cluster file --------------------------------------------------------------------------------------
@@ -241,7 +253,7 @@ def _listed_reference(
         try:
             image = _operators_reference(reference, arch, build_host, usable, digest)
         except NotAnImage:
-            image = pack_artifact(reference, pull_artifact(reference, digest, build_host), build_host)
+            image = assemble.from_artifact(reference, pull_artifact(reference, digest, build_host))
             _lock(reference, digest, build_host)
         return {reference: image, **{signature.reference: signature for signature in signed}}
     except (NotServed, OtherPlatform, signatures.NotSigned) as error:
@@ -298,29 +310,25 @@ def _operators_reference(
             raise
         parts = None
     _lock(reference, digest, build_host)
+    if parts is None:
+        return None
     origin = Origin(str(name._replace(digest="")), digest, "operator")
-    return replace(pack_image(reference, str(name), parts, build_host, origin), digest=digest) if parts else None
+    image = replace(assemble.from_parts(reference, str(name), arch, parts, origin), digest=digest)
+    return assemble.with_compressed_layers(image, build_host.cache)
 
 
 def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> dict[str, Image | None]:
-    """Check an image archive of docker save, skopeo or buildah, and copy it uncompressed into the cache.
+    """Check an image archive of docker save, skopeo or buildah, and copy its blobs into the cache.
 
     Return name -> image, or None for an image of another architecture. Raises BakeError if the archive is not usable.
     """
     cache = build_host.cache
     try:
-        with cache.temporary() as copy:
-            with untrusted.inflated(path) as plain, copy.open("wb") as out:
-                shutil.copyfileobj(plain, out)
-            sha256 = hash_file(copy)
-            images = read_archive(copy)
+        with cache.temporary_folder() as extracted:
+            images = read_archive(path, extracted)
             for image in images:
                 check_architectures(image.name, image.platforms, cluster.architectures_of(()))
-            names = [image.name for image in images if arch in image.platforms]
-            listed: dict[str, Image | None] = {image.name: None for image in images}
-            if not names:
-                return listed
-            archive = cache.find(sha256) or cache.add(copy, sha256)
+            usable = [assemble.from_archive(image, extracted, cache) for image in images if arch in image.platforms]
     except FalseDigest as error:
         remedy = "list the image by its reference, or save it unchanged: "
         remedy += "skopeo copy --all --preserve-digests docker://NAME@DIGEST oci-archive:FILE:NAME@DIGEST"
@@ -329,8 +337,5 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
         raise BakeError(
             f"cannot use this image archive: {error}", where=path, remedy=f"save the image again: {SAVE_AGAIN}"
         ) from error
-    fetched = Fetched(path.name, archive, sha256, archive.stat().st_size, Origin(path.name, "", "operator"))
-    compressed = tuple(compress_layers(fetched, build_host))
-    for name in names:
-        listed[name] = Image(name, name, replace(fetched, origin=Origin(name, "", "operator")), (), compressed)
-    return listed
+    listed: dict[str, Image | None] = {image.name: None for image in images}
+    return listed | {image.name: assemble.with_compressed_layers(image, cache) for image in usable}

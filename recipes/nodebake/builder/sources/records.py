@@ -56,8 +56,8 @@ def is_complete(path: Path, digests: StateFile) -> bool:
     if not is_intact(path, digests):
         return False
     entries = json.loads(path.read_text())
-    files = [file for entry in entries for file in (entry.get("archive", entry), *entry.get("compressed", ()))]
-    return all(Path(file["path"]).exists() for file in files)
+    files = [file for entry in entries for file in (*entry.get("blobs", [entry]), *entry.get("compressed", ()))]
+    return all("path" in file and Path(file["path"]).exists() for file in files)
 
 
 def read_fetched(path: Path) -> list[Fetched]:
@@ -65,13 +65,14 @@ def read_fetched(path: Path) -> list[Fetched]:
 
 
 def read_images(path: Path) -> list[Image]:
-    return [_image(entry) for entry in json.loads(path.read_text())]
+    """Return the images in a record. A record in another format has none, until the next build replaces it."""
+    return [_image(entry) for entry in json.loads(path.read_text()) if "blobs" in entry]
 
 
 def _image(entry: dict[str, Any]) -> Image:
-    archive = _fetched(entry["archive"])
+    blobs = tuple(map(_fetched, entry["blobs"]))
     compressed = tuple(map(_fetched, entry["compressed"]))
-    return replace(Image(**entry), archive=archive, pools=tuple(entry["pools"]), compressed=compressed)
+    return replace(Image(**entry), blobs=blobs, pools=tuple(entry["pools"]), compressed=compressed)
 
 
 def _key(path: Path) -> str:

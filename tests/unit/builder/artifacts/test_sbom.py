@@ -151,19 +151,14 @@ def test_contents_are_listed_for_built_images_and_unknown_for_others(tmp_path: P
         "nodebake.local/pause:3": DEB.file.origin,
         app_reference: Origin(app_reference, "", "operator"),
     }
-    images = [
-        replace(image, archive=replace(image.archive, origin=origin))
-        for image, origin in (
-            (parts.image(Path(name).name.partition(":")[0], name), origin) for name, origin in origins.items()
-        )
-    ]
+    images = [parts.image(Path(name).name.partition(":")[0], name, origin) for name, origin in origins.items()]
     document = parsed(sbom.payload("amd64", [], {"coredns": [coredns]}, images, [DEB]).as_json("t"))
     components = by_name(document)
     needs = {entry["ref"]: entry.get("dependsOn") for entry in document["dependencies"]}
     built, pause, app = (components[image.reference] for image in images)
     assert needs[built["bom-ref"]] == [components["coredns"]["bom-ref"]]
     assert components["coredns"]["hashes"][0]["content"] == coredns.sha256
-    assert app["hashes"][0]["content"] == images[2].archive.sha256
+    assert app["hashes"][0]["content"] == images[2].manifest.sha256
     assert needs[pause["bom-ref"]] == [DEB_URL]
     assert pause["licenses"] == components["a"]["licenses"] and "licenses" not in app
     assert document["compositions"] == [{"aggregate": "unknown", "assemblies": [app["bom-ref"]]}]

@@ -307,34 +307,21 @@ def with_images(plane: list[File], images: Sequence[Image]) -> list[File]:
     return [catalog if file.path == catalog.path else file for file in plane]
 
 
-def with_archive(plane: list[File], parts: artifacts.Parts, name: str, reference: str) -> list[File]:
-    archive = parts.image(name, reference).archive
-    return with_images(plane, [replace(item, archive=archive) if item.name == name else item for item in parts.images])
+def with_renamed(plane: list[File], parts: artifacts.Parts, name: str, reference: str) -> list[File]:
+    return with_images(plane, [parts.image(name, reference) if item.name == name else item for item in parts.images])
 
 
-def test_the_sandbox_image_must_be_in_an_archive(plane: list[File], parts: artifacts.Parts, errors_of: Errors) -> None:
-    errors = errors_of(with_archive(plane, parts, "pause", "nodebake.local/pause:other"), images=parts.images)
+def test_the_sandbox_image_must_be_in_the_payload(plane: list[File], parts: artifacts.Parts, errors_of: Errors) -> None:
+    errors = errors_of(with_renamed(plane, parts, "pause", "nodebake.local/pause:other"), images=parts.images)
     assert "refers to the sandbox image nodebake.local/pause:3.10.2," in errors
-    assert "no image archive in the artifact contains nodebake.local/pause:3.10.2" in errors
+    assert "the artifact lacks the image nodebake.local/pause:3.10.2" in errors
 
 
-def test_images_of_cluster_objects_must_be_in_an_archive(
+def test_images_of_cluster_objects_must_be_in_the_payload(
     plane: list[File], parts: artifacts.Parts, errors_of: Errors
 ) -> None:
-    errors = errors_of(with_archive(plane, parts, "coredns", "nodebake.local/coredns:other"))
+    errors = errors_of(with_renamed(plane, parts, "coredns", "nodebake.local/coredns:other"))
     assert "10-cluster.yaml: this file refers to the image nodebake.local/coredns:v1," in errors
-
-
-def test_an_image_for_another_architecture_or_without_a_name_is_an_error(
-    plane: list[File], parts: artifacts.Parts, errors_of: Errors
-) -> None:
-    reference = "nodebake.local/pause:3.10.2"
-    assert "is for arm64, but the machines are amd64" in errors_of(
-        plane, images=[parts.image("pause", reference, "arm64")]
-    )
-    assert "it has no image with a name" in errors_of(
-        plane, images=[replace(parts.image("pause", None), reference=reference)]
-    )
 
 
 def objects(item: str) -> File:

@@ -117,7 +117,7 @@ def test_a_tag_that_moves_does_not_replace_the_locked_image(tmp_path: Path) -> N
         shutil.rmtree(tmp_path / "build", ignore_errors=True)
         image = images._operators_reference(name, "amd64", build.host)
         assert image and image.reference == name
-        return image.archive.origin.version
+        return image.origin.version
 
     first = publish_image(tmp_path / "mirror", name, b"first")
     assert pulled_digest() == first

@@ -11,7 +11,7 @@ import os
 import tarfile
 import time
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from nodebake.builder.artifacts import served_images
 from nodebake.builder.checks import closure
 from nodebake.builder.credentials import registry_login
 from nodebake.builder.model.cluster import Registry, Source
@@ -35,11 +36,11 @@ from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.progress import Advance, Unit
 from nodebake.builder.util.statefile import StateFile
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
+from nodebake.protocol import image_catalog
 from nodebake.protocol.image_archive import read_archive
 from tests.support import artifacts, samples
 from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, oci, tar_of
 
-NAME = "io.containerd.image.name"
 PULLED_LAYER = gzip.compress(b"layer", mtime=0)
 PULLED_CONFIG = json.dumps(config_of("amd64", 2)).encode()
 PULLED_MANIFEST = json.dumps(
@@ -140,23 +141,14 @@ def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sources:
     return sources
 
 
-def read(archive: Path) -> dict[str, bytes]:
-    """Return member name -> content. Check that order, times, owners and modes do not depend on the build host."""
-    with tarfile.open(archive, "r:") as tar:
-        members = tar.getmembers()
-        assert [member.name for member in members] == sorted(member.name for member in members)
-        assert {(m.mtime, m.uid, m.gid, m.uname, m.gname, m.mode) for m in members} == {(0, 0, 0, "", "", 0o644)}
-        contents = {}
-        for member in members:
-            file = tar.extractfile(member)
-            assert file is not None
-            contents[member.name] = file.read()
-        return contents
+def read(image: Image) -> dict[str, bytes]:
+    """Return digest -> content of an image's blobs."""
+    return {f"sha256:{blob.sha256}": blob.path.read_bytes() for blob in image.blobs}
 
 
-def blob_of(contents: dict[str, bytes], descriptor: dict[str, Any]) -> bytes:
+def blob_of(contents: dict[str, bytes], descriptor: Mapping[str, Any]) -> bytes:
     """Return the blob that a descriptor refers to. Check its size and digest."""
-    data = contents[f"blobs/{descriptor['digest'].replace(':', '/')}"]
+    data = contents[descriptor["digest"]]
     assert len(data) == descriptor["size"]
     assert f"sha256:{hashlib.sha256(data).hexdigest()}" == descriptor["digest"]
     return data
@@ -165,15 +157,8 @@ def blob_of(contents: dict[str, bytes], descriptor: dict[str, Any]) -> bytes:
 def test_coredns_gets_a_complete_image(sources: Sources) -> None:
     image = sources.obtain()["coredns"]
     assert image.reference == "nodebake.local/coredns:v1.14.6"
-    assert (hash_file(image.archive.path), image.archive.path.stat().st_size) == (
-        image.archive.sha256,
-        image.archive.size,
-    )
-    contents = read(image.archive.path)
-    assert json.loads(contents["oci-layout"]) == {"imageLayoutVersion": "1.0.0"}
-    [top] = json.loads(contents["index.json"])["manifests"]
-    assert top["annotations"][NAME] == image.reference
-    manifest = json.loads(blob_of(contents, top))
+    contents = read(image)
+    manifest = json.loads(blob_of(contents, image.platforms["amd64"]))
     config = json.loads(blob_of(contents, manifest["config"]))
     [layer] = manifest["layers"]
     assert (config["architecture"], config["os"]) == ("amd64", "linux")
@@ -203,8 +188,8 @@ def test_images_do_not_depend_on_the_build_host(sources: Sources, monkeypatch: p
         os.umask(before)
         monkeypatch.undo()
         time.tzset()
-    assert {name: image.archive.sha256 for name, image in first.items()} == {
-        name: image.archive.sha256 for name, image in second.items()
+    assert {name: image.manifest.sha256 for name, image in first.items()} == {
+        name: image.manifest.sha256 for name, image in second.items()
     }
 
 
@@ -213,23 +198,20 @@ def test_the_pause_image_is_pulled_by_its_digest(sources: Sources) -> None:
     image = sources.obtain()["pause"]
     pause = load_components()["pause"]
     assert image.reference == f"registry.k8s.io/pause:{pause.version}"
-    assert image.archive.origin == Origin("pause", pause.version, "release")
+    assert image.origin == Origin("pause", pause.version, "release")
     [(_, digest)] = sources.pulls
     assert digest == f"sha256:{pause.release.sha256}"
-    contents = read(image.archive.path)
-    [top] = json.loads(contents["index.json"])["manifests"]
-    assert top["annotations"][NAME] == image.reference
-    assert len(json.loads(blob_of(contents, top))["layers"]) == 2
-    assert len(contents) == 5  # the layer that occurs twice is there once
+    assert len(json.loads(image.manifest.path.read_bytes())["layers"]) == 2
+    assert len(image.blobs) == 3  # the layer that occurs twice is there once
 
 
 def test_the_source_of_the_pause_image_is_stored(sources: Sources) -> None:
     built = sources.obtain()["pause"]
     assert built.reference == f"nodebake.local/pause:{load_components()['pause'].version}"
-    assert built.archive.origin == Origin("catatonit", "0.2.1-2", "modules")
+    assert built.origin == Origin("catatonit", "0.2.1-2", "modules")
     assert "catatonit" in sources.progress.messages[0]
-    contents = read(built.archive.path)
-    manifest = json.loads(blob_of(contents, json.loads(contents["index.json"])["manifests"][0]))
+    contents = read(built)
+    manifest = json.loads(blob_of(contents, built.platforms["amd64"]))
     assert json.loads(blob_of(contents, manifest["config"]))["config"]["Entrypoint"] == ["/pause", "-P"]
     sources.reachable = True
     assert sources.obtain()["pause"] == built  # the stored choice decides, not whether the registry answers
@@ -247,13 +229,13 @@ def test_an_image_with_a_tag_and_a_digest_gets_both_names(sources: Sources) -> N
     reference = f"harbor.test.invalid:5000/team/app:1.0@{DIGEST}"
     image = sources.obtain(images=(reference,))[reference]
     assert (reference, DIGEST) in sources.pulls
-    assert (image.reference, image.archive.origin.source) == (reference, "operator")
-    entries = json.loads(read(image.archive.path)["index.json"])["manifests"]
-    assert [entry["annotations"][NAME] for entry in entries] == [
-        f"harbor.test.invalid:5000/team/app@{DIGEST}",
-        "harbor.test.invalid:5000/team/app:1.0",
-    ]
-    assert len({entry["digest"] for entry in entries}) == 1
+    assert (image.reference, image.origin.source) == (reference, "operator")
+    [catalog], _ = served_images.for_payload([image], {})
+    digests = [hashlib.sha256(blob).hexdigest() for blob in (PULLED_MANIFEST, PULLED_CONFIG, PULLED_LAYER, INDEX)]
+    assert image_catalog.parse(catalog.data or b"").pinned == {
+        f"harbor.test.invalid:5000/team/app@{DIGEST}": digests,
+        "harbor.test.invalid:5000/team/app:1.0": digests,
+    }
 
 
 @pytest.mark.parametrize(
@@ -265,33 +247,40 @@ def test_an_image_with_a_tag_and_a_digest_gets_both_names(sources: Sources) -> N
         (oci("quay.test.invalid/app:3", nested=True), "quay.test.invalid/app:3"),
     ],
 )
-def test_an_operators_archive_is_copied_uncompressed(sources: Sources, members: dict[str, bytes], name: str) -> None:
+def test_an_operators_archive_is_split_into_its_blobs(sources: Sources, members: dict[str, bytes], name: str) -> None:
     path = tar_of(sources.tmp / "app.tar", members)
     image = sources.obtain(images=(str(path),))[name]
     assert image.reference == name
-    assert image.archive.path.read_bytes() == path.read_bytes()
     [archived] = read_archive(path)
+    assert {hash_file(blob.path) for blob in image.blobs} == {archived.digest, *archived.blobs}
     assert (archived.name, list(archived.platforms)) == (name, ["amd64"])
     packed = sources.tmp / "app.tar.gz"
     packed.write_bytes(gzip.compress(path.read_bytes()))
-    assert sources.obtain(images=(str(packed),))[name].archive.sha256 == hash_file(path)
+    assert sources.obtain(images=(str(packed),))[name] == image
 
 
 def test_an_archive_that_changes_during_its_inspection_is_used_as_inspected(
     sources: Sources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tar_of(sources.tmp / "app.tar", docker(["a:1"]))
-    original = path.read_bytes()
 
-    def change_and_inspect(archive: Path) -> Any:
-        result = read_archive(archive)
+    def change_and_inspect(archive: Path, extract_to: Path) -> Any:
+        result = read_archive(archive, extract_to)
         path.write_bytes(b"changed")
         return result
 
     monkeypatch.setattr(images, "read_archive", change_and_inspect)
     image = sources.obtain(images=(str(path),))["docker.io/library/a:1"]
-    assert image.archive.path.read_bytes() == original
-    assert image.archive.sha256 == hash_file(image.archive.path)
+    assert b"layer" in read(image).values()
+    assert all(blob.sha256 == hash_file(blob.path) for blob in image.blobs)
+
+
+def test_the_cache_keeps_the_common_layer_of_two_archives_once(sources: Sources) -> None:
+    layer = os.urandom(1 << 20)
+    for tag in ("a:1", "a:2"):
+        sources.obtain(images=(str(tar_of(sources.tmp / "app.tar", docker([tag]) | {"l/layer.tar": layer})),))
+    cached = [path for path in sources.build_host().cache.root.rglob("*") if path.is_file()]
+    assert [path.read_bytes() for path in cached if path.stat().st_size >= len(layer)] == [layer]
 
 
 def without(members: dict[str, bytes], start: str) -> dict[str, bytes]:
@@ -370,7 +359,7 @@ def test_an_archive_is_used_only_for_its_architecture(sources: Sources) -> None:
     arm64 = tar_of(sources.tmp / "arm64.tar", docker(["a:1"], "arm64"))
     nodes = (*samples.ha().nodes, samples.node("worker-9", "worker", 29)._replace(arch="arm64"))
     obtained = sources.obtain(images=(str(amd64), str(arm64)), nodes=nodes)
-    assert obtained["docker.io/library/a:1"].archive.sha256 == hash_file(amd64)
+    assert obtained["docker.io/library/a:1"].manifest.sha256 == read_archive(amd64)[0].digest
 
 
 def test_an_image_keeps_its_pools(sources: Sources) -> None:
@@ -381,7 +370,7 @@ def test_an_image_keeps_its_pools(sources: Sources) -> None:
 
 def test_two_images_with_the_same_name_are_refused(sources: Sources) -> None:
     first = tar_of(sources.tmp / "one.tar", docker(["a:1"]))
-    other = tar_of(sources.tmp / "other.tar", {**docker(["a:1"]), "more": b""})
+    other = tar_of(sources.tmp / "other.tar", {**docker(["a:1"]), "l/layer.tar": b"other"})
     with pytest.raises(BakeError, match=r"two different images have the name docker\.io/library/a:1"):
         sources.obtain(images=(str(first), str(other)))
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.artifacts import served_images
-from nodebake.builder.checks import closure, named_images
+from nodebake.builder.checks import named_images
 from nodebake.builder.checks.charts import Examination
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import NamedImage
@@ -176,7 +176,7 @@ def test_one_archive_may_have_images_of_different_architectures(tmp_path: Path) 
     configs = {arch: docker([], arch)["c.json"] for arch in ("amd64", "arm64")}
     tar_of(tmp_path / "all.tar", {**configs, "manifest.json": json.dumps(entries).encode()})
     [image] = obtain(site(tmp_path, "images: [all.tar]"), "arm64")
-    assert not list(closure._invalid_archive(image, "arm64"))
+    assert list(image.platforms) == ["arm64"]
 
 
 def test_a_tag_may_also_be_listed_with_its_own_digest(tmp_path: Path) -> None:

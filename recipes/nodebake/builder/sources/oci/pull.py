@@ -111,6 +111,8 @@ def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -
             available = [] if indices else [f"linux/{architecture}"]  # nodes would follow an index that is wrong
             raise OtherPlatform(problem, available, where=f"{reference}@{digest}")
         layers = tuple(_blob(registry, layer, int(layer["size"])) for layer in document["layers"])
+        if not all(blob.digest.startswith("sha256:") for blob in (top, config, *layers, *indices)):
+            raise ValueError("one of its digests is not SHA-256")  # payloads name their parts by SHA-256
     except MALFORMED as error:
         raise violation(f"{reference}@{digest}", error) from error
     return ImageParts(top, config, layers, indices)
@@ -204,6 +206,8 @@ def _document(registry: Registry, digest: str) -> tuple[Blob, dict[str, Any]]:
     document = untrusted.document(path.read_bytes())
     if not isinstance(document, dict) or not ("manifests" in document or {"config", "layers"} <= document.keys()):
         raise ValueError(f"{digest} is neither a manifest nor an index")
+    if {"manifests", "layers"} <= document.keys():  # clients disagree about such a document
+        raise ValueError(f"{digest} is both a manifest and an index")
     return Blob(str(document.get("mediaType", MANIFEST)), digest, path.stat().st_size, path), document
 
 

@@ -22,12 +22,11 @@ from nodebake.builder.model.files import Image
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.sources.oci.archive import pack_artifact
+from nodebake.builder.sources.oci.assemble import from_artifact
 from nodebake.builder.sources.oci.pull import MALFORMED, MAX_MANIFESTS, Blob, has_manifest, pull_artifact, registry_of
 from nodebake.builder.sources.oci.registry import INDEX, Registry
 from nodebake.builder.util.compact_json import canonical_json
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import untrusted
 from nodebake.protocol.image_names import parse
 from nodebake.protocol.types import Json
@@ -64,9 +63,9 @@ def obtain(reference: str, digest: str, key: bytes, build_host: BuildHost) -> li
     for kind, manifest in sorted(valid.items()):
         blobs = pull_artifact(reference, manifest, build_host, untrusted.LARGEST_DOCUMENT)
         if kind == _SIMPLE:
-            artifacts.append(pack_artifact(f"{tag}.sig", blobs, build_host))
+            artifacts.append(from_artifact(f"{tag}.sig", blobs))
         else:
-            artifacts.append(pack_artifact(str(tag), [_index_of(blobs[0], build_host), *blobs], build_host))
+            artifacts.append(from_artifact(str(tag), [_index_of(blobs[0], build_host), *blobs]))
     entry.replace(" ".join(sorted(valid.values())))
     return artifacts
 
@@ -168,7 +167,5 @@ def _verify(key: bytes, signature: str, message: bytes) -> None:
 def _index_of(bundle: Blob, build_host: BuildHost) -> Blob:
     """Write a list of referrers with one bundle into the cache. Upstream's list changes, and may not have a tag."""
     referrers = [{**bundle.descriptor, "artifactType": _BUNDLE}]
-    with build_host.cache.temporary() as temporary:
-        size = temporary.write_bytes(canonical_json({"schemaVersion": 2, "mediaType": INDEX, "manifests": referrers}))
-        path = build_host.cache.add(temporary, hash_file(temporary))
-    return Blob(INDEX, f"sha256:{path.name}", size, path)
+    path = build_host.cache.store([canonical_json({"schemaVersion": 2, "mediaType": INDEX, "manifests": referrers})])
+    return Blob(INDEX, f"sha256:{path.name}", path.stat().st_size, path)

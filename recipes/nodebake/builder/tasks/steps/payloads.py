@@ -78,7 +78,7 @@ class Payloads(PayloadStep):
             arch: [
                 image
                 for image in records.read_images(self.build.record("images", arch))
-                if arch == own_arch or image.archive.origin.source == "operator"
+                if arch == own_arch or image.origin.source == "operator"
             ]
             for arch in self.build.cluster.node_architectures
         }
@@ -89,7 +89,7 @@ class Payloads(PayloadStep):
         """Return the metadata of the runtime's packages, and of the packages from which images were built."""
         build = self.build
         in_images = []
-        for origin in (image.archive.origin for image in images):
+        for origin in (image.origin for image in images):
             if origin.source == "debian":
                 locked = packages.obtain_alone([origin.component], arch, build.cluster, build.host)
                 in_images += [deb for deb in locked if deb.origin == origin]
@@ -159,7 +159,7 @@ class Payloads(PayloadStep):
 
 def _sizes(files: Sequence[File], images: Sequence[Image]) -> list[tuple[object, ...]]:
     """Return component, version, source, number of files and bytes for each origin, for `doit info`."""
-    items: list[File | Fetched] = [*files, *{image.archive for image in images}]
+    items: list[File | Fetched] = [*files, *{blob for image in images for blob in image.blobs}]
     sizes: dict[Origin, list[int]] = {}
     for item in items:
         sizes.setdefault(item.origin or Origin("configuration", "", "Nodebake"), []).append(item.size)
