@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -36,7 +37,15 @@ def pod(name: str, image_id: str, kind: str = "StatefulSet", image: str = "app:1
     return {"metadata": metadata, "spec": {"containers": [{"name": "main", "image": image}]}, "status": status}
 
 
-def bake(system: System, folder: str, config: str) -> str:
+def mounting_pod(name: str, created: str = "1970-01-01T00:01:00Z", reference: str = "app:1") -> Json:
+    """Return a pod that runs another image, and mounts this one."""
+    result = pod(name, f"sha256:{OLD}", image="server:1")
+    result["metadata"]["creationTimestamp"] = created
+    result["spec"]["volumes"] = [{"name": "tmp", "emptyDir": {}}, {"name": "model", "image": {"reference": reference}}]
+    return result
+
+
+def bake(system: System, folder: str, config: str, pools: Sequence[str] = ()) -> str:
     """Write a catalog whose tag has an index for two architectures, and return the digest of the index."""
     blobs = {}
 
@@ -44,7 +53,7 @@ def bake(system: System, folder: str, config: str) -> str:
         content = json.dumps(document).encode()
         digest = hashlib.sha256(content).hexdigest()
         write_atomic(system.path(f"{paths.BLOBS}/{digest}"), content)
-        blobs[digest] = BakedBlob(digest, len(content), [])
+        blobs[digest] = BakedBlob(digest, len(content), pools)
         return digest
 
     manifest = add({"config": {"digest": f"sha256:{config}"}})
@@ -87,6 +96,48 @@ def test_the_plan_names_the_tag_and_the_workloads_with_other_content(
     api.items.return_value = []
     assert image_plan.create(system, Phase.DONE, paused).images == plan.images
     assert image_plan.create(system, Phase.DONE, replace(paused, provisional_generation=0)).images == {}
+
+
+@pytest.mark.parametrize("pools", [[], ["gpu"]])
+def test_the_plan_names_the_workloads_that_mount_new_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pools: list[str]
+) -> None:
+    system = System(tmp_path)
+    api = Mock(items=Mock(return_value=[mounting_pod("llm"), mounting_pod("other", reference="app:2")]))
+    monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(api))
+    monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
+    monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
+    bake(system, paths.CURRENT_PAYLOAD, OLD, pools)
+    bake(system, "/staged", NEW, pools)
+    plan = image_plan.create(system, Phase.READY, None)
+    warning = f"warning: nodes that have pulled {TAG} keep its old content, unless the pull policy is Always"
+    assert plan.lines == [
+        f"new content under the same tag: {TAG}",
+        *([warning] if pools else []),
+        f"pods are replaced: StatefulSet shop/llm ({TAG})",
+    ]
+
+    bake(system, paths.CURRENT_PAYLOAD, NEW, pools)
+    finished = Rollout("", 2, 1.0, 10, 60, images=plan.images)
+    assert image_plan.create(system, Phase.READY, finished).lines == [], "the next update restarts nothing"
+
+
+@pytest.mark.parametrize(
+    ("created", "stamp", "methods"),
+    [
+        ("1970-01-01T00:01:39Z", "4", ["GET", "PATCH"]),
+        ("1970-01-01T00:01:40Z", "4", []),  # Kubernetes rounds down
+        ("1970-01-01T00:01:00Z", "5", []),  # a later wait of the same update, as after a pause
+    ],
+)
+def test_a_workload_that_mounts_new_content_is_restarted_once(created: str, stamp: str, methods: list[str]) -> None:
+    server = mounting_pod("llm", created)
+    server["metadata"]["annotations"] = {"nodebake.local/restarted": stamp}
+    api = Mock(items=Mock(return_value=[server]))
+    spec: Json = {"replicas": 1, "template": {"metadata": {}}}
+    api.call.return_value = {"kind": "StatefulSet", "metadata": {"generation": 2}, "spec": spec, "status": {}}
+    assert not image_digests.replace_pods(api, {TAG: [NEW]}, 5, since=100.5)
+    assert [call.args[0] for call in api.call.call_args_list] == methods
 
 
 def test_the_command_prints_the_images_and_gives_them_to_the_rollout(

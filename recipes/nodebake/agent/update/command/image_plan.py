@@ -53,9 +53,14 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
         return ImagePlan({}, [])
     images = {name: sorted(set(_digests(wanted, name, system.path(paths.BLOBS)))) for name in sorted(suspects)}
     with masters.connect(system) as api:
-        outdated = image_digests.outdated_pods(api, images)
+        outdated = image_digests.outdated_pods(api, images, changed)
     changed.update(pod.image for pods in outdated.values() for pod in pods)
     lines = [f"new content under the same tag: {name}" for name in sorted(changed)]
+    for name in sorted(changed):
+        if wanted.blobs[wanted.names[name]].pools:  # nothing imports it, so nothing replaces it
+            lines.append(
+                f"warning: nodes that have pulled {name} keep its old content, unless the pull policy is Always"
+            )
     for owner, pods in sorted(outdated.items()):
         verb = "pods are replaced" if owner.is_restartable else "keeps its old content until you replace it"
         lines.append(f"{verb}: {owner} ({pods[0].image})")

@@ -1,4 +1,4 @@
-"""Replace the pods that run other content than the target has under their image's tag.
+"""Replace the pods that run or mount other content than the target has under an image's tag.
 
 Kubernetes compares only the names of images, so it replaces no pod when a tag gets new content.
 The functions raise ApiError or OSError. `images` is always like Rollout.images.
@@ -7,7 +7,7 @@ The functions raise ApiError or OSError. `images` is always like Rollout.images.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -38,26 +38,50 @@ class Owner(NamedTuple):
 
 
 class OutdatedPod(NamedTuple):
-    """A pod's metadata, and the name of an image of which the pod runs other content."""
+    """A pod's metadata, and the name of an image of which the pod has other content."""
 
     metadata: Json
     image: str
 
 
-def outdated_pods(api: Api, images: Mapping[str, Sequence[str]]) -> dict[Owner, list[OutdatedPod]]:
-    """Return the outdated pods of all namespaces. A container's imageID names its manifest or its configuration."""
+def outdated_pods(
+    api: Api,
+    images: Mapping[str, Sequence[str]],
+    changed: Collection[str],
+    is_new: Callable[[Json], bool] = lambda _: False,
+) -> dict[Owner, list[OutdatedPod]]:
+    """Return the outdated pods of all namespaces.
+
+    Args:
+        changed: The names of the images that are known to have new content. A pod that mounts one counts as outdated,
+            because a volume's digest is in no status (ImageVolumeWithDigest is alpha in Kubernetes 1.37).
+        is_new: Gets a pod's metadata, and returns whether the pod was created after that change.
+    """
     outdated = defaultdict(list)
     for pod in api.items("/api/v1/pods", fieldSelector="status.phase!=Succeeded,status.phase!=Failed"):
         metadata = pod["metadata"]
-        statuses = {status["name"]: status for status in workloads.container_statuses(pod)}
-        for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
-            image = image_names.containerd_name(container["image"])
-            digest = statuses.get(container["name"], {}).get("imageID", "").rpartition(":")[2]
-            is_outdated = image in images and digest and not digest.startswith(tuple(images[image]))
-            if is_outdated and "deletionTimestamp" not in metadata:
+        mounted = [image for image in _mounted_images(pod) if image in changed and not is_new(metadata)]
+        for image in (*_outdated_containers(pod, images), *mounted):
+            if "deletionTimestamp" not in metadata:
                 kind, name = workloads.workload_of(pod)
                 outdated[Owner(kind, metadata["namespace"], name)].append(OutdatedPod(metadata, image))
     return outdated
+
+
+def _outdated_containers(pod: Json, images: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Yield the names of images. A container's imageID names its manifest or its configuration."""
+    statuses = {status["name"]: status for status in workloads.container_statuses(pod)}
+    for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
+        image = image_names.containerd_name(container["image"])
+        digest = statuses.get(container["name"], {}).get("imageID", "").rpartition(":")[2]
+        if image in images and digest and not digest.startswith(tuple(images[image])):
+            yield image
+
+
+def _mounted_images(pod: Json) -> Iterator[str]:
+    for volume in pod["spec"].get("volumes", ()):
+        if reference := volume.get("image", {}).get("reference"):
+            yield image_names.containerd_name(reference)
 
 
 def replace_pods(api: Api, images: Mapping[str, Sequence[str]], sequence: int, since: float) -> list[str]:
@@ -68,8 +92,14 @@ def replace_pods(api: Api, images: Mapping[str, Sequence[str]], sequence: int, s
         since: When the last machine had the images, in seconds since 1970. A machine that was offline may have started
             a pod of a restarted workload before. Only such pods are evicted, so no pod is replaced again and again.
     """
+
+    def is_new(metadata: Json) -> bool:
+        # A restarted pod stays new, or each later wait would evict all replicas at once.
+        is_restarted = metadata.get("annotations", {}).get(_RESTARTED) == str(sequence)
+        return is_restarted or workloads.seconds(metadata["creationTimestamp"]) >= int(since)
+
     remaining = []
-    for owner, pods in outdated_pods(api, images).items():
+    for owner, pods in outdated_pods(api, images, images.keys(), is_new).items():
         with suppress(ApiError):  # no tenant's webhook may stop an update
             if owner.is_restartable and _restart(api, owner, pods, str(sequence), since):
                 continue
