@@ -12,6 +12,7 @@ from nodebake.builder.commands.lab import LabCommands
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
 from nodebake.builder.tasks.doit_plugin.site import ensure_main
 from nodebake.builder.tasks.doit_plugin.tasks import Task, Tasks, action, task, tasks
+from nodebake.builder.tasks.media_size import check_media_size
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.admin import AdminFiles, Schema
 from nodebake.builder.tasks.steps.boot_media import BootMedia
@@ -94,6 +95,11 @@ def task__system() -> Tasks:
     return tasks(SystemCheck(build), needs=[binaries, systems])
 
 
+def task__media() -> Task:
+    """warn before huge full media are written"""
+    return {"actions": [action(check_media_size, build)], "task_dep": ["payload"], "uptodate": [False]}
+
+
 def task__isos() -> Task:
     """choose the machines that need a new ISO with an update"""
     return {"actions": [action(iso_tasks, build)], "task_dep": ["payload", "os", "_system"], "uptodate": [False]}
@@ -135,7 +141,7 @@ def task_node() -> Tasks:
     `node:NAME` builds the named machine, and `node` all machines.
     """
     keys = machines("node", "disk", needed_by=["lab", "update"])
-    return tasks(seeds, needs=[payloads, systems], after=["_system"], keys=keys)
+    return tasks(seeds, needs=[payloads, systems], after=["_system", "_media"], keys=keys)
 
 
 def task_update() -> Task:
