@@ -25,7 +25,7 @@ from nodebake.builder.util.locks import locked
 CHUNK = 1 << 20  # bytes; larger chunks are not hashed faster
 NETWORK_CHUNK = 1 << 18  # bytes; a broken connection loses at most one chunk
 HASHES = {"sha256": hashlib.sha256, "sha512": hashlib.sha512}
-LARGEST = 32 << 30  # bytes; maximum size of a file
+LARGEST = 32 << 30  # bytes; maximum size of a file whose size is not known
 
 
 class WrongBytes(BakeError):

@@ -6,6 +6,7 @@ import hashlib
 import json
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -17,14 +18,16 @@ from nodebake.builder.checks.charts import Examination
 from nodebake.builder.commands import export
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import wheels
+from nodebake.builder.sources import download, wheels
+from nodebake.builder.sources.oci import pull, registry
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.protocol import image_catalog
+from nodebake.protocol.image_archive import OCI
 from tests.support.build_host import FILE, Host
 from tests.support.charts import job, publish_image, publish_index, upload
-from tests.support.image_archives import docker, tar_of
+from tests.support.image_archives import LAYER, MANIFEST, config_of, docker, tar_of
 from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 from tests.support.sources import plant
 
@@ -56,6 +59,29 @@ def test_another_spelling_with_pools_takes_the_image_from_no_node(tmp_path: Path
     publish_image(tmp_path, APP)
     build = site(tmp_path, f"images: [{APP}, {{image: team/app:1, pools: [gpu]}}]")
     assert [image.pools for image in obtain(build, "amd64")] == [(), ("gpu",)]
+
+
+def test_a_blob_may_be_as_large_as_its_pinned_manifest_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    repository = tmp_path / "registry.example/v2/model"
+    config = upload(repository / "blobs", json.dumps(config_of("amd64")).encode(), f"{OCI}.config.v1+json")
+    layer = upload(repository / "blobs", b"weights", LAYER) | {"size": 200 << 30}
+    digest = upload(repository / "manifests", json.dumps({"config": config, "layers": [layer]}).encode(), MANIFEST)[
+        "digest"
+    ]
+    fetch = Mock(wraps=download.fetch)
+    monkeypatch.setattr(registry, "fetch", fetch)
+    host = site(tmp_path, "").host
+    pull.pull_image("registry.example/model", str(digest), "amd64", host)
+    pull.pull_artifact("registry.example/model", str(digest), host)
+    assert [call.kwargs["limit"] for call in fetch.call_args_list if call.args[1] == layer["digest"]] == [200 << 30] * 2
+
+
+def test_a_document_that_is_both_a_manifest_and_an_index_is_refused(tmp_path: Path) -> None:
+    manifests = tmp_path / "registry.example/v2/app/manifests"
+    index = json.loads((manifests / publish_index(tmp_path, "registry.example/app:1", "amd64")).read_bytes())
+    digest = upload(manifests, json.dumps(index | {"layers": []}).encode(), MANIFEST)["digest"]
+    with pytest.raises(BakeError, match="is both a manifest and an index"):
+        obtain(site(tmp_path, f"images: ['registry.example/app@{digest}']"), "amd64")
 
 
 def test_a_chart_has_no_default_registry(tmp_path: Path) -> None:

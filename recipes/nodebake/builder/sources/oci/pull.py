@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +12,6 @@ from typing import Any, get_args
 
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.download import LARGEST
 from nodebake.builder.sources.http_client import NotServed
 from nodebake.builder.sources.oci.registry import MANIFEST, Registry
 from nodebake.builder.util.errors import BakeError
@@ -118,7 +118,7 @@ def pull_image(reference: str, digest: str, arch: Arch, build_host: BuildHost) -
     return ImageParts(top, config, layers, indices)
 
 
-def pull_artifact(reference: str, digest: str, build_host: BuildHost, limit: int = LARGEST) -> list[Blob]:
+def pull_artifact(reference: str, digest: str, build_host: BuildHost, limit: int = sys.maxsize) -> list[Blob]:
     """Download a manifest or an index, and return it, followed by all blobs that it refers to.
 
     `limit` is the maximum size of a blob in bytes. The other arguments and the errors are those of pull_image().
@@ -212,8 +212,9 @@ def _document(registry: Registry, digest: str) -> tuple[Blob, dict[str, Any]]:
 
 
 def _blob(registry: Registry, descriptor: dict[str, Any], limit: int) -> Blob:
+    """Download a blob of at most `limit` bytes. A pinned manifest vouches for any size: weights can exceed 100 GB."""
     digest = str(descriptor["digest"])
-    path = registry.fetch("blobs", digest, min(limit, LARGEST))
+    path = registry.fetch("blobs", digest, limit)
     return Blob(str(descriptor["mediaType"]), digest, path.stat().st_size, path)
 
 
