@@ -271,6 +271,11 @@ An image archive is malicious:
   - integration/test_served_images.py::test_the_same_archives_are_baked_and_added
   - integration/test_served_images.py::test_a_baked_image_is_neither_replaced_nor_removed
 
+A model's directory is malicious:
+  - unit/builder/sources/test_folder_images.py::test_an_unsuitable_directory_is_refused
+  - unit/builder/sources/test_folder_images.py::test_a_wrong_entry_gets_one_error
+  - unit/builder/sources/test_folder_images.py::test_each_large_file_gets_a_layer_and_small_files_come_last
+
 An export is modified in transit:
   - unit/builder/commands/test_export.py::test_a_changed_truncated_or_extended_file_is_refused
   - unit/builder/commands/test_export.py::test_a_file_that_changes_after_its_verification_is_refused

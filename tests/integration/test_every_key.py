@@ -210,6 +210,7 @@ EXEMPT = {
         for key in ("certFile", "keyFile", "ca")
     },
     "helmCharts.signedBy": "needs cosign: see tests/integration/test_oci_artifacts.py",
+    "images.name": "needs a directory: see tests/unit/builder/sources/test_folder_images.py",
     "images.signedBy": "needs cosign: see tests/integration/test_oci_artifacts.py",
     **dict.fromkeys(
         (

@@ -24,9 +24,11 @@ from nodebake.agent.host import images
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.builder.artifacts import served_images
-from nodebake.builder.model.cluster import Registry
+from nodebake.builder.clusterfile.image_folders import files_in
+from nodebake.builder.model.cluster import ImageFolder, Registry
 from nodebake.builder.model.files import Image
 from nodebake.builder.render import overlays, registries
+from nodebake.builder.sources import folder_images
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.images import _operators_reference
 from nodebake.builder.sources.oci import assemble
@@ -514,6 +516,32 @@ def test_containerd_unpins_images_of_an_earlier_payload(real: Machine, parts: Pa
     with soon() as wait:
         wait(lambda: cri(real) == {"nodebake.local/pause:1": True, REFERENCE: False})
     assert real.run() == (0, "")
+
+
+def test_containerd_mounts_a_directory_with_the_most_layers(real: Machine, parts: Parts, tmp_path: Path) -> None:
+    """`ctr images mount` unpacks and mounts an image as the CRI plugin does for an image volume."""
+    model = tmp_path / "model"
+    (model / "tokenizer/de").mkdir(parents=True)
+    for number in range(320):
+        with (model / f"{number}.safetensors").open("wb") as file:
+            file.truncate((1 << 20) + number)
+        (model / f"tokenizer/de/{number}.json").write_text(str(number))
+    folder = ImageFolder(model, "models.internal/big:1", tuple(files_in(model, tmp_path / "cluster.yaml")))
+    target = tmp_path / "volume"
+    target.mkdir()
+    for content in ("old", "new", "old"):  # an update and its rollback
+        (model / "tokenizer/de/0.json").write_text(content)
+        parts.images[2:] = [folder_images.build(folder, "amd64", new_run(tmp_path))]
+        assert len(parts.images[2].blobs) == 2 + 256
+        real.bring(parts)
+        code, output = real.run()
+        assert code == 0, output
+        ask(real, "ctr", "images", "mount", folder.name, str(target))
+        try:
+            assert subprocess.run(["diff", "-r", model, target], capture_output=True, text=True).stdout == ""
+            assert {path.stat().st_mode & 0o777 for path in (target, *target.rglob("*"))} == {0o644, 0o755}
+        finally:
+            ask(real, "ctr", "images", "unmount", "--rm", str(target))
 
 
 @pytest.fixture(scope="module")

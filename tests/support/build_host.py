@@ -69,7 +69,7 @@ class Host:
         """Pretend that the cluster ha has a payload whose blobs have these digests, separated by spaces."""
         record = self.root / f"build/ha/payloads/{role}-{arch}.json"
         record.parent.mkdir(parents=True, exist_ok=True)
-        blobs = [{"part": [f"images/{digest}", digest, 1], "file": "0" * 64, "offset": 0} for digest in digests.split()]
+        blobs = [{"part": [f"images/{digest}", digest, 1], "file": "0" * 64} for digest in digests.split()]
         record.write_text(json.dumps({"release": digests[-16:], "entry": "", "blobs": blobs, "containerd": {}}))
 
 

@@ -64,7 +64,9 @@ def unlisted(cluster: Cluster, release: Release, rendered: Sequence[Manifest]) -
 
 def _listed(cluster: Cluster) -> Iterator[str]:
     for source in cluster.images:
-        if Path(source).is_absolute():
+        if folder := dict(cluster.image_folders).get(source):
+            yield folder.name
+        elif Path(source).is_absolute():
             with suppress(InvalidArchive, OSError):  # the step that packs the archive reports that
                 yield from (image.name for image in read_archive(Path(source)))
         else:

@@ -550,6 +550,15 @@ def image_reference(text: str) -> str:
     return text
 
 
+def tagged_image(text: str) -> str:
+    """Parse the name of an image that Nodebake builds. Return it with its registry and its tag."""
+    if not re.fullmatch("[^@]*:[^/@]+", text):
+        raise Malformed(
+            f"{_quote(text)} needs a tag, and cannot have a digest", "Use a value like models.internal/llama:1."
+        )
+    return image_name(str(image_names.parse(text)))
+
+
 def image_name(text: str) -> str:
     """Parse registry/repository with a tag, a digest or both, which is how containerd names an image."""
     name = re.fullmatch(_IMAGE_NAME, text)

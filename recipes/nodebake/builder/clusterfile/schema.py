@@ -108,6 +108,7 @@ Url = Annotated[str, *_text(fields.url, format="uri")]
 ChartRepository = Annotated[str, *_text(fields.chart_repository, format="uri")]
 PayloadServer = Annotated[str, *_text(fields.url, examples=["http://192.168.10.2:8080"])]
 RegistryHost = Annotated[str, *_text(fields.registry_host, examples=["registry.example.internal:5000"])]
+TaggedImage = Annotated[str, *_text(fields.tagged_image, examples=["models.internal/llama:1"])]
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
 KubernetesVersion = Annotated[str, *_text(fields.kubernetes_version, examples=["v1.36.8"])]
 Text = Annotated[str, *_text(fields.not_empty)]
@@ -391,7 +392,10 @@ class RegistryEntry(Section):
 
 
 class ImageEntry(Section):
-    image: Text = Field(description="An archive, or a reference to an image or another OCI artifact")
+    image: Text = Field(description="An archive, a directory, or a reference to an image or another OCI artifact")
+    name: TaggedImage | None = Field(
+        None, description="For a directory: the name and tag by which pods mount its files"
+    )
     pools: list[Name] = Field([], description="Only the nodes of these pools get the image, from the control planes")
     public: bool = Field(False, description="Anybody who reaches a control plane may read it, such as Flux or Argo CD")
     signed_by: Text | None = Field(None, description="PEM file with the public key whose cosign signature it must have")
@@ -614,7 +618,7 @@ class ClusterFile(Section):
     addons: Addons = _group(Addons, "Optional cluster components")
     monitoring: Monitoring = _group(Monitoring, "Integration with your monitoring")
     images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
-        Field([], description="Images for your workloads: archives, or references with a tag or digest")
+        Field([], description="Images for your workloads: archives, directories, or references with a tag or digest")
     )
     registries: list[RegistryEntry] = Field(
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"

@@ -23,6 +23,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
     chart_rules,
     fields,
+    image_folders,
     ipv6_rules,
     local_packages,
     netplan_rules,
@@ -55,6 +56,7 @@ from nodebake.builder.model.cluster import (
     ClusterIpv6,
     DownloadHost,
     HelmChart,
+    ImageFolder,
     Link,
     LocalPackage,
     LocalVolume,
@@ -159,7 +161,8 @@ class _Rules:
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
         download_hosts = tuple(self._download_hosts())
         backup_target = self._backup_target()
-        images = tuple(self._image(entry.image, at) for at, entry in enumerate(spec.images))
+        images = tuple(self._image(entry, at) for at, entry in enumerate(spec.images))
+        folders = tuple(self._image_folders(images))
         image_pools = tuple(self._image_pools(images))
         image_keys = tuple(self._image_keys(images))
         manifests = tuple(self._manifests())
@@ -210,6 +213,7 @@ class _Rules:
             "bake_ssh_host_keys": spec.access.ssh_host_keys == "baked",
             "users": tuple(self._users()),
             "images": images,
+            "image_folders": folders,
             "image_pools": image_pools,
             "image_keys": image_keys,
             "public_images": [image for image, entry in zip(images, spec.images, strict=True) if entry.public],
@@ -776,10 +780,17 @@ class _Rules:
                 remedy = "Remove the mirror. Or add its host to registries, with the same username and passwordFile."
                 self.error(problem, remedy, *loc, "mirrors", at)
 
-    def _image(self, text: str, at: int) -> str:
-        """Return an archive's path, or a reference."""
+    def _image(self, entry: schema.ImageEntry, at: int) -> str:
+        """Return the path of an archive or directory, or a reference."""
+        text = entry.image
+        path = self._resolve(text, "images", at)
+        if entry.name is not None:
+            return str(path)
         if not re.search("[^@]@[a-z0-9]+:", text):
-            path = self._resolve(text, "images", at)
+            if os.path.isdir(path):  # noqa: PTH112 - takes any text
+                remedy = f'Write {{image: {text}, name: "models.internal/NAME:TAG"}}, and use that name in your pods.'
+                self.error(f"the directory {text} needs a name", remedy, "images", at)
+                return str(path)
             if re.search(r"^[./]|\.(tar|tar\.gz|tar\.zst|tgz|oci)$", text) or os.path.exists(path):  # noqa: PTH110 - takes any text
                 self._file(text, "images", at)
                 return str(path)
@@ -788,6 +799,19 @@ class _Rules:
         except fields.Malformed as error:
             self.error(error.problem, error.remedy, "images", at)
         return text
+
+    def _image_folders(self, images: Sequence[str]) -> Iterator[tuple[str, ImageFolder]]:
+        """Yield each entry with a name, which must be a directory."""
+        for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
+            if entry.name is None:
+                continue
+            self._check_links(entry.image, "images", at)
+            try:
+                files = image_folders.files_in(Path(image), self.document.file)
+            except fields.Malformed as error:
+                self.error(f"cannot use {entry.image}: {error.problem}", error.remedy, "images", at, "image")
+            else:
+                yield image, ImageFolder(Path(image), entry.name, tuple(files))
 
     def _image_pools(self, images: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
         """Yield each image that is limited to pools, with these pools."""
@@ -811,7 +835,9 @@ class _Rules:
             if entry.signed_by is None:
                 continue
             if image.startswith("/"):
-                self.error("cannot verify the signature of an archive", "List the image by its reference.", *loc)
+                self.error(
+                    "cannot verify the signature of an archive or directory", "List the image by its reference.", *loc
+                )
             elif key := self._public_key(entry.signed_by, *loc):
                 yield image, key
 

@@ -284,6 +284,15 @@ class DownloadHost:
 
 
 @dataclass(frozen=True, slots=True)
+class ImageFolder:
+    """A directory that becomes an image."""
+
+    path: Path  # absolute, on the build host
+    name: str  # the image's full name, with a tag
+    files: tuple[Path, ...]  # absolute
+
+
+@dataclass(frozen=True, slots=True)
 class ManifestFile:
     """A file with the operator's Kubernetes objects."""
 
@@ -415,7 +424,7 @@ class Cluster:
     packages: Literal["current", "locked"]
     debian_mirror: str | None  # None: the mirror that the build host uses
     debian_security_mirror: str | None  # None: the build host's, or the one beside debian_mirror
-    images: tuple[str, ...]  # the operator's images: absolute paths of archives, or references with a tag or digest
+    images: tuple[str, ...]  # the operator's images: absolute paths of archives or directories, or references
     registries: tuple[Registry, ...]
     storage_classes: tuple[str, ...]  # names; for local volumes, with WaitForFirstConsumer
     network_policy: bool
@@ -427,6 +436,7 @@ class Cluster:
     warnings: tuple[BakeWarning, ...] = field(compare=False)  # printed by each build, which continues
     base_file: Path | None = None  # the file with the settings that it shares with other sites
     acknowledged_warnings: tuple[str, ...] = field(default=(), compare=False)  # names
+    image_folders: tuple[tuple[str, ImageFolder], ...] = ()  # the entries of `images` that are directories
     image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
     public_images: tuple[str, ...] = ()  # the entries of `images` that anybody may read
     image_keys: tuple[tuple[str, bytes], ...] = ()  # an entry of `images`, and the public key (DER) of its signer
@@ -594,6 +604,7 @@ class Cluster:
             users=(),
             admins=(),
             images=(),
+            image_folders=(),
             image_pools=(),
             public_images=(),
             image_keys=(),

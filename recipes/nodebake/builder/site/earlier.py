@@ -93,7 +93,7 @@ def load(site: Build, origin: Origin, folder: Path) -> Cluster:
 
 
 def _inputs(cluster: Cluster) -> set[Path]:
-    """Return the base file, image archives, manifests, charts and values files, with their links resolved."""
+    """Return the base file, images, manifests, charts and values files, with their links resolved."""
     paths: list[str | Path] = [
         cluster.base_file or "",
         *cluster.images,

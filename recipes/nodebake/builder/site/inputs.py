@@ -25,7 +25,7 @@ from nodebake.builder.site.fingerprint import digest, digest_of_files, stamp
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.components import versions_of
-from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.hashing import sha256_of, stat_key
 
 
 @cache
@@ -69,6 +69,7 @@ def portable_cluster(build: Build) -> Cluster:
         file=Path(),
         images=(),
         public_certificate=cluster.public_certificate and replace(cluster.public_certificate, key=b"", key_file=None),
+        image_folders=(),
         image_pools=(),
         public_images=tuple(Path(image).name if image.startswith("/") else image for image in cluster.public_images),
         extra_objects=(),
@@ -79,6 +80,16 @@ def portable_cluster(build: Build) -> Cluster:
         warnings=(),
         acknowledged_warnings=(),
     )
+
+
+def image_stamps(cluster: Cluster) -> list[tuple[Path, tuple[int, ...]]]:
+    """Return values that change with each file of the archives and directories in `images`, without reading them.
+
+    Size and modification time would not suffice: retrained weights have the same size, and a copy can keep the time.
+    """
+    folders = {source: folder.files for source, folder in cluster.image_folders}
+    files = [file for image in cluster.images if image.startswith("/") for file in folders.get(image, [Path(image)])]
+    return [(file, stat_key(file.stat())) for file in files if file.exists()]
 
 
 def contents(build: Build) -> dict[str, object]:

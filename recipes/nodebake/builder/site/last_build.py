@@ -17,7 +17,6 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from nodebake.builder.artifacts import node as node_recipe
@@ -29,6 +28,7 @@ from nodebake.builder.model.files import File
 from nodebake.builder.site import earlier_forms
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest, stamp
+from nodebake.builder.site.inputs import image_stamps
 from nodebake.builder.site.outline import Listing, chart_inputs, outline
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.util.compact_json import Object
@@ -115,10 +115,9 @@ def record(build: Build, nodes: Sequence[Node], files_of: FilesOf) -> None:
 
 def _state(build: Build) -> str:
     """Return a digest that changes with the store's copy, and with inputs of outlines that may change no tarball."""
-    archives = [Path(image) for image in build.cluster.images if image.startswith("/")]
-    files = [store.file_with_last_build(build.store_dir), build.host.choices.path, *archives]
+    files = [store.file_with_last_build(build.store_dir), build.host.choices.path]
     stamps = [stamp(path) for path in files if path.exists()]
-    return digest({"files": stamps, "charts": chart_inputs(build)})
+    return digest({"files": stamps, "images": image_stamps(build.cluster), "charts": chart_inputs(build)})
 
 
 def _parse(data: bytes) -> LastBuild:

@@ -12,7 +12,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, File, Image, NamedImage, Origin
-from nodebake.builder.sources import known_hosts, releases
+from nodebake.builder.sources import folder_images, known_hosts, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import Component, components_of
 from nodebake.builder.sources.debian import packages
@@ -71,7 +71,9 @@ def obtain(
     provided: set[str] = set()  # names that are not pulled for charts
     for source in cluster.images:
         pools = dict(cluster.image_pools).get(source, ())
-        if Path(source).is_absolute():
+        if folder := dict(cluster.image_folders).get(source):
+            listed: dict[str, Image | None] = {folder.name: folder_images.build(folder, arch, build_host)}
+        elif Path(source).is_absolute():
             listed = _operators_archive(Path(source), arch, cluster, build_host)
             provided.update(name for name in listed if not _may_complete_archive(name, build_host))
         else:

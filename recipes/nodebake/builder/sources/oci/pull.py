@@ -21,7 +21,7 @@ from nodebake.protocol.image_names import parse, server_of
 
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError)  # raised by reading JSON of an unexpected shape
 MAX_MANIFESTS = 1000  # of one artifact; nested indices could have any number
-USE_AN_IMAGE = "use a container image. For an image volume, copy the files into an image that begins with FROM scratch"
+USE_AN_IMAGE = "use a container image. For an image volume, list a directory with the files in images"
 _IMAGE_CONFIGS = (
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",

@@ -72,6 +72,7 @@ def _inputs_of_checks(build: Build) -> Mapping[str, object]:
     """Return only what the checks read, so that a change of machines or kubelets starts no server."""
     cluster = build.cluster
     images = [stamp(Path(image)) if image.startswith("/") else image for image in cluster.images]
+    images += [folder.name for _, folder in cluster.image_folders]
     return {
         **_inputs_of_server(build),
         "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],

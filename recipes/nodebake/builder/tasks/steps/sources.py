@@ -10,7 +10,8 @@ from typing import Any
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.render import overlays
-from nodebake.builder.site.fingerprint import digest_of_files, stamp
+from nodebake.builder.site.fingerprint import digest_of_files
+from nodebake.builder.site.inputs import image_stamps
 from nodebake.builder.sources import binaries, definitions, images, records
 from nodebake.builder.sources.components import load_components, used_components, versions_of
 from nodebake.builder.sources.debian import packages, runtime
@@ -19,6 +20,8 @@ from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from nodebake.builder.util.installation import PACKAGE
 from nodebake.protocol.image_names import containerd_names
+
+_LARGE_BYTES = 100_000_000  # smaller layers stay in the cache, where a concurrent build may be using them
 
 
 class Binaries(ArchitectureStep):
@@ -85,11 +88,10 @@ class Images(ArchitectureStep):
     """Builds or downloads the container images."""
 
     def inputs(self, key: Arch) -> Mapping[str, object]:
-        listed = self.build.cluster.images
         requests = images.debian_requests(self.build.cluster, key)
-        archives = [stamp(Path(image)) for image in listed if image.startswith("/")]
         return {
-            "images": listed,
+            "images": self.build.cluster.images,
+            "names": [folder.name for _, folder in self.build.cluster.image_folders],
             "pause": versions_of(self.build.cluster)["pause"],
             "versions": [request.entry(self.build.host).claimed() for request in requests],
             "hosts": sorted(self.build.host.named_hosts) if self.build.cluster.helm_charts else [],
@@ -100,7 +102,7 @@ class Images(ArchitectureStep):
             "pool architectures": [
                 self.build.cluster.architectures_of(pools) for _, pools in self.build.cluster.image_pools
             ],
-            "archives": archives,
+            "files": image_stamps(self.build.cluster),
             "source": self.build.host.source,
             "charts": bool(self.build.cluster.helm_charts),  # doit does not notice that a task has lost a dependency
         }
@@ -135,4 +137,21 @@ class Images(ArchitectureStep):
         names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}
         programs = [file for file in binaries if file.name in names]
         obtained = images.obtain(self.build.cluster, key, host, programs, images_of_charts(self.build))
+        earlier = self._local_blobs()
         records.write(self.build.paths.record("images", key), obtained, self.build.record_digests)
+        if not host.imported:  # inside the air gap, such a blob may also be a download that cannot be repeated
+            for sha256 in earlier - self._local_blobs():
+                host.cache.path(sha256).unlink(missing_ok=True)
+
+    def _local_blobs(self) -> set[str]:
+        """Return the SHA-256 (hex) of the large files that the recorded archives and directories have in the cache.
+
+        Any site that still needs such a file makes it again from its own archive or directory.
+        """
+        paths = [self.build.paths.record("images", arch) for arch in self.keys()]
+        intact = [path for path in paths if records.is_intact(path, self.build.record_digests)]
+        recorded = [image for path in intact for image in records.read_images(path)]
+        local = [image for image in recorded if image.origin.source == "operator" and not image.digest]
+        return {
+            file.sha256 for image in local for file in (*image.blobs, *image.compressed) if file.size >= _LARGE_BYTES
+        }
