@@ -84,7 +84,6 @@ VALUES: dict[str, Any] = {
     "dnsUpstream": ["192.168.10.2"],
     "etcd.topology": "external",
     "exemptions": {"namespaces": ["drivers"]},
-    "extraAddresses": ["10.70.0.1/24"],
     "extraArgs": {"some-flag": "2"},
     "extraNetworks.address": "10.30.0.22",
     "extraNetworks.firstAddress": "10.30.0.32",

@@ -85,7 +85,7 @@ SHARED: dict[str, Any] = {
             "name": "q-control",
             "role": "control-plane",
             "address": "192.168.10.11",
-            "extraAddresses": ["10.30.0.11/24"],
+            "extraNetworks": [{"subnet": "10.30.0.0/24", "address": "10.30.0.11"}],
             "mac": "52:54:00:00:10:0b",
             "machineNetwork": {"interface": "q-card"},
             "serial": "Q-SERIAL",
@@ -467,7 +467,6 @@ def render(cluster: Cluster, secrets: store.Secrets) -> dict[str, File]:
 ADDRESSES = (
     "address",
     "dnsUpstream",
-    "extraAddresses",
     "firstAddress",
     "gateway",
     "nameservers",

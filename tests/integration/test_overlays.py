@@ -284,6 +284,7 @@ def test_only_root_reads_the_configuration_of_its_daemons(cluster: Cluster, node
     named = {f"{UNITS}{name}" for name in units(cluster, node) if re.match("etcd|kube-[acs]|kubelet", name)}
     if node.runs_kubelet:
         named |= {f"/etc/kubernetes/{name}" for name in ("kubelet.yaml", "kube-proxy.yaml", "kube-proxy.conf")}
+        named.add("/etc/kubernetes/kube-proxy-site.yaml")
     flannel = {f"/etc/kubernetes/{name}" for name in ("flanneld.conf", "flannel-net-conf.json")}
     assert private - flannel == named
 

@@ -31,7 +31,7 @@ class Switch(network.Switch):
         return packet_filter.strays(self._namespaces.run(packet_filter.LISTING).stdout, names, self._gateways())
 
     def _rules(self) -> str:
-        addresses = [address for node in self._cluster.nodes for address in node.addresses]
+        addresses = [address.ip for node in self._cluster.nodes for address in node.interface_addresses]
         addresses += [*self.addresses.values(), *([self._cluster.vip] if self._cluster.vip else [])]
         addresses += [IPv4Address(server) for server in self._cluster.ntp if server.replace(".", "").isdecimal()]
         subnets = [self._cluster.pod_subnet, self._cluster.service_subnet]

@@ -38,6 +38,7 @@ _HOST = {
     "/proc/swaps": "Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority\n",
     "/proc/cmdline": "root=/dev/vda1 apparmor=0\n",
     "/proc/sys/kernel/osrelease": "6.12\n",
+    "/proc/net/fib_trie": "|-- 192.168.10.21\n   /32 host LOCAL\n",
     "/proc/net/tcp": "  sl  local_address rem_address   st\n   0: 00000000:0016 00000000:0000 0A\n",
     "/sys/fs/cgroup/cgroup.controllers": "cpuset cpu io memory hugetlb pids rdma misc\n",
     "/sys/module/apparmor/parameters/enabled": "Y\n",

@@ -65,6 +65,7 @@ PACKAGES = {  # program -> Debian package
     "wipefs": "util-linux",
     "update-ca-certificates": "ca-certificates",
     "useradd": "passwd",
+    "netplan": "netplan.io",
     "dnsmasq": "dnsmasq-base",
 }
 

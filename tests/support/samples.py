@@ -16,7 +16,8 @@ SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ8kC8m7kqD5l0R0vV5mS2x7n0m8Q3Zr1
 
 def address(text: str) -> Address:
     """Parse an address with its prefix length, such as "192.168.10.21/24"."""
-    return Address.from_interface(IPv4Interface(text))
+    interface = IPv4Interface(text)
+    return Address(interface.ip, interface.network)
 
 
 def node(name: str, role: Role, host: int, **changes: Any) -> Node:

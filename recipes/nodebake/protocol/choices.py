@@ -1,4 +1,4 @@
-"""The hardware that was chosen on the machine itself. No artifact has these files, so updates leave them alone.
+"""The hardware and the site address that were chosen on the machine. No artifact has these files, so updates keep them.
 
 A chosen interface keeps its name, because another interface may have the expected name. A drop-in replaces the [Match]
 section that netplan generates. The drop-in has no effect once the cluster file stops using that netplan ID.
@@ -31,6 +31,26 @@ _WAIT_FOR_ANY = {
         "ExecStart=/usr/lib/systemd/systemd-networkd-wait-online --any --operational-state=routable\n"
     ),
 }
+DHCP = "dhcp"  # in place of a site address
+SITE = "var/lib/nodebake/chosen-address.json"  # Choices.site
+
+
+class SiteAddress(NamedTuple):
+    """A machine's place in the site's network. It replaces the site address and the gateway of the cluster file.
+
+    Attributes:
+        address: An address with its prefix length, or DHCP.
+        gateway: The default gateway, or "".
+        virtual_ip: The address that replaces kubernetes.virtualIP, or "".
+    """
+
+    address: str
+    gateway: str = ""
+    virtual_ip: str = ""
+
+    def __str__(self) -> str:
+        values = {"site address": self.address, "gateway": self.gateway, "virtual IP": self.virtual_ip}
+        return ", ".join(f"{name} {value}" for name, value in values.items() if value)
 
 
 class Choices(NamedTuple):
@@ -41,12 +61,14 @@ class Choices(NamedTuple):
         disks: `device` of a data disk -> the device that takes its place.
         system_disks: Descriptions of the disks that were chosen for the operating system.
         replaced: The MAC addresses and the serial number of the hardware that this machine has replaced.
+        site: The result of `nodebake address`. The installer does not choose it, so files() leaves it out.
     """
 
     interfaces: Mapping[str, str] = {}
     disks: Mapping[str, str] = {}
     system_disks: Sequence[str] = ()
     replaced: Sequence[str] = ()
+    site: SiteAddress | None = None
 
     @classmethod
     def read(cls, root: Path) -> Choices:
@@ -59,10 +81,13 @@ class Choices(NamedTuple):
         replaced: Sequence[str] = ()
         with suppress(OSError, ValueError):
             replaced = (root / REPLACED).read_text().splitlines()
+        site = None
+        with suppress(OSError, ValueError, TypeError):
+            site = SiteAddress(**json.loads((root / SITE).read_bytes()))
         try:
-            return cls(interfaces, replaced=replaced, **json.loads((root / _DISKS).read_bytes()))
+            return cls(interfaces, replaced=replaced, site=site, **json.loads((root / _DISKS).read_bytes()))
         except (OSError, ValueError, TypeError):
-            return cls(interfaces, replaced=replaced)
+            return cls(interfaces, replaced=replaced, site=site)
 
     def files(self) -> dict[str, bytes]:
         """Return path below the root directory -> content, in the order in which to write them."""
@@ -88,4 +113,5 @@ class Choices(NamedTuple):
         lines = [f"interface {name}: {selector.partition('=')[2]}" for name, selector in self.interfaces.items()]
         lines += [f"data disk {expected}: {device}" for expected, device in self.disks.items()]
         lines += [f"replaces the hardware with {value}" for value in self.replaced]
+        lines += [str(self.site)] if self.site else []
         return lines + [f"system disk, at installation: {disk}" for disk in self.system_disks]

@@ -55,6 +55,7 @@ READ_AT_EACH_USE = (
     paths.NETWORK,  # impact() has a rule for this file
     paths.PROGRAM_DIGESTS,
     paths.ADDON_LIST,
+    paths.SITE_SERVICES,
     paths.ETCD_BACKUP_KEY,
     paths.RETIRED_BACKUP_KEYS,
     paths.BACKUP_TARGET,
@@ -103,6 +104,7 @@ _UNNAMED_INPUTS: Mapping[str, Sequence[str]] = {
     "etcd.service": (f"{paths.ETCD_PKI}/*",),
     "nodebake-heal.service": (f"{paths.ETCD_PKI}/*",),
     "kubelet.service": (paths.KUBERNETES_CA_KEY,),
+    "kube-proxy.service": (paths.SITE_PROXY_CONFIG,),
     "kube-scheduler.service": (paths.KUBERNETES_CA,),
     NETWORK_POLICIES: (paths.KUBERNETES_CA, paths.KUBE_PROXY_KUBECONFIG),
     CONTENT: (paths.CONTENT_CA, paths.MACHINE_CA, paths.KUBERNETES_CA, paths.API_SERVERS, paths.SIGNING_PUBLIC_KEY),
@@ -130,7 +132,8 @@ _RESTARTS_WITH = {
 _RELOADABLE = (BALANCER, "systemd-logind.service", "ssh.service", "sshd.service")
 # Variables of ENVIRONMENT_FILES that no program reads by itself. They are inputs only of units that name them.
 NAMED_VARIABLES = re.compile(
-    r"NODE_IP6|NODE_LABELS|NODE_ADDRESSES|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
+    r"NODE_IP6|NODE_LABELS|APISERVER_\w+|MACS|SERIAL|GENERATED|INSTALL_BY|SWAP|PAYLOAD_\w+"
+    r"|SITE_ADDRESS|VIRTUAL_IP|POD_SUBNET|SERVICE_SUBNET"
 )
 # Folders with files of many units. A unit that names such a folder does not read all of its files.
 _SHARED_FOLDERS = ("/etc", "/etc/nodebake", "/opt", "/usr", "/var", f"{paths.CURRENT_PAYLOAD}/bin")

@@ -10,6 +10,7 @@ import argparse
 import os
 import socket
 from dataclasses import dataclass
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,7 @@ def build() -> argparse.ArgumentParser:
     _add_images_commands(commands)
     _add_etcd_commands(commands)
     _add_restore_command(commands)
+    _add_address_command(commands)
     _add_disk_commands(commands)
     _add_retire_command(commands)
     _add_install_program(commands)
@@ -349,6 +351,20 @@ def _add_restore_command(commands: _Commands) -> None:
     add("--without", dest="absent", action="append", default=[], metavar="NAME", help="with site: leave out a machine")
     add("--dry-run", action="store_true", help="show the plan, but change nothing")
     add("--yes", action="store_true", help="continue without asking")
+
+
+def _add_address_command(commands: _Commands) -> None:
+    add = commands.add(
+        "address",
+        "cli.address:set_address",
+        "set the site address",
+        help="set this machine's address in the site's network",
+        description="Replace the site address and the gateway of the cluster file on this machine. The machine keeps"
+        " its address in the cluster. Updates keep the choice.",
+    ).add_argument
+    add("address", metavar="ADDRESS/PREFIX|dhcp|reset", help="an address; DHCP; or the cluster file's settings again")
+    add("--gateway", metavar="ADDRESS", type=IPv4Address, help="the default gateway, which must answer. Default: none")
+    add("--virtual-ip", metavar="ADDRESS", type=IPv4Address, help="on each control plane: replace kubernetes.virtualIP")
 
 
 def _add_disk_commands(commands: _Commands) -> None:

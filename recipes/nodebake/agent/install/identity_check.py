@@ -56,7 +56,7 @@ def check(system: System, node_files: System) -> None:
         remedy = _OWN_ISO.format("serial", expected["SERIAL"])
         raise unmet(ExitCode.WRONG_SERIAL_NUMBER, f"{reason} in the cluster file", remedy)
     _check_clock(system, machine)
-    for address in expected.get("NODE_ADDRESSES", "").split():
+    if address := expected.get("NODE_IP"):  # not the site address, which may belong to another site
         _wait_for_address(system, node_files, address, machine.node)
     if address6 := expected.get("NODE_IP6"):
         _wait_for_ipv6(system, address6, machine.node)

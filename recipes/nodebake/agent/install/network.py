@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 import socket
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Collection
 from typing import Any
 
 from nodebake.protocol import netplan, paths
+from nodebake.protocol.choices import DHCP, Choices, SiteAddress
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
@@ -21,7 +21,8 @@ from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
 from ..host import files, identity
 from ..host.system import System, run
 from ..kube import api_servers
-from . import ipv6, network_devices
+from ..status.network.probes import is_neighbour
+from . import ipv6, network_devices, site_address
 from .artifact import Artifact
 
 log = logging.getLogger(__name__)
@@ -32,8 +33,6 @@ NETWORKD_SETTINGS = "/etc/systemd/networkd.conf.d/10-nodebake.conf"
 _KEEP_FOREIGN = "[Network]\nManageForeignRoutes=no\nManageForeignRoutingPolicyRules=no\n"
 _SETTLE_S = 10  # systemd-networkd continues its work after `netplan apply` has returned
 _TIMEOUT_S = 60  # a switch with the spanning tree protocol blocks a port for up to 50 s
-_ARP_COMPLETE = 0x2  # ATF_COM in /proc/net/arp
-_DISCARD_PORT = 9
 
 
 def check(system: System, artifact: Artifact) -> None:
@@ -53,8 +52,24 @@ def apply(system: System, artifact: Artifact, *, is_from_iso: bool = False) -> N
     Raises:
         InstallError: netplan has failed, or the machine has lost a connection. The machine has its old network again.
     """
-    wanted = artifact.node_files.text(paths.NETWORK)
-    applied = system.text(paths.APPLIED_NETWORK) or ""
+    wanted = site_address.merged(artifact.node_files, Choices.read(system.root).site)
+    _change(system, wanted, is_from_iso=is_from_iso)
+
+
+def choose(system: System, site: SiteAddress | None) -> None:
+    """Apply and store a site address. With None, return to the cluster file's network.
+
+    Raises:
+        InstallError: As in apply(). The earlier choice stays.
+    """
+    _change(system, site_address.merged(system, site), needs_lease=site is not None and site.address == DHCP)
+    site_address.store(system, site)
+    run(["systemctl", "daemon-reload"], seconds=120)
+    _restart({*DEVICE_BOUND_UNITS, "kube-proxy.service"})
+
+
+def _change(system: System, wanted: str | None, *, is_from_iso: bool = False, needs_lease: bool = False) -> None:
+    applied = system.text(paths.APPLIED_NETWORK)
     if system.exists(PERMANENT) and system.text(NETWORKD_SETTINGS) != _KEEP_FOREIGN:
         # By default, `netplan apply` deletes the pod network's routes and rules. A reload does not read this file.
         files.write_atomic(system.path(NETWORKD_SETTINGS), _KEEP_FOREIGN)
@@ -64,19 +79,20 @@ def apply(system: System, artifact: Artifact, *, is_from_iso: bool = False) -> N
         time.sleep(_SETTLE_S)
     if wanted is None or wanted == applied:
         return
-    if _is_change(system, artifact) and not is_from_iso:
-        _try(system, applied, wanted)
+    if applied is not None and not is_from_iso:
+        _try(system, applied, wanted, needs_lease=needs_lease)
         files.write_atomic(system.path(PERMANENT), wanted, mode=0o600)
     files.write_atomic(system.path(paths.APPLIED_NETWORK), wanted)
     system.path(TRIAL).unlink(missing_ok=True)
 
 
 def _is_change(system: System, artifact: Artifact) -> bool:
-    texts = (system.text(paths.APPLIED_NETWORK), artifact.node_files.text(paths.NETWORK))
-    return None not in texts and texts[0] != texts[1]
+    applied = system.text(paths.APPLIED_NETWORK)
+    wanted = site_address.merged(artifact.node_files, Choices.read(system.root).site)
+    return None not in (applied, wanted) and applied != wanted
 
 
-def _try(system: System, applied: str, wanted: str) -> None:
+def _try(system: System, applied: str, wanted: str, *, needs_lease: bool) -> None:
     old = netplan.parse(applied)
     new = netplan.parse(wanted)
     own_name = identity.identity(system).node
@@ -85,7 +101,7 @@ def _try(system: System, applied: str, wanted: str) -> None:
     peers = [server for server in servers if server.name != own_name and _answers(server)]
     old_gateway = _gateway(old)
     gateway = _gateway(new)
-    if gateway and gateway == old_gateway and not _is_neighbour(system, gateway):
+    if gateway and gateway == old_gateway and not is_neighbour(system, gateway):
         gateway = None  # the change is not the reason
     if not peers and not gateway and _uplink(new, address) not in ({}, _uplink(old, address)):
         raise InstallError(
@@ -101,8 +117,10 @@ def _try(system: System, applied: str, wanted: str) -> None:
         network_devices.add_routes(pod_routes)
         if not _has_address(address):
             return f"the machine does not get its address {address}"
-        if gateway and not _is_neighbour(system, gateway):
+        if gateway and not is_neighbour(system, gateway):
             return f"the gateway {gateway} does not answer"
+        if needs_lease and (lease_problem := site_address.lease_problem(system)):
+            return lease_problem
         if (ipv6_problem := ipv6.problem(system, network)) not in (None, old_ipv6_problem):
             return ipv6_problem
         return next((f"{peer} no longer answers" for peer in peers if not _answers(peer)), None)
@@ -114,6 +132,7 @@ def _try(system: System, applied: str, wanted: str) -> None:
     if problem:
         _end_trial(system, new, old)
         gateway = None
+        needs_lease = False
         _wait_until_connected(lambda: find_problem(old))  # the pod network's routes need the old address
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
@@ -139,7 +158,11 @@ def _end_trial(system: System, tried: dict[str, Any], applied: dict[str, Any]) -
     if problem := _netplan_apply():
         log.warning("WARNING: cannot restore the network, reboot this machine: %s", problem)
     # The kernel deletes flannel's tunnel together with its VLAN. flanneld creates a new tunnel, but without routes.
-    for unit in sorted(DEVICE_BOUND_UNITS):
+    _restart(DEVICE_BOUND_UNITS)
+
+
+def _restart(units: Collection[str]) -> None:
+    for unit in sorted(units):
         run(["systemctl", "--no-block", "try-restart", unit])  # fails on a machine without this unit
 
 
@@ -180,12 +203,3 @@ def _answers(server: api_servers.ApiServer) -> bool:
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return True
-
-
-def _is_neighbour(system: System, address: str) -> bool:
-    """Return whether an address has answered ARP. Routers need not answer anything else."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
-        probe.sendto(b"", (address, _DISCARD_PORT))
-    time.sleep(0.2)
-    entries = [line.split() for line in (system.text("/proc/net/arp") or "").splitlines()[1:]]
-    return any(entry[0] == address and int(entry[2], 16) & _ARP_COMPLETE for entry in entries)

@@ -30,6 +30,7 @@ from .cluster_objects import Release
 from .endpoints import Endpoint
 from .first_boot import Blocker, FirstBoot
 from .network import checks as network_checks
+from .network import site
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ class Status:
         cluster_objects: On control planes, whether the controller has applied the cluster's objects.
         releases: On control planes, the Helm releases with their versions.
         addons: The state of each add-on.
-        choices: The interfaces and disks that were chosen on this machine, one line each.
+        choices: The interfaces, disks and site address that were chosen on this machine, one line each.
         backups: On machines that back up etcd, the state of the backups.
         backup_target: On machines with a backup target, the state of the uploads.
         volumes: On control planes of a cluster with claims, the state of their copies.
@@ -159,6 +160,7 @@ def _check_node(system: System, status: Status) -> None:
 def _check_network(system: System, status: Status) -> None:
     status.problems += network_checks.problems(system)
     status.warnings += network_checks.blocked_ports(system)
+    status.warnings += site.warnings(system)
     if status.healthy and _is_healthy(status, "node"):  # otherwise the probes would only repeat a known problem
         status.warnings += network_checks.warnings(system)
 

@@ -48,6 +48,7 @@ FILES = (
     "etc/kubernetes/authentication.yaml",
     "etc/kubernetes/authorization.yaml",
     "etc/kubernetes/kube-proxy.yaml",
+    "etc/kubernetes/kube-proxy-site.yaml",
     "etc/kubernetes/kubelet.yaml",
     "etc/kubernetes/scheduler.yaml",
     "etc/kubernetes/kubelet.conf.d/*.conf",

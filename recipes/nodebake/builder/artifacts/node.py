@@ -258,7 +258,8 @@ def known_hosts(cluster: Cluster, secrets: store.Secrets) -> bytes:
     """
     lines = []
     for node in cluster.nodes:
-        names = ",".join([node.name, *node.all_addresses])
+        site = [str(node.site_address.ip)] if node.site_address else []
+        names = ",".join([node.name, *node.all_addresses, *site])
         kind, key = secrets.ssh_host_keys[node.name].public.split()[:2]
         lines.append(f"{names} {kind} {key}\n")
     return "".join(lines).encode()

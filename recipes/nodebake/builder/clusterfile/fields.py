@@ -6,7 +6,7 @@ import base64
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -324,15 +324,6 @@ def _refuse_reserved(parsed: IPv4Address | IPv4Network) -> None:
             raise Malformed(
                 f"{parsed} is in {block}, which is reserved for {purpose}", "Use addresses of your own network."
             )
-
-
-def interface(text: str) -> IPv4Interface:
-    """Parse an address with its prefix length."""
-    ip, _, prefix = text.partition("/")
-    parsed = address(ip)
-    if not re.fullmatch("[1-9]|[12][0-9]|3[0-2]", prefix):
-        raise Malformed(f"{_quote(text)} has no prefix length", f"Use a value like {ip}/24.")
-    return IPv4Interface((parsed, int(prefix)))
 
 
 def host(text: str) -> str:

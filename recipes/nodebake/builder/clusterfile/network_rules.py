@@ -9,7 +9,7 @@ from typing import Any
 
 from nodebake.builder.clusterfile.reachability import Machine
 from nodebake.builder.clusterfile.schema import ClusterFile, ExtraNetwork, NodeEntry, Pool, RouteEntry
-from nodebake.builder.model.cluster import DEFAULT_CARD, Address, Link, Network, Route
+from nodebake.builder.model.cluster import DEFAULT_CARD, Address, Link, Network, Node, Route
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.protocol import netplan
 
@@ -33,33 +33,37 @@ def routes(spec: ClusterFile, entry: NodeEntry | Pool) -> tuple[Route, ...]:
     return tuple({route.to: Route(route.to, route.via) for route in entries}.values())
 
 
-def extra_networks(entry: NodeEntry | Pool, index: int, first: Network) -> tuple[Network, ...]:
-    """Return the extra networks of one machine, by its index in the pool. The index of a node is 0."""
-    return tuple(
-        Network(
-            links=_links(first.netplan, extra.interface),
-            addresses=(Address(IPv4Address(int(_first_address(extra)) + index), extra.subnet),),
-            device=extra.interface,
-            netplan_json=first.netplan_json,
-        )
-        for extra in entry.extra_networks
-    )
+def with_extra_networks(node: Node, entry: NodeEntry | Pool, index: int) -> Node:
+    """Return a machine with its site address and its extra networks, by its index in the pool. A node's index is 0."""
+    first = node.network
+    for extra in entry.extra_networks:
+        address = Address(IPv4Address(int(_first_address(extra)) + index), extra.subnet)
+        device = extra.interface or first.device
+        if device == first.device:
+            node = node._replace(site_address=address)
+        else:
+            network = Network(_links(first.netplan, device), (address,), device, first.netplan_json)
+            node = node._replace(extra_networks=(*node.extra_networks, network))
+    return node
 
 
 def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
     """Yield the errors of a node, or of the pool that begins with this machine."""
     node, loc, entry = machine
     inside = {"podSubnet": spec.networking.pod_subnet, "serviceSubnet": spec.networking.service_subnet}
-    subnets = [address.network for address in node.network.addresses]
+    routed = [address.network for address in node.interface_addresses]
     if entry.machine_network.subnet in (None, spec.machine_network.subnet):
-        yield from _check_routes(spec.machine_network.routes, subnets, inside, ("machineNetwork",))
-    yield from _check_routes(entry.machine_network.routes, subnets, inside, (*loc, "machineNetwork"))
+        yield from _check_routes(spec.machine_network.routes, routed, inside, ("machineNetwork",))
+    yield from _check_routes(entry.machine_network.routes, routed, inside, (*loc, "machineNetwork"))
     named_at = (*(loc if entry.machine_network.interface else ()), "machineNetwork", "interface")
     if Link(netplan.AUTOMATIC_CARD) in node.network.links and spec.operating_system.type == "none":
         mac = "macs" if isinstance(entry, Pool) else "mac"
         remedy = f"Add {mac}:, or interface: eno1 in machineNetwork. For machines with a single interface, e* works."
         yield Finding(f"{entry.name} does not specify which network interface to use", remedy, loc)
     yield from _check_device(node.network, [], named_at)
+    subnets = routed[:1]
+    earlier = [node.network]
+    site = None
     for at, extra in enumerate(entry.extra_networks):
         where = (*loc, "extraNetworks", at)
         for other in (*inside.values(), *subnets):
@@ -69,8 +73,15 @@ def findings(spec: ClusterFile, machine: Machine) -> Iterator[Finding]:
                 )
         subnets.append(extra.subnet)
         yield from _check_addresses(entry, extra, where)
-        earlier = [node.network, *node.extra_networks[:at]]
-        yield from _check_device(node.extra_networks[at], earlier, (*where, "interface"))
+        if extra.interface not in (None, node.network.device):
+            network = node.extra_networks[len(earlier) - 1]
+            yield from _check_device(network, earlier, (*where, "interface"))
+            earlier.append(network)
+        elif site:
+            problem = f"{entry.name} already has a site address in {site}, on its first interface"
+            yield Finding(problem, "Specify another interface, or a VLAN that netplan defines.", where)
+        else:
+            site = extra.subnet
 
 
 def _has_mac(entry: NodeEntry | Pool) -> bool:

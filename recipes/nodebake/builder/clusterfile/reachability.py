@@ -53,7 +53,7 @@ def findings(spec: ClusterFile, machines: Sequence[Machine]) -> Iterator[Finding
     """Yield everything that cannot be reached. The cluster file must have no other errors."""
     samples = first_of_each_entry(machines)
     yield from _find_unreachable_machines(spec, samples)
-    names = {address.ip: machine.node.name for machine in machines for address in machine.node.network.addresses}
+    names = {address.ip: machine.node.name for machine in machines for address in machine.node.interface_addresses}
     for server in _servers(spec, samples):
         if finding := _find_misplaced(spec, names, server) or _find_unreachable(server):
             yield finding
@@ -82,7 +82,7 @@ def _find_unreachable_machines(spec: ClusterFile, machines: Sequence[Machine]) -
             if peer.name not in isolated and _must_connect(spec, node, peer) and not _reaches(node, peer.address):
                 isolated.add(node.name)
                 problem = f"{node.name} cannot reach {peer.name} at {peer.address}: {node.name} has no gateway"
-                remedy = f"Give {node.name} a gateway in its own subnet, or an extra address in {peer.name}'s."
+                remedy = f"Give {node.name} a gateway in its own subnet, or an extra network in {peer.name}'s."
                 yield Finding(problem, remedy, machine.loc)
                 break
 
@@ -162,7 +162,7 @@ def _find_misplaced(spec: ClusterFile, names: Mapping[IPv4Address, str], server:
         loop = ". CoreDNS would forward to itself" if server.kind == "dnsUpstream" else ""
         problem = f"{title} is in {network_name}, which exists only inside the running cluster{loop}"
         return Finding(problem, "Use a server outside the cluster.", loc)
-    for network in {address.network for machine in server.machines for address in machine.node.network.addresses}:
+    for network in {address.network for machine in server.machines for address in machine.node.interface_addresses}:
         if host in (network[0], network[-1]):
             problem = f"{title} is the network or broadcast address of {network}"
             return Finding(problem, f"Use one of {network[1]} to {network[-2]}.", loc)
@@ -200,10 +200,9 @@ def _reaches(node: Node, host: Host) -> bool:
         return True  # only the DHCP server knows
     if isinstance(host, str):
         return host == LOCALHOST or bool(node.network.nameservers) or any("nameservers" in device for device in devices)
-    destinations = [
-        address.network for network in (node.network, *node.extra_networks) for address in network.addresses
-    ]
-    destinations += [route.to for route in node.network.routes]
+    if node.address_near(host):
+        return True
+    destinations = [route.to for route in node.network.routes]
     for device in devices:
         for text in (*device.get("addresses", ()), *(route.get("to") for route in device.get("routes", ()))):
             with suppress(ValueError):  # IPv6, or a mistake that netplan reports

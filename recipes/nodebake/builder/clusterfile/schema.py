@@ -9,7 +9,7 @@ import difflib
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from operator import eq
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
@@ -71,7 +71,6 @@ Subnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 48
 PodSubnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 48, 64))]
 ServiceSubnet6 = Annotated[IPv6Network, *_text(lambda text: ipv6_fields.subnet(text, 108, 124))]
 Destination = Annotated[IPv4Network, *_text(fields.destination)]
-Interface = Annotated[IPv4Interface, *_text(fields.interface, examples=["10.20.0.11/24"])]
 ControlPlaneEndpoint = Annotated[Endpoint, *_text(fields.endpoint, examples=["api.example.internal:6443"])]
 SyslogServer = Annotated[Endpoint, *_text(lambda text: fields.endpoint(text, 6514))]
 Upstream = Annotated[str, *_text(fields.upstream, examples=["192.168.10.2", "192.168.10.2:5353"])]
@@ -186,7 +185,9 @@ class ExtraNetwork(Section):
     subnet: Subnet = Field(description="Subnet in CIDR notation")
     address: Address | None = Field(None, description="In a node: its address in this network")
     first_address: Address | None = Field(None, description="In a pool: the address of its first machine")
-    interface: LinkName = Field(description="The network interface or netplan device that gets the address")
+    interface: LinkName | None = Field(
+        None, description="The network interface or netplan device that gets the address, if it is not the first one"
+    )
 
 
 class Ipv6Settings(Section):
@@ -198,7 +199,7 @@ class NetworkSettings(Section):
     """The network of machines. Keys of a node or pool take precedence over those of the cluster."""
 
     subnet: Subnet | None = Field(None, description="Machine subnet in CIDR notation", examples=["192.168.10.0/24"])
-    gateway: Address | None = Field(None, description="Address of the default gateway")
+    gateway: Address | None = Field(None, description="Default gateway, in any network of the machine")
     ipv6: Ipv6Settings | None = Field(None, description="The IPv6 network of the nodes in a dual-stack cluster")
     nameservers: list[Address] | None = Field(None, max_length=MAX_ITEMS, description="DNS servers for the machines")
     search: list[DnsName] | None = Field(None, max_length=MAX_ITEMS, description="DNS search domains for the machines")
@@ -346,7 +347,7 @@ class MachineEntry(Section):
     )
     volumes: list[Volume] = Field([], description="Local PersistentVolumes")
     extra_networks: list[ExtraNetwork] = Field(
-        [], max_length=MAX_ITEMS, description="Networks on other interfaces or VLANs"
+        [], max_length=MAX_ITEMS, description="The site's network, and networks on other interfaces or VLANs"
     )
     kubelet: Kubelet = _group(Kubelet, "Kubelet settings, merged into the cluster's")
 
@@ -355,9 +356,6 @@ class NodeEntry(MachineEntry):
     name: NodeName = Field(description="Node name (RFC 1123 subdomain)")
     address: Address = Field(description="Address of the machine in subnet")
     address6: Address6 | None = Field(None, description="In a dual-stack cluster: IPv6 address of the machine")
-    extra_addresses: list[Interface] = Field(
-        [], description="Additional addresses on the same interface, with their prefix"
-    )
     mac: Mac | None = Field(None, description="MAC address of the machine's network interface, in quotes")
     serial: Serial | None = Field(None, description="DMI serial number, checked at first boot")
     denied: bool = Field(False, description="Whether API servers refuse this machine")

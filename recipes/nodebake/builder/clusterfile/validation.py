@@ -339,7 +339,6 @@ class _Rules:
             first = entry.first_address
             macs = entry.macs
             serials = entry.serials
-            extra = []
             denied = False
             removed = set(entry.removed)
             if not self._check_pool(entry, loc, subnet) or not self._check_removed(entry, loc, names):
@@ -351,23 +350,19 @@ class _Rules:
             removed = set()
             macs = [entry.mac] if entry.mac else None
             serials = [entry.serial] if entry.serial else None
-            extra = [Address.from_interface(interface) for interface in entry.extra_addresses]
             self._check_host(f"{entry.name}'s address", first, subnet, *loc, "address")
-        for at, address in enumerate(extra):
-            if address.network.overlaps(subnet):
-                problem = f"{entry.name} already has an address in the network of the extra address {address}"
-                self.error(problem, "Use an address in another network.", *loc, "extraAddresses", at)
-            elif address.network.prefixlen <= 30:
-                self._check_host("the extra address", address.ip, address.network, *loc, "extraAddresses", at)
-        if specific.gateway:
-            self._check_host("the gateway", specific.gateway, subnet, *loc, "machineNetwork", "gateway")
+        subnets = [subnet, *(extra.subnet for extra in entry.extra_networks)]
+        gateway = specific.gateway
+        if gateway:
+            self._check_shared_host("the gateway", gateway, subnets, *loc, "machineNetwork", "gateway")
+        elif shared.gateway and subnet == shared.subnet and any(shared.gateway in network for network in subnets):
+            gateway = shared.gateway
         make_network = partial(
             Network,
             device=device,
             netplan_json=json.dumps(netplan) if netplan else "",
             mtu=specific.mtu or shared.mtu,
-            # the shared gateway is in the shared subnet
-            gateway=specific.gateway or (shared.gateway if subnet == shared.subnet else None),
+            gateway=gateway,
             nameservers=tuple((shared.nameservers if specific.nameservers is None else specific.nameservers) or ()),
             search=tuple((shared.search if specific.search is None else specific.search) or ()),
             routes=network_rules.routes(spec, entry),
@@ -399,11 +394,11 @@ class _Rules:
             if name in removed:
                 continue
             cards = (Link(links[0].name, macs[at]), *links[1:]) if macs and links else links
-            network = make_network(links=cards, addresses=(Address(IPv4Address(start + at), subnet), *extra))
+            network = make_network(links=cards, addresses=(Address(IPv4Address(start + at), subnet),))
             ipv6 = ipv6_rules.of_machine(spec, entry, at)
             node = make_node(name, network=network, ipv6=ipv6, serial=serials[at] if serials else None)
             if entry.extra_networks:
-                node = node._replace(extra_networks=network_rules.extra_networks(entry, at, network))
+                node = network_rules.with_extra_networks(node, entry, at)
             yield Machine(node._replace(denied=True) if denied or name in self.denied else node, loc, entry)
 
     def _check_pool(self, pool: Pool, loc: Loc, subnet: IPv4Network) -> bool:
@@ -446,6 +441,17 @@ class _Rules:
         self.error(problem, f"Use one of {network[1]} to {network[-2]}.", *loc)
         return False
 
+    def _check_shared_host(
+        self, title: str, address: IPv4Address, networks: Sequence[IPv4Network], *loc: str | int
+    ) -> None:
+        """Check a gateway or virtual IP, which may be in any of a machine's networks. The first one is its subnet."""
+        containing = [network for network in networks if address in network]
+        if containing or len(networks) == 1:
+            self._check_host(title, address, (containing or networks)[0], *loc)
+        else:
+            problem = f"{title} {address} is not in {' or '.join(map(str, networks[:5]))}"
+            self.error(problem, "Use an address in one of these networks, or add its network to extraNetworks.", *loc)
+
     def _volumes(self, entry: NodeEntry | Pool, loc: Loc) -> Iterator[LocalVolume]:
         classes = self.spec.addons.storage_classes
         paths = {volume.path for volume in entry.volumes}
@@ -477,11 +483,11 @@ class _Rules:
         if shared.subnet:
             networks[shared.subnet] = ("machineNetwork", "subnet")
             if shared.gateway and shared.subnet.prefixlen <= 30:
-                self._check_host("the gateway", shared.gateway, shared.subnet, "machineNetwork", "gateway")
+                extras = [extra.subnet for entry in (*spec.nodes, *spec.pools) for extra in entry.extra_networks]
+                subnets = list(dict.fromkeys([shared.subnet, *extras]))
+                self._check_shared_host("the gateway", shared.gateway, subnets, "machineNetwork", "gateway")
         for node, loc, _ in first_of_each_entry(machines):
-            for at, address in enumerate(node.network.addresses):
-                place = ("extraAddresses", at - 1) if at else ("machineNetwork", "subnet")
-                networks.setdefault(address.network, (*loc, *place))
+            networks.setdefault(node.network.addresses[0].network, (*loc, "machineNetwork", "subnet"))
         for network, loc in networks.items():
             for key, reserved in (("podSubnet", pods), ("serviceSubnet", services)):
                 if network.overlaps(reserved):
@@ -505,7 +511,8 @@ class _Rules:
         addresses = ((address.ip, machine) for machine in machines for address in machine.node.network.addresses)
         self._check_unique("address", "address", addresses, taken)
         extra = ((net.addresses[0].ip, machine) for machine in machines for net in machine.node.extra_networks)
-        self._check_unique("address", "extraNetworks", extra, taken)
+        site = ((machine.node.site_address.ip, machine) for machine in machines if machine.node.site_address)
+        self._check_unique("address", "extraNetworks", chain(extra, site), taken)
         dual_stack = [(machine.node.ipv6, machine) for machine in machines if machine.node.ipv6]
         taken.update({ipv6.gateway: "the gateway" for ipv6, _ in dual_stack if ipv6.gateway})
         self._check_unique("address", "address6", ((ipv6.address, machine) for ipv6, machine in dual_stack), taken)
@@ -620,8 +627,10 @@ class _Rules:
                 self.error(problem, "Remove it: controlPlaneEndpoint has the address.", "kubernetes", "virtualIP")
         elif virtual_ip:
             for machine in first_of_each_entry(balancers if spec.load_balancer == "nodes" else planes):
-                network = machine.node.network.addresses[0].network
-                self._check_host("virtualIP", virtual_ip, network, "kubernetes", "virtualIP")
+                networks = [machine.node.network.addresses[0].network]
+                if spec.load_balancer == "local":  # otherwise the workers need the address, wherever the cluster is
+                    networks += [extra.subnet for extra in machine.entry.extra_networks]
+                self._check_shared_host("virtualIP", virtual_ip, networks, "kubernetes", "virtualIP")
 
     def _check_names(self, machines: Sequence[Machine]) -> None:
         """Check the lists that name machines, or that must not."""

@@ -353,6 +353,7 @@ def machine(build: Build, node: Node) -> str:
     pairs = [
         ("machine", f"{node.name} ({node.role}, {node.arch}, media {node.media})"),
         *_listed("networks", [_network(network) for network in (node.network, *node.extra_networks)]),
+        *([("site address", str(node.site_address))] if node.site_address else []),
         *([("IPv6", str(node.ipv6))] if node.ipv6 else []),
         *_node_settings(node),
         ("tarball", _file(build, build.paths.tarball(node))),

@@ -132,7 +132,13 @@ def _admin_conf(cluster: Cluster, secrets: Secrets, name: str, *, authorities: b
     elif cluster.vip is not None:
         servers[cluster.name] = f"https://{cluster.vip}:6443"
     for node in cluster.control_planes:
-        servers[f"{cluster.name}-{node.name}"] = f"https://{node.address}:6443"
+        address = node.site_address.ip if node.site_address else node.address
+        servers[f"{cluster.name}-{node.name}"] = f"https://{address}:6443"
+    movable = set(servers)
+    # A load balancer may choose its backend by the endpoint's name. But for a public name, administrators ask for the
+    # cluster's own certificate, so that they do not depend on the operator's CA.
+    if endpoint and not (public and endpoint.host in public.names):
+        movable.remove(cluster.name)
     return kubeconfig(
         servers,
         authority=authorities,
@@ -141,8 +147,7 @@ def _admin_conf(cluster: Cluster, secrets: Secrets, name: str, *, authorities: b
             _issue(cluster, owner, replace(_ADMIN, common_name=secrets.admin_user(name)), secrets) + chain,
             secrets.leaf_keys[owner, _ADMIN.name],
         ),
-        # Administrators ask for the cluster's own certificate, so that they do not depend on the operator's CA.
-        server_name="kubernetes" if public and endpoint and endpoint.host in public.names else None,
+        movable=movable,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from nodebake.builder.util.quoting import quoted
@@ -20,7 +20,7 @@ class Credential:
 
 
 def kubeconfig(
-    servers: Mapping[str, str], *, authority: bytes, credential: Credential, server_name: str | None = None
+    servers: Mapping[str, str], *, authority: bytes, credential: Credential, movable: Collection[str] = ()
 ) -> bytes:
     """Return a kubeconfig with a context for each server. The first context is the current one.
 
@@ -28,7 +28,8 @@ def kubeconfig(
         servers: Context name -> https URL. There must be at least one.
         authority: The CA's certificate in PEM.
         credential: The user of all contexts.
-        server_name: The name to ask for and to verify in TLS, instead of the host in the URL.
+        movable: The contexts that ask for and verify the name "kubernetes" in TLS, instead of the host in the URL. They
+            work with any address of an API server.
 
     Raises:
         ValueError: A name, URL or token contains a control character.
@@ -44,8 +45,8 @@ def kubeconfig(
             f"    server: {quoted(server)}",
             f"    certificate-authority-data: {ca}",
         ]
-        if server_name:
-            lines.append(f"    tls-server-name: {quoted(server_name)}")
+        if name in movable:
+            lines.append("    tls-server-name: kubernetes")
     lines.append("contexts:")
     for name in map(quoted, servers):
         lines += [f"- name: {name}", "  context:", f"    cluster: {name}", f"    user: {user}"]

@@ -40,7 +40,7 @@ table ip uplink {{
 
 def networks(cluster: Cluster) -> list[IPv4Network]:
     """Return the networks of the cluster's machines, pods and Services."""
-    machines = {interface.network for node in cluster.nodes for interface in node.network.addresses}
+    machines = {interface.network for node in cluster.nodes for interface in node.interface_addresses}
     return [*sorted(machines), cluster.pod_subnet, cluster.service_subnet]
 
 

@@ -21,7 +21,7 @@ class Switch:
         self._namespaces = namespaces
         self._numbers = {node.name: number for number, node in enumerate(cluster.nodes)}
         self._mtu = str(max(1500, *(node.network.mtu or 0 for node in cluster.nodes)))
-        self._networks = sorted({interface.network for node in cluster.nodes for interface in node.network.addresses})
+        self._networks = sorted({interface.network for node in cluster.nodes for interface in node.interface_addresses})
         is_router = len({node.network.addresses[0].network for node in cluster.nodes}) > 1
         self.addresses = {network: self._address_in(network, is_router) for network in self._networks}
         self._batch(
@@ -94,7 +94,7 @@ class Switch:
         if is_router and (gateways := [gateway for gateway in self._gateways() if gateway in network]):
             return gateways[0]
         used = {str(address) for address in self._gateways()}
-        used |= {str(address) for node in self._cluster.nodes for address in node.addresses}
+        used |= {str(address.ip) for node in self._cluster.nodes for address in node.interface_addresses}
         used |= {str(address) for node in self._cluster.nodes for address in node.network.nameservers}
         used |= {str(self._cluster.vip), *self._cluster.ntp, *self._cluster.dns_upstream}
         for number in range(network.num_addresses - 2, 0, -1):

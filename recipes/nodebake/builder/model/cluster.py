@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from urllib.parse import urlsplit
@@ -88,10 +88,6 @@ class Address(NamedTuple):
     ip: IPv4Address
     network: IPv4Network
 
-    @classmethod
-    def from_interface(cls, interface: IPv4Interface) -> Address:
-        return cls(interface.ip, interface.network)
-
     def __str__(self) -> str:
         """Return an address like "192.168.10.11/24"."""
         return f"{self.ip}/{self.network.prefixlen}"
@@ -125,7 +121,7 @@ class Network(NamedTuple):
     device: str = DEFAULT_CARD  # netplan's ID. If the operator's netplan does not define it, it is the only link
     netplan_json: str = ""  # the operator's settings for the whole machine; text, so that the tuple is hashable
     mtu: int | None = None
-    gateway: IPv4Address | None = None  # None: no default route
+    gateway: IPv4Address | None = None  # in any of the machine's networks. None: no default route
     nameservers: tuple[IPv4Address, ...] = ()
     search: tuple[str, ...] = ()
     routes: tuple[Route, ...] = ()
@@ -195,6 +191,7 @@ class Node(NamedTuple):
     extra_networks: tuple[Network, ...] = ()
     install_disk: DiskRule | None = None  # None: the only empty disk
     ipv6: NodeIpv6 | None = None
+    site_address: Address | None = None  # a second address on the first device. No certificate contains it
 
     @property
     def address(self) -> IPv4Address:
@@ -203,6 +200,16 @@ class Node(NamedTuple):
     @property
     def addresses(self) -> tuple[IPv4Address, ...]:
         return tuple([address.ip for address in self.network.addresses])
+
+    @property
+    def interface_addresses(self) -> tuple[Address, ...]:
+        """The IPv4 addresses of the first device: the node's address, and its site address."""
+        return (*self.network.addresses, self.site_address) if self.site_address else self.network.addresses
+
+    def address_near(self, host: IPv4Address | None) -> Address | None:
+        """Return the machine's address in the network that contains `host`, on any device, or None."""
+        addresses = (*self.interface_addresses, *(network.addresses[0] for network in self.extra_networks))
+        return next((address for address in addresses if host and host in address.network), None)
 
     @property
     def all_addresses(self) -> list[str]:

@@ -21,13 +21,17 @@ def _configuration(cluster: Cluster, node: Node, neighbours: Sequence[Node]) -> 
     network = node.network
     config: dict[str, Any] = {"version": 2, "ethernets": {}} | network.netplan
     device = _add_network(config, network)
+    if node.site_address:  # with dhcp4 too, because the lease has the node's address
+        device.setdefault("addresses", []).append(str(node.site_address))
     if routes := [*device.get("routes", ()), *_default_routes(cluster, node, neighbours), *_routes(network)]:
         device["routes"] = routes
     _add_ipv6(device, cluster, node)
     if names := _nameservers(network):
         device["nameservers"] = names | device.get("nameservers", {})
     for extra in node.extra_networks:
-        _add_network(config, extra)
+        device = _add_network(config, extra)
+        if node.address_near(network.gateway) in extra.addresses:
+            device["routes"] = [*device.get("routes", ()), _default_route(network)]
     for device in netplan.devices(config).values():
         if mac := device.get("match", {}).get("macaddress"):
             device["match"]["macaddress"] = mac.lower()  # cloud-init compares the text
@@ -97,19 +101,24 @@ def _match(identifier: str, link: Link) -> dict[str, Any]:
     return {"match": {"macaddress": link.mac}, "set-name": link.name}
 
 
+def _default_route(network: Network) -> dict[str, str]:
+    # Not "default": older renderers reject this word.
+    return {"to": "0.0.0.0/0", "via": str(network.gateway)}
+
+
 def _default_routes(cluster: Cluster, node: Node, neighbours: Sequence[Node]) -> list[dict[str, str]]:
-    if node.network.gateway is not None:
-        # Not "default": older renderers reject this word.
-        return [{"to": "0.0.0.0/0", "via": str(node.network.gateway)}]
-    if node.runs_kubelet:
+    """Return the default route if it uses the first device, and a route to the Services that needs no other network."""
+    source = node.address_near(node.network.gateway)
+    routes = [_default_route(node.network)] if source in node.interface_addresses else []
+    if node.runs_kubelet and source not in node.network.addresses:
         # A packet to a ClusterIP needs a route. Without one, the kernel reports "unreachable" before kube-proxy's rules
         # see the packet. These rules replace the destination, so the next hop can be any address of the subnet. A route
         # without a next hop (scope: link) is not in cloud-init's schema.
         network = node.network.addresses[0].network
         planes = [plane.address for plane in neighbours if plane.address in network]
         neighbour = next(address for address in chain(planes, network.hosts()) if address not in node.addresses)
-        return [{"to": str(cluster.service_subnet), "via": str(neighbour)}]
-    return []
+        routes.append({"to": str(cluster.service_subnet), "via": str(neighbour)})
+    return routes
 
 
 def _nameservers(network: Network) -> dict[str, list[str]]:

@@ -33,6 +33,7 @@ from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.quoting import env_value, quoted, unit_argument, word
+from nodebake.protocol.paths import SITE_PROXY_CONFIG
 
 OVERLAYS = PROJECT / "overlays"
 PER_NODE = "per-node"  # the only tree whose templates can use `node`
@@ -60,14 +61,15 @@ _ROOT_ONLY = re.compile(
     r"/etc/systemd/system/(etcd|kube-[acs].*|kubelet)\.service|/etc/kubernetes/(flannel|kube-proxy|kubelet).*"
 )
 # kube-proxy.conf is not listed: the agent and other daemons use this kubeconfig too.
-_KUBE_PROXY = ("/etc/kubernetes/kube-proxy.yaml", "/etc/systemd/system/kube-proxy.service")
+_KUBE_PROXY = ("/etc/kubernetes/kube-proxy.yaml", SITE_PROXY_CONFIG, "/etc/systemd/system/kube-proxy.service")
 # The variables of templates that name machines, accounts or the API's address, and such attributes of other variables
 _IDENTITY_VARIABLES = ("generated", "install_by", "fetch", "generation")
 _MEMBERS = ("nodes", "node", "with_role", "control_planes", "workers", "kubelets", "etcd_members", "fetching")
 _API_ADDRESSES = ("vip", "control_plane_endpoint", "balancer_endpoint", "cert_sans", "public_certificate")
+_NODE_ADDRESSES = ("address", "addresses", "all_addresses", "site_address", "interface_addresses", "address_near")
 _IDENTITY_ATTRIBUTES = {
     "cluster": {*_MEMBERS, *_API_ADDRESSES, "users", "admins", "payload_view", "control_plane_view"},
-    "node": {"name", "address", "addresses", "all_addresses", "network", "extra_networks", "ipv6", "serial", "denied"},
+    "node": {*_NODE_ADDRESSES, "name", "network", "extra_networks", "ipv6", "serial", "denied"},
 }
 
 
@@ -138,6 +140,12 @@ def vip_role(cluster: Cluster) -> Role | None:
     if cluster.vip is None or cluster.load_balancer == "external":
         return None
     return "load-balancer" if cluster.load_balancer == "nodes" else "control-plane"
+
+
+def _virtual_ip(cluster: Cluster, node: Node) -> str:
+    """Return the virtual IP address, with the prefix length of the machine's network that contains the address."""
+    address = node.address_near(cluster.vip) or node.network.addresses[0]
+    return f"{cluster.vip}/{address.network.prefixlen}"
 
 
 def packages(cluster: Cluster, role: Role) -> dict[str, list[str]]:
@@ -325,6 +333,7 @@ def _environment(tree: Path) -> Environment:
     environment.filters.update(env=env_value, unit=unit_argument, quoted=quoted, word=word, taint=_taint)
     environment.filters.update(with_fields=with_fields, with_flags=with_flags)
     environment.globals.update(USERS=USERS, CIPHERS=CIPHERS, vip_role=vip_role, addons=addons.enabled)
+    environment.globals.update(virtual_ip=_virtual_ip)
     return environment
 
 

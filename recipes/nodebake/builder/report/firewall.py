@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -37,7 +38,7 @@ class Rule(NamedTuple):
 def address_groups(cluster: Cluster) -> dict[str, list[str]]:
     """Return name -> addresses, except of denied machines. Consecutive addresses are written as FIRST-LAST."""
     groups = {
-        f"{ROLES[role]}s": [*map(address_range, address_runs(without_denied(nodes))), *_ipv6_ranges(nodes)]
+        f"{ROLES[role]}s": [*map(address_range, address_runs(without_denied(nodes))), *_further_ranges(nodes)]
         for role, nodes in by_role(cluster.nodes).items()
     }
     if cluster.vip:
@@ -123,8 +124,14 @@ def outbound(cluster: Cluster) -> Iterator[Rule]:
         yield _to_web_server(url, "OIDC", _groups_of(cluster.control_planes))
 
 
-def _ipv6_ranges(nodes: Sequence[Node]) -> list[str]:
-    addresses = sorted(node.ipv6.address for node in without_denied(nodes) if node.ipv6)
+def _further_ranges(nodes: Sequence[Node]) -> list[str]:
+    """Return the machines' site addresses and IPv6 addresses."""
+    site = sorted(node.site_address.ip for node in without_denied(nodes) if node.site_address)
+    ipv6 = sorted(node.ipv6.address for node in without_denied(nodes) if node.ipv6)
+    return _ranges(site) + _ranges(ipv6)
+
+
+def _ranges(addresses: Sequence[IPv4Address | IPv6Address]) -> list[str]:
     offsets = {address: int(address) - index for index, address in enumerate(addresses)}
     runs = grouped(addresses, offsets.get).values()
     return [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]

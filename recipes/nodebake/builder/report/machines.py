@@ -94,7 +94,7 @@ def attachments(nodes: Sequence[Node]) -> list[str]:
     counts = Counter[str]()
     for node in nodes:
         texts = _link_texts(node.network)
-        texts += [f"also {address.network}" for address in node.network.addresses[1:]]
+        texts += [f"also {address.network}" for address in node.interface_addresses[1:]]
         if node.ipv6:
             texts.append(f"also {node.ipv6.subnet}")
         for network in node.extra_networks:

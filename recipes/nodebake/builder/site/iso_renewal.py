@@ -43,11 +43,27 @@ def machines(cluster: Cluster, history: History) -> list[Node]:
 def digests(build: Build) -> dict[str, str]:
     """Return the facts of TOPIC. The machines of a pool share one digest, and so one line of the history."""
     secrets = build.newest_secrets
-    return {node.name: _digest(build, _before_catch_up(node), secrets.life(node.name)) for node in build.cluster.nodes}
+    cluster = build.cluster
+    return {
+        node.name: _digest(build, _before_catch_up(cluster, node), secrets.life(node.name)) for node in cluster.nodes
+    }
 
 
-def _before_catch_up(node: Node) -> Node:
+def _is_self_contained(cluster: Cluster, node: Node) -> bool:
+    """Return whether a machine has a site address, but catches up without the site's network and servers."""
+    if node.site_address is None or cluster.load_balancer == "external":
+        return False
+    if node.media == "thin" and cluster.payload_server:
+        return False
+    subnet = node.network.addresses[0].network
+    return all(other.address in subnet for other in cluster.payload_view.nodes)
+
+
+def _before_catch_up(cluster: Cluster, node: Node) -> Node:
     """Remove what other topics have, and what matters only after the machine has caught up."""
+    if _is_self_contained(cluster, node):
+        network = node.network._replace(gateway=None, nameservers=(), search=(), routes=())
+        node = node._replace(network=network, site_address=None)
     system = replace(node.system or MachineSettings(), files=(), sysctls=(), units=())
     node = node._replace(name="", network=node.network._replace(addresses=()), ipv6=None, system=system)
     return node._replace(labels=(), taints=(), storage=None, volumes=(), kubelet_config="")
@@ -71,6 +87,7 @@ def _digest(build: Build, node: Node, life: Life) -> str:
 def _common(build: Build) -> str:
     cluster = inputs.portable_cluster(build)
     packages = debian_versions(build.host.choices, build.host.site)
+    can_move = all(_is_self_contained(cluster, node) for node in cluster.nodes)
     parts = {
         "nodebake": NODEBAKE_VERSION,  # another version's agent may be unable to catch up
         # `nodebake apply` skips no minor version, and an older etcd cannot join.
@@ -78,9 +95,9 @@ def _common(build: Build) -> str:
         # A new shim can revoke older boot loaders (SBAT).
         "shim": sorted({version for name, version in packages.items() if name.endswith("/shim-signed")}),
         "drivers": (cluster.extra_packages, cluster.local_packages),
-        "system": (cluster.operating_system, cluster.disk_encryption, cluster.swap, cluster.ntp),
+        "system": (cluster.operating_system, cluster.disk_encryption, cluster.swap, () if can_move else cluster.ntp),
         "network": (cluster.fixed_networking, cluster.kube_proxy),
-        "API": (cluster.load_balancer, cluster.vip, cluster.control_plane_endpoint, cluster.approval),
+        "API": (cluster.load_balancer, cluster.balancer_endpoint, cluster.approval),
         "control planes": {node.name: node.address for node in cluster.control_planes},
     }
     return digest(parts)

@@ -25,7 +25,7 @@ def machine(root: Path, monkeypatch: pytest.MonkeyPatch, interface: str) -> Syst
     monkeypatch.setattr(identity_check, "run", Mock())
     system = System(root)
     write_atomic(system.path(paths.NETWORK), json.dumps({"network": {"ethernets": {interface: {}}}}))
-    write_atomic(system.path("/etc/nodebake/node.env"), "NODE_ADDRESSES=10.0.0.5\n")
+    write_atomic(system.path("/etc/nodebake/node.env"), "NODE_IP=10.0.0.5\n")
     return system
 
 

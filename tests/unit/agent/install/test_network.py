@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from ipaddress import IPv4Address
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -55,7 +56,7 @@ def host(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(network, "run", host.run)
     monkeypatch.setattr(network_devices, "run", host.run)
     monkeypatch.setattr(network, "_answers", lambda server: host.in_use != "vlan99")
-    monkeypatch.setattr(network, "_is_neighbour", lambda system, address: False)
+    monkeypatch.setattr(network, "is_neighbour", lambda system, address: False)
     monkeypatch.setattr(network, "time", Mock())
     machine.write(network.PERMANENT, "")
     assert machine.install(host.artifact(20)) == 0
@@ -73,7 +74,7 @@ def test_a_change_is_kept_until_a_failed_update_restores_its_snapshot(host: Host
     assert host.vlans == {"vlan20"} and "vlan20" in machine.path(network.PERMANENT).read_text()
 
 
-@pytest.mark.parametrize("changes", [{"vlan": 99}, {"vlan": 20, "gateway": "192.168.10.1"}])
+@pytest.mark.parametrize("changes", [{"vlan": 99}, {"vlan": 20, "gateway": IPv4Address("192.168.10.1")}])
 def test_a_change_that_cuts_the_machine_off_is_undone(host: Host, machine: Machine, changes: dict[str, Any]) -> None:
     before = machine.state()
     assert machine.install(host.artifact(**changes)) == ExitCode.NETWORK_CHANGE

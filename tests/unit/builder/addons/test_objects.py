@@ -92,6 +92,14 @@ def test_only_nodes_in_the_network_of_an_address_announce_it() -> None:
     assert names == [node.name for node in CLUSTER.nodes]
 
 
+def test_a_site_address_lets_a_node_announce_an_address() -> None:
+    far = samples.node("far", "worker", 30)._replace(site_address=samples.address("192.168.10.30/24"))
+    far = far._replace(network=far.network._replace(addresses=(samples.address("192.168.20.30/24"),)))
+    cluster = samples.with_addons(nodes=(*CLUSTER.nodes, far)).control_plane_view
+    [advertisement] = objects(cluster=cluster, kinds="L2Advertisement")
+    assert "nodeSelectors" not in advertisement["spec"]
+
+
 @pytest.mark.parametrize(("workers", "replicas", "memory"), [(1, 1, "200Mi"), (3, 2, "200Mi"), (950, 10, "2000Mi")])
 def test_addons_grow_with_the_cluster(workers: int, replicas: int, memory: str) -> None:
     cluster = samples.with_addons(nodes=(*CLUSTER.control_planes, *[CLUSTER.workers[0]] * workers))

@@ -61,7 +61,6 @@ VALUES: dict[str, Any] = {
     "dnsDomain": "other.local",
     "dnsUpstream": ["192.168.10.2"],
     "exemptions": {"namespaces": ["drivers"]},
-    "extraAddresses": ["192.168.11.11/24"],
     "extraArgs": {"v": 2},
     "extraNetworks": [{"subnet": "10.30.0.0/24", "address": "10.30.0.1", "interface": "storage0"}],
     "extraObjects": ["objects.yaml"],

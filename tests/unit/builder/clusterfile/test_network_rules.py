@@ -99,7 +99,17 @@ def test_other_control_planes_do_not_change_a_machines_network() -> None:
         ("machineNetwork: {routes: [{to: 10.244.1.0/24, via: 192.168.10.1}]}", "is in podSubnet"),
         (EXTRA + "interface: ens2}]", "needs address"),
         (EXTRA + "address: 10.31.0.1, interface: ens2}]", "does not have them"),
-        (EXTRA + "address: 10.30.0.1, interface: eno1}]", "already in use"),
+        (
+            EXTRA + "address: 10.30.0.1, interface: b}, {subnet: 9.0.0.0/8, address: 9.0.0.1, interface: b}]",
+            "in use",
+        ),
+        (
+            EXTRA + "address: 10.30.0.1, interface: eno1}, {subnet: 9.0.0.0/8, address: 9.0.0.1}]",
+            "has a site address",
+        ),
+        ("extraNetworks: [{subnet: 192.168.10.0/25, address: 192.168.10.7}]", "overlaps 192.168.10.0/24"),
+        (EXTRA + "address: 10.30.0.5}], machineNetwork: {gateway: 10.9.0.1}", "not in 192.168.10.0/24 or 10.30.0.0/24"),
+        (EXTRA + "address: 10.30.0.5}], machineNetwork: {gateway: 10.30.0.5}", "the gateway already has the address"),
         (NETPLAN % "{match: {name: 5}}", "must be a string"),
         (NETPLAN % "{}, a: {match: {macaddress: '52:54:00:00:00:01'}, set-name: a, optional: true}", "be optional"),
         (NETPLAN % "{addresses: [192.168.10.11/24]}", "p1 already has the address"),

@@ -70,7 +70,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         8,
         3,
         "x cannot reach p1 at 192.168.10.11: x has no gateway",
-        "extra address",
+        "extra network",
     ),
     "network address": (
         "- {name: x, role: worker, address: 192.168.10.0}",
@@ -114,20 +114,6 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "virtualIP 10.9.9.9 is not a host address in 192.168.10.0/24",
         "one of",
     ),
-    "extra address inside": (
-        node("extraAddresses: [192.168.10.7/25]"),
-        8,
-        68,
-        "already has an address in the network of",
-        "another",
-    ),
-    "extra broadcast": (
-        node("extraAddresses: [10.9.0.255/24]"),
-        8,
-        68,
-        "10.9.0.255 is not a host address in 10.9.0.0/24",
-        "one of",
-    ),
     "a subnet for nobody": (node("machineNetwork: {subnet: 10.9.0.0/31}"), 8, 76, "is too small", "192.168.10.0/24"),
     "overlap of services": (
         "networking: {serviceSubnet: 10.244.8.0/24}",
@@ -137,7 +123,6 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "its own",
     ),
     "overlap with machines": ("networking: {podSubnet: 192.168.0.0/16}", 2, 26, "overlap", "its own"),
-    "overlap with one machine": (node("extraAddresses: [10.96.7.1/24]"), 8, 68, "serviceSubnet", "its own"),
     "services too wide": (
         "networking: {serviceSubnet: 10.96.0.0/11}",
         8,
@@ -369,6 +354,7 @@ ROUTED = f"{SERVED}, gateway: 192.168.10.1"
 NAMED = f"{ROUTED}, nameservers: [10.9.0.2]"
 BALANCER = "- {name: x, role: load-balancer, address: 192.168.10.9}"
 ELSEWHERE = "role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24}"
+SITE = "extraNetworks: [{subnet: 192.168.10.0/24, address: 192.168.10.99}]"
 
 # keys of machineNetwork, lines for cluster(), place of the error, part of the message, part of the remedy
 OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
@@ -467,7 +453,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     ),
     "load balancers of the cluster": (
         ROUTED,
-        f"- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
+        f"- {{name: x, {ELSEWHERE}, {SITE}}}\n"
         "- {name: b, role: load-balancer, address: 10.8.0.9,"
         " machineNetwork: {subnet: 10.8.0.0/24, gateway: 10.8.0.1}}\n"
         "kubernetes: {loadBalancer: nodes, virtualIP: 10.8.0.8}",
@@ -477,7 +463,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     ),
     "pods of another worker": (
         ROUTED,
-        f"- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
+        f"- {{name: x, {ELSEWHERE}, {SITE}}}\n"
         "- {name: z, role: worker, address: 10.8.0.9, machineNetwork: {subnet: 10.8.0.0/24, gateway: 10.8.0.1}}",
         (8, 3),
         "x cannot reach z at 10.8.0.9: x has no gateway",
@@ -486,7 +472,7 @@ OUT_OF_REACH: dict[str, tuple[str, str, tuple[int, int], str, str]] = {
     "etcd members of each other": (
         ROUTED,
         "- {name: e1, role: etcd, address: 10.8.0.9, machineNetwork: {subnet: 10.8.0.0/24},"
-        " extraAddresses: [192.168.10.91/24]}\n"
+        " extraNetworks: [{subnet: 192.168.10.0/24, address: 192.168.10.91}]}\n"
         "- {name: e2, role: etcd, address: 10.9.0.9, machineNetwork: {subnet: 10.9.0.0/24, gateway: 10.9.0.1}}\n"
         "- {name: e3, role: etcd, address: 10.9.0.8, machineNetwork: {subnet: 10.9.0.0/24, gateway: 10.9.0.1}}\n"
         "kubernetes: {etcd: {topology: external}}",
@@ -529,7 +515,7 @@ def test_unreachable_servers_and_machines_are_errors(name: str, tmp_path: Path) 
         (SERVED, "registries: [{host: '10.96.7.7:5000'}]"),  # this registry runs in the cluster
         (  # without flannel, the operator's own pod network may connect the workers
             ROUTED,
-            f"networking: {{podNetwork: none}}\n- {{name: x, {ELSEWHERE}, extraAddresses: [192.168.10.99/24]}}\n"
+            f"networking: {{podNetwork: none}}\n- {{name: x, {ELSEWHERE}, {SITE}}}\n"
             "- {name: z, role: worker, address: 10.8.0.9, machineNetwork: {subnet: 10.8.0.0/24, gateway: 10.8.0.1}}",
         ),
     ],
@@ -779,7 +765,7 @@ def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:
     loaded = load(tmp_path, cluster(
         node('mac: "52:54:00:00:00:AA", machineNetwork: {mtu: 1500, nameservers: []}'),
         "- {name: z, role: worker, address: 10.9.0.5, machineNetwork: {subnet: 10.9.0.0/24},"
-        " extraAddresses: [192.168.10.205/24]}",
+        " extraNetworks: [{subnet: 192.168.10.0/24, address: 192.168.10.205}]}",
         network=shared,
     ))  # fmt: skip
     first = loaded.nodes[0].network
@@ -789,7 +775,7 @@ def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:
     assert first.gateway == IPv4Address("192.168.10.1")
     assert (with_mac.links, with_mac.mtu) == ((Link("nic0", "52:54:00:00:00:aa"),), 1500)
     assert with_mac.nameservers == ()
-    assert elsewhere.addresses == (samples.address("10.9.0.5/24"), samples.address("192.168.10.205/24"))
+    assert loaded.nodes[-1].interface_addresses == tuple(map(samples.address, ("10.9.0.5/24", "192.168.10.205/24")))
     assert elsewhere.gateway is None  # the shared gateway is in the shared subnet
 
 

@@ -610,6 +610,8 @@ def test_the_shared_endpoint_comes_first(changes: dict[str, object], server: str
     assert config["clusters"][0] == {"name": "ha", "cluster": config["clusters"][0]["cluster"]}
     assert config["clusters"][0]["cluster"]["server"] == server
     assert len(config["contexts"]) == 4
+    names = [entry["cluster"].get("tls-server-name") for entry in config["clusters"]]
+    assert names == [None if "control_plane_endpoint" in changes else "kubernetes", *["kubernetes"] * 3]
 
 
 def test_names_that_yaml_would_misread_stay_text(tmp_path: Path) -> None:

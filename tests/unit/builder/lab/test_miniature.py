@@ -49,6 +49,12 @@ def test_hardware_is_left_out(tmp_path: Path) -> None:
     assert small.architectures_of(()) == ("amd64", "arm64"), "images for arm64 alone must not fail the build"
 
 
+def test_the_network_of_the_gateway_moves_to_the_only_interface(tmp_path: Path) -> None:
+    uplink = "extraNetworks: [{subnet: 10.30.0.0/24, address: 10.30.0.5, interface: ens2}]"
+    small = derive(load(tmp_path, cluster(node(f"{uplink}, machineNetwork: {{gateway: 10.30.0.1}}"), workers=0)))
+    assert [str(machine.site_address) for machine in small.nodes] == ["None", "10.30.0.5/24"]
+
+
 def test_both_states_have_the_same_machines_and_the_lost_changes_are_named(tmp_path: Path) -> None:
     earlier = load(tmp_path, cluster("kubelet: {maxPods: 90}", planes=1, workers=0))
     later = load(tmp_path, cluster("operatingSystem: {kernelArgs: [iommu=pt]}", planes=1, workers=1))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,23 @@ def test_only_settings_that_precede_the_catch_up_count(host: Host, change: str, 
 def test_new_keys_need_new_isos(host: Host, owners: list[str], kinds: list[str], expected: str) -> None:
     host.create_build(host.root / "ha.yaml").rekey(owners, kinds)
     assert renewed(host) == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [("", ""), ("kubernetes: {loadBalancer: external, controlPlaneEndpoint: '192.168.10.5:6443'}", BOTH)],
+)
+def test_a_move_needs_no_iso_unless_the_catch_up_may_use_the_site(tmp_path: Path, change: str, expected: str) -> None:
+    def at_site(site: str) -> str:
+        extra = rf"\g<0>, extraNetworks: [{{subnet: {site}.0/24, address: {site}.\1}}]"
+        text = re.sub(r"address: 192.168.10.(\d+)", extra, SITE)
+        servers = f"machineNetwork: {{gateway: {site}.1, nameservers: [{site}.2], ntp: [{site}.2]}}"
+        return merged(text, servers, change or f"kubernetes: {{virtualIP: {site}.9}}")
+
+    host = Host(tmp_path)
+    renewed(host, merged(SITE, change))
+    assert renewed(host, at_site("10.10.0"), since=1) == expected
+    assert renewed(host, at_site("10.20.0"), since=2) == expected
 
 
 def test_a_machine_is_new_until_the_cluster_has_its_generation(host: Host) -> None:

@@ -1,13 +1,14 @@
-"""Read the kernel's IPv4 routes."""
+"""Read the kernel's IPv4 addresses and routes."""
 
 from __future__ import annotations
 
+import json
 import socket
 import struct
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import NamedTuple
 
-from ...host.system import System
+from ...host.system import System, run
 
 # From rtnetlink(7).
 _MESSAGE_HEADER = struct.Struct("=IHHII")
@@ -28,6 +29,23 @@ class KernelRoute(NamedTuple):
     network: IPv4Network
     interface: str
     has_gateway: bool
+
+
+class KernelAddress(NamedTuple):
+    """An address of an interface. `is_leased` is true if the address comes from DHCP."""
+
+    address: IPv4Interface
+    interface: str
+    is_leased: bool
+
+
+def addresses() -> list[KernelAddress]:
+    """Return the machine's addresses, or none if the program ip fails."""
+    return [
+        KernelAddress(IPv4Interface((entry["local"], entry["prefixlen"])), link["ifname"], "dynamic" in entry)
+        for link in json.loads(run(["ip", "-json", "-4", "address", "show"]).text or "[]")
+        for entry in link["addr_info"]
+    ]
 
 
 def main_routes(system: System) -> list[KernelRoute]:

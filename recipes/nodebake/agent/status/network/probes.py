@@ -10,6 +10,7 @@ import logging
 import os
 import socket
 import struct
+import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -49,6 +50,8 @@ _IP_HEADER_BYTES = 20
 _ECHO = struct.Struct("!BBH4s")  # type, code, checksum, and identifier with sequence number
 _ECHO_REQUEST = 8
 _ECHO_REPLY = 0
+_ARP_COMPLETE = 0x2  # ATF_COM in /proc/net/arp
+_DISCARD_PORT = 9
 
 
 class Peer(NamedTuple):
@@ -112,6 +115,15 @@ def check_ports(servers: Mapping[ports.Port, Sequence[IPv4Address]]) -> list[str
         if blocked := [str(address) for address in sorted(running) if (address, port.number) in unanswered]:
             lines.append(f"cannot connect to {port} of {', '.join(blocked)} (for {port.purpose}). {_remedy(str(port))}")
     return lines
+
+
+def is_neighbour(system: System, address: str) -> bool:
+    """Return whether an address has answered ARP. Routers need not answer anything else."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
+        probe.sendto(b"", (address, _DISCARD_PORT))
+    time.sleep(0.2)
+    entries = [line.split() for line in (system.text("/proc/net/arp") or "").splitlines()[1:]]
+    return any(entry[0] == address and int(entry[2], 16) & _ARP_COMPLETE for entry in entries)
 
 
 def _get(connection: Connection, uri: str) -> Json:

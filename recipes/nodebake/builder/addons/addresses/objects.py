@@ -101,7 +101,7 @@ def _pool(cluster: Cluster, addresses: AddressRange) -> list[Object]:
     nodes = [
         node.name
         for node in cluster.kubelets
-        if any(addresses.first in address.network for address in node.network.addresses)
+        if any(addresses.first in address.network for address in node.interface_addresses)
     ]
     advertisement: Object = {"ipAddressPools": [name]}
     if len(nodes) < len(cluster.kubelets):

@@ -16,7 +16,7 @@ def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
     if not cluster.service_addresses:
         return
     nodes = [node for node in declaration.entries.values() if node.runs_kubelet]
-    networks = sorted({address.network for node in nodes for address in node.network.addresses})
+    networks = sorted({address.network for node in nodes for address in node.interface_addresses})
     used = list(_used_addresses(cluster, declaration))
     for at, addresses in enumerate(cluster.service_addresses):
         loc = ("addons", "serviceAddresses", at)
@@ -35,7 +35,7 @@ def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
 def _used_addresses(cluster: Cluster, declaration: Declaration) -> Iterator[tuple[IPv4Address, str]]:
     """Yield the addresses of machines, and of the servers that machines need before the cluster runs."""
     for node in cluster.nodes:
-        yield from ((address, node.name) for address in node.addresses)
+        yield from ((address.ip, node.name) for address in node.interface_addresses)
     hosts: dict[object, str] = {
         cluster.vip: "virtualIP",
         cluster.control_plane_endpoint and cluster.control_plane_endpoint.host: "controlPlaneEndpoint",

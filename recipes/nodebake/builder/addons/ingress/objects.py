@@ -45,7 +45,7 @@ def objects(inputs: Inputs) -> list[Object]:
     ]
     main = parts.container(NAME, inputs, {"path": "/ping", "port": 8080}, args=arguments)
     replicas = _replicas(sum(not node.taints for node in inputs.cluster.kubelets))
-    networks = {frozenset(address.network for address in node.network.addresses) for node in inputs.cluster.kubelets}
+    networks = {frozenset(address.network for address in node.interface_addresses) for node in inputs.cluster.kubelets}
     service = {
         "type": "LoadBalancer",
         # Local keeps the addresses of clients. But it needs a replica in the network of the Service's address.

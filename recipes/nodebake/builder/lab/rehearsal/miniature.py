@@ -17,7 +17,7 @@ _HARDWARE = ("cpuManager", "memoryManager", "topologyManager", "reserved", "kube
 # The settings that derive() replaces, and that an update can change
 _OF_SITES = {"access.machineUsers": "users", "controlPlaneEndpoint": "control_plane_endpoint"}
 _OF_MACHINES: dict[str, Callable[[Node], object]] = {
-    "machine networks": lambda node: (node.network, node.extra_networks),
+    "machine networks": lambda node: (node.network, node.site_address, node.extra_networks),
     "kernel arguments": lambda node: node.kernel_args,
     "data disks": lambda node: node.system.disks if node.system else (),
     "the kubelet's hardware settings": lambda node: {
@@ -97,12 +97,16 @@ def _as_container(node: Node, site: Cluster) -> Node:
     network = node.network
     device = "eth0" if network.device == AUTOMATIC_CARD else network.device
     gateway = network.gateway or next((route.via for route in network.routes), None)  # the lab routes at gateways
+    # The network of the gateway or of the virtual IP moves to the only interface.
+    needed = [node.site_address, node.address_near(gateway), node.address_near(site.vip)]
+    site_address = next((address for address in needed if address and address.ip != node.address), None)
     fields = json.loads(node.kubelet_config or "{}")
     kubelet = {name: value for name, value in fields.items() if not name.startswith(_HARDWARE)}
     modules = tuple(site.kernel_modules("amd64"))  # those of all machines determine the operating system image
     return node._replace(
         arch="amd64",
         network=network._replace(links=(Link(device),), device=device, netplan_json="", gateway=gateway, routes=()),
+        site_address=site_address,
         extra_networks=(),
         media="full",
         serial=None,

@@ -11,7 +11,7 @@ bindAddressHardFail: false
 healthzBindAddress: 127.0.0.1:10256
 metricsBindAddress: 127.0.0.1:10249
 enableProfiling: false
-# NodePorts only answer on the node's own address.
+# NodePorts only answer on the node's own address. A machine with a site address uses kube-proxy-site.yaml instead.
 nodePortAddresses:
   - primary
 configSyncPeriod: 15m0s

@@ -1,0 +1,107 @@
+"""Find the settings that do not fit the site's network, on a machine with a site address.
+
+After a move, the cluster file may still name the servers and addresses of the previous site.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from ipaddress import IPv4Address
+
+from nodebake.protocol import netplan, paths
+from nodebake.protocol.choices import DHCP, Choices, SiteAddress
+
+from ...host import identity
+from ...host.system import System, run
+from . import kernel
+from .probes import TIMEOUT_S, is_neighbour
+
+_ATTEMPTS = 3
+_TIME_QUERY = b"\x23".ljust(48, b"\0")  # RFC 4330: version 4, client
+_DNS_QUERY = bytes.fromhex("0001 0000 0001 0000 0000 0000 00 0002 0001")  # RFC 1035: the root's servers, no recursion
+# Key of the cluster file -> default port, and a UDP query. None stands for TCP.
+_SERVERS = {
+    "ntp": (123, _TIME_QUERY),
+    "nameservers": (53, _DNS_QUERY),
+    "dnsUpstream": (53, _DNS_QUERY),
+    "backupTarget": (443, None),
+}
+_RUNBOOK = f"{paths.RUNBOOK}/move-a-cluster.md"
+_REMEDY = "If the cluster has moved, correct the cluster file, and update the cluster"
+
+
+def warnings(system: System) -> list[str]:
+    """Return one line for each server that does not answer, and for each address that belongs to another network.
+
+    A machine without a site address sends no packet.
+    """
+    chosen = Choices.read(system.root).site
+    if chosen is None and "SITE_ADDRESS" not in identity.environment(system):
+        return []
+    try:
+        settings = list(_settings(system))
+        lines = list(_address_warnings(system, chosen, settings))
+    except (OSError, ValueError) as error:
+        system.record_unreadable("the site's network", str(error))
+        return []
+    servers = [setting for setting in settings if setting[0] in _SERVERS]
+    with ThreadPoolExecutor(len(servers) + 1) as pool:
+        answers = pool.map(lambda server: _answers(*server), servers)
+    silent = [f"{key} {value}" for (key, value), answer in zip(servers, answers, strict=True) if not answer]
+    if silent:
+        lines.append(f"these servers of the site do not answer: {', '.join(silent)}. {_REMEDY}")
+    return lines
+
+
+def _settings(system: System) -> Iterator[tuple[str, str]]:
+    """Yield the key in the cluster file, and one of its values."""
+    for line in (system.text(paths.SITE_SERVICES) or "").splitlines():
+        key, value = line.split()
+        yield key, value
+    for device in netplan.devices(netplan.parse(system.text(paths.NETWORK))).values():
+        servers = device.get("nameservers", {}).get("addresses", ())
+        yield from (("nameservers", server) for server in servers if ":" not in server)
+
+
+def _address_warnings(system: System, chosen: SiteAddress | None, settings: list[tuple[str, str]]) -> Iterator[str]:
+    variables = identity.environment(system)
+    addresses = kernel.addresses()
+    if chosen and chosen.address == DHCP and not any(entry.is_leased for entry in addresses):
+        yield "this machine has no site address, because no DHCP server answers"
+        return
+    routes = json.loads(run(["ip", "-json", "-4", "route", "show", "default"]).text or "[]")
+    gateway = next((IPv4Address(route["gateway"]) for route in routes if "gateway" in route), None)
+    if gateway and not is_neighbour(system, str(gateway)):
+        yield f"the gateway {gateway} does not answer. If the cluster has moved, see {_RUNBOOK}"
+    virtual_ip = (chosen and chosen.virtual_ip) or variables.get("VIRTUAL_IP", "").partition("/")[0]
+    networks = {str(entry.address.ip): entry.address.network for entry in addresses}
+    networks.pop(virtual_ip, None)
+    own = networks.pop(variables.get("NODE_IP", ""), None)
+    reachable = list(networks.values())
+    if own and gateway and gateway in own:  # otherwise the site has no route to the cluster's own subnet
+        reachable.append(own)
+    if virtual_ip and variables.get("ROLE") == "control-plane":
+        settings = [("virtualIP", virtual_ip), *settings]
+    for key, value in settings:
+        if key not in _SERVERS and not any(IPv4Address(value.partition("-")[0]) in network for network in reachable):
+            remedy = "Run nodebake address with --virtual-ip on each control plane" if key == "virtualIP" else _REMEDY
+            yield f"{key} {value} is not in the site's network, so the site's clients cannot reach it. {remedy}"
+
+
+def _answers(key: str, server: str) -> bool:
+    """Return whether a server, written as HOST or HOST:PORT, answers a query or accepts a connection."""
+    default_port, query = _SERVERS[key]
+    host, _, port = server.partition(":")
+    for _attempt in range(_ATTEMPTS):
+        with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM if query else socket.SOCK_STREAM) as channel:
+            channel.settimeout(TIMEOUT_S / _ATTEMPTS)
+            channel.connect((host, int(port or default_port)))
+            if query:
+                channel.send(query)
+                channel.recv(512)
+            return True
+    return False
