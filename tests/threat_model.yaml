@@ -60,6 +60,7 @@ A site reads or changes the blobs that it shares with other sites:
   - integration/test_update_directory.py::test_two_sites_refuse_each_others_bundle
   - integration/test_update_directory.py::test_each_bad_blob_is_named_before_any_upload
   - integration/test_update_directory.py::test_a_forged_manifest_cannot_make_the_plugin_upload_another_file
+  - integration/test_update_directory.py::test_a_link_on_the_media_cannot_make_the_plugin_upload_another_file
 
 The backup target or its key is compromised:
   - integration/test_backup_target.py::test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster

@@ -431,13 +431,15 @@ class Request:
     def _add_blobs(self, bundle: Path) -> None:
         """Add the files that a bundle needs from the directory blobs, which may also have those of other clusters."""
         with bundle.open("rb") as file:
-            names = dict.fromkeys(name.decode() for name in BLOB_NAME.findall(file.read(MANIFEST_BYTES)))
-        if missing := [name for name in names if not (bundle.parent / name).is_file()]:  # a FIFO would block
+            names = [name.decode() for name in BLOB_NAME.findall(file.read(MANIFEST_BYTES))]
+        blobs = {name: bundle.parent / name for name in names}
+        # A FIFO would block, and a link could name any file of this computer.
+        if missing := [name for name, path in blobs.items() if path.is_symlink() or not path.is_file()]:
             raise PluginError(
                 f"cannot upload {bundle.name}: its directory lacks {shorten(', '.join(missing), 400)}\n"
                 "  -> copy the directory blobs from the build host, and put it next to the bundle"
             )
-        self._uploads |= {f"./{name}": bundle.parent / name for name in names}
+        self._uploads |= {f"./{name}": path for name, path in blobs.items()}
 
     def send(self, channel: Channel) -> None:
         """Send the request and its files, and show the progress."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import shutil
@@ -28,6 +29,7 @@ from nodebake.builder.formats.update_directory import files_of
 from nodebake.builder.site import handover, history
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps import update
+from nodebake.builder.util import hashing
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
@@ -215,6 +217,72 @@ def test_the_bundle_of_a_minor_version_stays_until_the_site_has_installed_it(tmp
     assert stored(build) == [b"v1.37.3"]
 
 
+def test_the_last_bundle_of_each_minor_version_on_the_way_stays(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for version, max_pods in (("v1.35.12", 90), ("v1.36.8", 90), ("v1.36.8", 80), ("v1.37.3", 80), ("v1.37.3", 70)):
+        build = site(tmp_path, "ha", f"kubernetes: {{version: {version}}}", f"kubelet: {{maxPods: {max_pods}}}")
+        write_bundle(build, version.encode())
+    assert [read(build, path) for path in build.paths.updates] == [[b"v1.36.8"], [b"v1.37.3"]]
+    assert "Kept ha-update-3.tar" in "".join(capsys.readouterr())
+
+
+def test_the_list_drops_the_blobs_of_a_replaced_bundle_although_another_site_needs_them(tmp_path: Path) -> None:
+    north = site(tmp_path, "north")
+    for build in (north, site(tmp_path, "south")):
+        write_bundle(build, SMALL, b"only in a full bundle")
+    bundle = write_bundle(north, SMALL)
+    expected = {bundle, *files_of(bundle)}
+    assert {file.resolve() for file in handover.current_files(north)} == expected
+    write_atomic(north.paths.report, "")
+    listed = handover.write(north, handover.parts_in([handover.receipt(north, [north.paths.report])]))
+    assert {(north.paths.folder / name).resolve() for name in listed} == {*expected, north.paths.report}
+
+
+def test_further_sites_do_not_read_a_blob_again_when_they_replace_a_bundle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    builds = [site(tmp_path, name) for name in ("north", "south", "west")]
+    [blob] = {file for build in builds for file in files_of(write_bundle(build, CONTENT))}
+    hash_file = Mock(wraps=hashing.hash_file)
+    monkeypatch.setattr(hashing, "hash_file", hash_file)
+    for build in builds:
+        write_bundle(build, CONTENT)
+    assert blob.name not in [call.args[0].name for call in hash_file.call_args_list]
+
+
+def test_a_full_disk_without_hard_links_leaves_no_partial_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = limited(tmp_path, "")
+    write_bundle(build, SMALL)
+
+    def link(target: Path, _: Path) -> None:
+        code = errno.EEXIST if target.exists() else errno.EXDEV
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(Path, "hardlink_to", link)
+    with monkeypatch.context() as patch, pytest.raises(BakeError, match="the disk is full"):
+        for name in ("sendfile", "copy_file_range", "pwrite"):
+            patch.setattr(os, name, Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        write_bundle(build, b"newer")
+    write_bundle(build, b"newer")
+    assert [read(build, path) for path in build.paths.replaced.glob("*.tar")] == [[SMALL]]
+
+
+def test_the_clusters_directory_may_be_a_link_to_another_disk(tmp_path: Path) -> None:
+    build = limited(tmp_path)
+    write_bundle(build, SMALL)
+    build.paths.folder.symlink_to(build.paths.folder.rename(tmp_path / "encrypted"))
+    bundle = write_bundle(build, SMALL)
+    assert "intact" in Verifier(build).verify(bundle)
+
+
+def test_a_copy_in_place_of_the_link_is_refused(tmp_path: Path) -> None:
+    build = limited(tmp_path)
+    build.paths.updates_link.mkdir()
+    with pytest.raises(BakeError, match=r"(?s)ha/updates.*cannot link.*move it away"):
+        write_bundle(build, SMALL)
+
+
 def test_a_failed_build_keeps_the_earlier_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build = limited(tmp_path)
     earlier = write_bundle(build, SMALL)
@@ -247,6 +315,15 @@ def test_a_forged_manifest_cannot_make_the_plugin_upload_another_file(tmp_path: 
     [blob] = files_of(bundle)
     bundle.write_bytes(bundle.read_bytes().replace(f"blobs/{blob.name}".encode(), b"blobs/../../../ha.yaml"))
     assert [*plugin.Request(plugin.parse(["update", str(bundle)]))._uploads.values()] == [bundle]
+
+
+def test_a_link_on_the_media_cannot_make_the_plugin_upload_another_file(tmp_path: Path) -> None:
+    bundle = write_bundle(limited(tmp_path), SMALL)
+    [blob] = files_of(bundle)
+    blob.unlink()
+    blob.symlink_to(tmp_path / "ha.yaml")
+    with pytest.raises(plugin.PluginError, match=f"lacks blobs/{blob.name}\n"):
+        plugin.Request(plugin.parse(["update", str(bundle)]))
 
 
 def test_a_failed_split_keeps_the_earlier_file(tmp_path: Path) -> None:

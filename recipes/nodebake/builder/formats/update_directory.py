@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import re
-import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.util import atomic, filecopy
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.hashing import known_sha256, remember, sha256_of
 from nodebake.builder.util.progress import Advance, amount
 from nodebake.protocol.archive import BadPartError, read_manifest
 from nodebake.protocol.manifest import Part
@@ -83,14 +82,21 @@ def keep(bundle: Path, folder: Path) -> Path:
     with atomic.disk_errors(folder):
         folder.mkdir(mode=0o700, exist_ok=True)
         for source, target in targets.items():
-            target.parent.mkdir(exist_ok=True)
-            try:
-                target.hardlink_to(source)
-            except FileExistsError:  # the name has the digest
-                continue
-            except OSError:  # not every file system has hard links
-                shutil.copyfile(source, target)
+            if not target.exists():  # the name has the digest
+                target.parent.mkdir(exist_ok=True)
+                _link_or_copy(source, target)
     return kept
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    stat = source.stat()
+    try:
+        target.hardlink_to(source)
+    except OSError:  # not every file system has hard links
+        with source.open("rb") as file, atomic.atomic_write(target, mode=0o644) as out:
+            filecopy.copy_range(file, out, stat.st_size)
+    if digest := known_sha256(stat):  # a link sets the change time, so each further site would read the blob again
+        remember(source.stat(), digest)
 
 
 def prune(folder: Path) -> None:

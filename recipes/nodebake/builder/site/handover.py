@@ -17,15 +17,18 @@ from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials import pki, store
+from nodebake.builder.formats import update_directory
 from nodebake.builder.site import inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
+from nodebake.builder.site.paths import Paths
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import sha256_of_each
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
+from nodebake.protocol.update_round import BLOBS
 
 _LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
 
@@ -98,8 +101,10 @@ def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:
     listed = dict(current)
     last = _content(build.paths.checksums[0])
     if build.record_digests.get(*_LAST_LIST) == _identity(build, last):
+        unused = _blobs_of_other_clusters(build.paths)  # a build of such a cluster may delete them
         for part in parse(last).parts:
-            if part.name not in current and (build.paths.folder / part.name).exists():
+            path = build.paths.folder / part.name
+            if part.name not in current and path.exists() and path not in unused:
                 listed[part.name] = part
     fields = {"generation": build.ownership.history().newest.argument}
     manifest = Manifest(ManifestKind.HANDOVER, build.secrets.cluster_id, fields, sorted(listed.values()))
@@ -111,6 +116,12 @@ def write(build: Build, current: Mapping[str, Part]) -> dict[str, Part]:
             atomic.write(path, content)
     build.record_digests.remember(*_LAST_LIST, _identity(build, text))
     return listed
+
+
+def _blobs_of_other_clusters(paths: Paths) -> set[Path]:
+    """Return the shared blobs that no bundle of this cluster needs, as Paths.listed() names them."""
+    own = {file for bundle in paths.updates for file in update_directory.files_of(bundle)}
+    return {paths.listed(file) for file in paths.shared_updates.glob(f"{BLOBS}/*") if file not in own}
 
 
 def read(build: Build, path: Path) -> Manifest | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +15,7 @@ from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.site import history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
+from nodebake.builder.site.paths import Paths
 from nodebake.builder.tasks.nodefiles import NodeFiles
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems, built_os
 from nodebake.builder.tasks.steps.step import ClusterStep
@@ -63,7 +65,7 @@ class UpdateBundle(ClusterStep):
             if secrets.authorities_end > build.now
         ]
         with (
-            replacing_bundles(build, self._path, scope.base),
+            replacing_bundles(build, self._path, scope.on_the_way),
             build.host.progress.step("write the blobs", None, "bytes") as advance,
         ):
             bundle.write(self._path, omitted=scope.omitted, earlier=earlier, advance=advance)
@@ -81,19 +83,15 @@ def iso_tasks(build: Build) -> dict[str, list[str]]:
 
 
 @contextmanager
-def replacing_bundles(build: Build, bundle: Path, base: int) -> Iterator[None]:
+def replacing_bundles(build: Build, bundle: Path, on_the_way: Sequence[int]) -> Iterator[None]:
     """Let the block write a bundle. Then leave in the shared directory only what the sites still need.
 
-    The cluster's earlier bundles move to replaced/, because a site may need their software for a restore. Those that
-    lead up to `base`, the oldest generation that can take the new bundle, stay: no update skips a minor version.
+    The cluster's earlier bundles move to replaced/, because a site may need their software for a restore. Those of
+    the generations `on_the_way` stay, because no update skips a minor version.
     """
     paths = build.paths
-    on_the_way = range(build.ownership.history().base.newest.number + 1, base + 1)
     needed = {paths.update(number, is_complete=is_complete) for number in on_the_way for is_complete in (False, True)}
-    with atomic.disk_errors(paths.shared_updates):
-        paths.shared_updates.mkdir(exist_ok=True)
-        if not paths.updates_link.is_symlink():
-            paths.updates_link.symlink_to(Path("..", paths.shared_updates.name))
+    _create_directory(paths)
     earlier = [path for path in paths.updates if path == bundle or path not in needed]
     kept = {path: update_directory.keep(path, paths.replaced) for path in earlier}
     try:
@@ -102,8 +100,22 @@ def replacing_bundles(build: Build, bundle: Path, base: int) -> Iterator[None]:
             if path != bundle:
                 path.unlink()
             build.host.progress.note(f"Moved the earlier {path.name} to {kept[path]}.")
+        for path in sorted(needed.intersection(paths.updates)):
+            build.host.progress.note(f"Kept {path.name}: the site needs its minor version of Kubernetes first.")
     finally:
         update_directory.prune(paths.shared_updates)
+
+
+def _create_directory(paths: Paths) -> None:
+    """Create the shared directory, and link to it from the cluster's folder, which may be on another disk."""
+    link = paths.updates_link
+    if link.exists() and not link.is_symlink():
+        problem = f"cannot link to {paths.shared_updates}: a file or directory has the link's name"
+        raise BakeError(problem, where=link, remedy="move it away, then run doit again")
+    with atomic.disk_errors(paths.build):
+        paths.shared_updates.mkdir(exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(Path(os.path.relpath(paths.build.resolve(), paths.folder.resolve()), paths.shared_updates.name))
 
 
 def _round(build: Build, systems: Mapping[Arch, OsImage], base: int, title: str) -> tuple[Update, dict[str, Packed]]:
