@@ -38,6 +38,7 @@ from tests.lab.updates import (
     carry,
     change_payloads,
     damaged_copy,
+    insert,
     invocations,
     progress,
     releases,
@@ -116,8 +117,8 @@ def update_and_roll_back(operator: Operator) -> None:
     before = releases(lab)
     workload.archive(operator.project.clusters / "new.tar", "lab.local/new:1")
     bundle = carry(machine, build(lab, operator.project, "kubelet: {maxPods: 90}", "images: [busybox.tar, new.tar]"))
-    from_device = f'device=$(losetup -rf --show {bundle}); nodebake update "$device" --dry-run; losetup -d "$device"'
-    assert "The checks have passed" in machine.run(from_device, timeout=BOOT).stdout
+    mounted = insert(machine, last_bundle(lab.build), lab.folder / "updates.iso")
+    assert "The checks have passed" in machine.run(f"nodebake update {mounted} --dry-run", timeout=BOOT).stdout
     assert releases(lab) == before
 
     machine.run(f"nodebake update {bundle} --yes", timeout=WHOLE)
