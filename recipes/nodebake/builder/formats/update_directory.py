@@ -45,6 +45,7 @@ def write_blobs(folder: Path, blobs: Sequence[Blob], max_bytes: int | None, adva
             if not path.exists() or sha256_of(path) != part.digest:
                 with atomic.atomic_write(path, mode=0o644) as out:
                     piece.copy_to(out)
+                remember(path.stat(), part.digest)  # SHA256SUMS lists this digest, so a damaged copy fails its check
             files.setdefault(blob.part.digest, []).append(part)
             done_bytes += part.size
             advance(done_bytes)
