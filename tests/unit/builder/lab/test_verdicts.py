@@ -152,6 +152,7 @@ CASES = {
     "arm64": ([pod(PULLING, "arm:1")], UNTESTABLE, "arm64"),
     "GPU": ([pending("optional:1")], UNTESTABLE, "Insufficient gpu"),
     "GPU without image": ([pending("cuda:1")], FAILED, "missing image"),
+    "GPU without model": ([pending(volumes=[{"name": "m", "image": {"reference": "m:1"}}])], FAILED, "library/m:1"),
     "no pod network": ([pending(), item("Node")], WAITING, ""),
     "busy machine": ([pending(nodeSelector={HOSTNAME: "db", f"{ROLE}worker": ""})], UNTESTABLE, "Insufficient"),
     "wrong hostname": ([pending(nodeSelector={HOSTNAME: "bd"})], FAILED, "no machine"),
