@@ -91,7 +91,7 @@ def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: P
     assert [list(record.generation) for record in recorded.records[:-1]] == summary["generations"]
     assert descent.relation(recorded.lineage, running.lineage) == descent.Relation.DESCENDANT
     assert recorded.facts[Topic.KEYS].items() >= running.facts[Topic.KEYS].items()
-    for topic in (Topic.CREDENTIALS, facts.REVOKED):
+    for topic in (Topic.MACHINES, Topic.CREDENTIALS, facts.REVOKED):
         assert recorded.facts[topic] == running.facts[topic]
     if site == "encrypted":
         encryption.decrypt(build.store_dir, key)

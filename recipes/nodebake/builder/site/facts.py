@@ -158,8 +158,9 @@ def _machines(cluster: Cluster, conceal: Conceal) -> dict[str, str]:
     for node in cluster.nodes:
         # The machines of a pool differ only in name and addresses, so they share one digest and one line.
         rest = node._replace(name="", network=node.network._replace(addresses=()))
-        # Topic.ADDRESSES has the IPv6 settings.
-        digest = conceal(tuple(value for name, value in rest._asdict().items() if name != "ipv6"))
+        # Topic.ADDRESSES has the IPv6 settings. A newer release's setting is not a change until the site uses it.
+        omitted = ("ipv6",) if node.site_address else ("ipv6", "site_address")
+        digest = conceal(tuple(value for name, value in rest._asdict().items() if name not in omitted))
         machines[node.name] = f"{node.role_and_taints}{DENIED if node.denied else ''}{digest}"
     return machines
 
