@@ -83,7 +83,8 @@ def _user_data(users: tuple[User, ...], ntp: tuple[str, ...], bake_ssh_host_keys
     if ntp:
         # Do not use cloud-init's ntp module: without an NTP client it calls apt, and then waits for a network.
         text = f"[Time]\nNTP={' '.join(map(quoting.word, ntp))}\nFallbackNTP=\n"
-        files.append({"path": "/etc/systemd/timesyncd.conf.d/50-cluster.conf", "permissions": "0644", "content": text})
+        # The name sorts before 10-nodebake.conf, so that an update replaces these servers.
+        files.append({"path": "/etc/systemd/timesyncd.conf.d/07-cluster.conf", "permissions": "0644", "content": text})
         commands.insert(0, ["systemctl", "try-restart", "systemd-timesyncd.service"])
     config: dict[str, Any] = {
         "bootcmd": [["sh", "-c", _REPEAT_AFTER_POWER_CUT]],

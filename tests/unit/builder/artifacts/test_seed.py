@@ -266,7 +266,10 @@ def test_baked_host_keys_are_not_deleted() -> None:
 def test_time_servers_are_set_without_a_package_manager() -> None:
     config = user_data(samples.ha(ntp=("10.0.0.1", "10.0.0.2")))
     files = {file["path"]: file["content"] for file in config["write_files"]}
-    assert "NTP=10.0.0.1 10.0.0.2\n" in files["/etc/systemd/timesyncd.conf.d/50-cluster.conf"]
+    [path] = [path for path, content in files.items() if "NTP=10.0.0.1 10.0.0.2\n" in content]
+    folder, _, name = path.rpartition("/")
+    assert folder == "/etc/systemd/timesyncd.conf.d"
+    assert name < "10-nodebake.conf", "that file replaces the servers of earlier files when an update changes them"
     assert "ntp" not in config and "packages" not in config
 
 
