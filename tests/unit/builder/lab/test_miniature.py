@@ -8,12 +8,12 @@ import pytest
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.lab.rehearsal.miniature import derive, lost_changes
-from nodebake.builder.model.cluster import BackupTarget, Endpoint, PublicCertificate, Registry, User
+from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, PublicCertificate, Registry, User
 from nodebake.builder.render import network, overlays
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.installation import RECIPES
 from tests.support import samples
-from tests.support.cluster_files import NOW, cluster, load, node
+from tests.support.cluster_files import NOW, cluster, load, merged, node
 
 
 @pytest.mark.parametrize(("name", "machines"), [("single", 1), ("ha", 2), ("large", 2), ("external-etcd", 3)])
@@ -53,6 +53,18 @@ def test_the_network_of_the_gateway_moves_to_the_only_interface(tmp_path: Path) 
     uplink = "extraNetworks: [{subnet: 10.30.0.0/24, address: 10.30.0.5, interface: ens2}]"
     small = derive(load(tmp_path, cluster(node(f"{uplink}, machineNetwork: {{gateway: 10.30.0.1}}"), workers=0)))
     assert [str(machine.site_address) for machine in small.nodes] == ["None", "10.30.0.5/24"]
+
+
+def test_a_move_changes_no_network_because_containers_would_refuse_the_update(tmp_path: Path) -> None:
+    def at_site(site: str) -> Cluster:
+        machine = node(f"extraNetworks: [{{subnet: {site}.0/24, address: {site}.5}}]")
+        settings = (f"machineNetwork: {{gateway: {site}.1}}", f"addons: {{serviceAddresses: [{site}.200]}}")
+        return load(tmp_path, merged(cluster(machine, workers=0), *settings))
+
+    earlier, later = map(at_site, ("10.10.0", "10.20.0"))
+    before, after = (derive(state, later) for state in (earlier, later))
+    assert (before.nodes, before.service_addresses) == (after.nodes, after.service_addresses)
+    assert lost_changes(earlier, later) == ["machine networks"]
 
 
 def test_both_states_have_the_same_machines_and_the_lost_changes_are_named(tmp_path: Path) -> None:

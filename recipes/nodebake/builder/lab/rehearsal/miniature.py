@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 from datetime import timedelta
+from ipaddress import IPv4Address
 
 from nodebake.builder.model.cluster import SCALES, BackupTarget, Cluster, Endpoint, Link, Node
 from nodebake.builder.model.machine import MachineSettings
@@ -32,12 +33,19 @@ def derive(site: Cluster, later: Cluster | None = None) -> Cluster:
     Each role keeps the settings that select Debian packages, so that the locked versions suffice.
 
     Args:
-        later: The site after the update. Its machines are chosen, because no machine joins a running lab.
+        later: The site after the update. Its machines are chosen, because no machine joins a running lab. They have its
+            networks in both states, because a container cannot change its network.
     """
     later = later or site
     balancers = later.with_role("load-balancer") or site.with_role("load-balancer")
     by_name = {node.name: node for node in site.nodes}
-    nodes = [by_name.get(node.name, node) for node in (later.control_planes[0], *balancers[:1], *_workers(later))]
+    nodes = [
+        by_name.get(node.name, node)._replace(
+            network=node.network, site_address=node.site_address, extra_networks=node.extra_networks
+        )
+        for node in (later.control_planes[0], *balancers[:1], *_workers(later))
+    ]
+    has_moved = not all(any(node.address_near(pool.first) for node in later.nodes) for pool in site.service_addresses)
     plane = nodes[0]
     endpoint = Endpoint(str(plane.address)) if site.load_balancer == "external" else site.control_plane_endpoint
     absent = tuple(arch for arch in site.node_architectures if arch != "amd64")
@@ -46,7 +54,8 @@ def derive(site: Cluster, later: Cluster | None = None) -> Cluster:
     return replace(
         site,
         name=later.name,
-        nodes=tuple(_as_container(node, site) for node in nodes),
+        nodes=tuple(_as_container(node, site, later.vip) for node in nodes),
+        service_addresses=later.service_addresses if has_moved else site.service_addresses,
         absent_architectures=absent,
         extra_objects=tuple(files),
         scale=SCALES[0],  # the kubelets of a large site would reserve gigabytes of the build host's memory
@@ -92,13 +101,13 @@ def _workers(site: Cluster) -> list[Node]:
     return list(dict.fromkeys([*by_kind.values(), *by_labels.values()]))[:_MAX_WORKERS]
 
 
-def _as_container(node: Node, site: Cluster) -> Node:
+def _as_container(node: Node, site: Cluster, virtual_ip: IPv4Address | None) -> Node:
     """Return a machine with one plain interface. It has the name of the bond or VLAN, which charts may refer to."""
     network = node.network
     device = "eth0" if network.device == AUTOMATIC_CARD else network.device
     gateway = network.gateway or next((route.via for route in network.routes), None)  # the lab routes at gateways
     # The network of the gateway or of the virtual IP moves to the only interface.
-    needed = [node.site_address, node.address_near(gateway), node.address_near(site.vip)]
+    needed = [node.site_address, node.address_near(gateway), node.address_near(virtual_ip)]
     site_address = next((address for address in needed if address and address.ip != node.address), None)
     fields = json.loads(node.kubelet_config or "{}")
     kubelet = {name: value for name, value in fields.items() if not name.startswith(_HARDWARE)}
