@@ -6,6 +6,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Iterator
+from ipaddress import IPv4Interface
 from pathlib import Path
 
 import pytest
@@ -113,7 +114,14 @@ def test_only_a_lease_on_the_first_interface_counts(hosts: list[Host]) -> None:
     assert "no DHCP server answers" in warnings(machine)
     for interface, problem in (("cni0", "no DHCP server answers"), ("eth0", None)):
         machine.run(f"ip address add 10.20.0.100/24 dev {interface} valid_lft 600 preferred_lft 600")
-        assert machine.call(site_address.lease_problem, machine.system) == problem
+        assert machine.call(site.lease_problem, machine.system) == problem
+
+
+def test_status_names_a_later_lease_in_one_of_the_clusters_networks(hosts: list[Host]) -> None:
+    machine, _ = hosts
+    site_address.store(machine.system, SiteAddress(DHCP))
+    machine.run("ip address add 10.96.3.100/24 dev eth0 valid_lft 600 preferred_lft 600")
+    assert "10.96.3.0/24 overlaps 10.96.0.0/16" in warnings(machine)
 
 
 @pytest.mark.needs("netplan")
@@ -138,12 +146,14 @@ def test_netplan_takes_a_choice(hosts: list[Host], choice: SiteAddress, expected
 @pytest.mark.parametrize(
     ("site_interface", "variables", "expected"),
     [
-        ("eth0", "", "eth0 *inet 10.10.0.9/24"),
-        ("cni0", "", "cni0 *inet 10.10.0.9/24"),
-        ("eth0", "CHOSEN_VIRTUAL_IP=10.20.0.9/32", "eth0 *inet 10.20.0.9/32"),
+        ("eth0", "", "10.10.0.9/24"),
+        ("cni0", "", "10.10.0.9/24"),
+        ("eth0", "CHOSEN_VIRTUAL_IP=10.250.0.9/32", "10.250.0.9/32"),
     ],
 )
 def test_keepalived_adds_the_virtual_ip(hosts: list[Host], site_interface: str, variables: str, expected: str) -> None:
+    """Machines with the same address must have the same router ID, whatever their cluster files say."""
+    router_id = int(IPv4Interface(expected).ip) % 255 + 1
     machine, _ = hosts
     root = machine.system.root
     script = (overlays.OVERLAYS / "virtual-address/usr/local/lib/nodebake/write-vip-config").read_text()
@@ -155,7 +165,8 @@ def test_keepalived_adds_the_virtual_ip(hosts: list[Host], site_interface: str, 
         mount -t tmpfs tmpfs /run; mkdir /run/api-vip
         set -a; . {root}{paths.NODE_ENV}; {variables}
         sh {root}/script
+        grep -x "virtual_router_id {router_id}" /run/api-vip/addresses.conf || exit 1
         /usr/sbin/keepalived --dont-fork --log-console --vrrp --use-file=/run/api-vip/keepalived.conf &
         trap "kill $!" EXIT
-        timeout 60 sh -c 'until ip -oneline address | grep -q "{expected}"; do sleep 0.2; done'
+        timeout 60 sh -c 'until ip -oneline address | grep -q "{site_interface} *inet {expected}"; do sleep 0.2; done'
     """)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from nodebake.protocol import netplan, paths
 from nodebake.protocol.choices import DHCP, SiteAddress
@@ -90,6 +90,8 @@ def _parse(system: System, text: str, gateway: IPv4Address | None, virtual: IPv4
         raise UsageError("the DHCP server names the gateway", "Leave out --gateway")
     if text != DHCP:
         text = str(_parse_address(system, text, [other for other in (gateway, virtual) if other]))
+    elif virtual:  # the site's network is unknown, but keepalived must not take an address that the cluster uses
+        _check_network(system, IPv4Network(virtual))
     return SiteAddress(text, str(gateway or ""), str(virtual or ""))
 
 
@@ -99,7 +101,7 @@ def _parse_address(system: System, text: str, others: list[IPv4Address]) -> IPv4
         address = IPv4Interface(text)
     except ValueError:
         address = None
-    if address is None or "/" not in text or address.ip.is_loopback or address.ip.is_multicast:
+    if address is None or "/" not in text:
         raise UsageError(f"'{text}' is not a machine's IPv4 address with a prefix length", _EXAMPLE)
     subnet = address.network
     hosts = [address.ip, *others]
@@ -108,6 +110,12 @@ def _parse_address(system: System, text: str, others: list[IPv4Address]) -> IPv4
             raise UsageError(f"{host} is not a host address in {subnet}", _EXAMPLE)
         if hosts.count(host) > 1:
             raise UsageError(f"{host} is given twice", "The machine, gateway and virtual IP need different addresses")
-    if problem := site_address.conflict(system, subnet):
-        raise UsageError(problem, "The cluster's networks cannot change, so ask for an address in another network")
+    _check_network(system, subnet)
     return address
+
+
+def _check_network(system: System, subnet: IPv4Network) -> None:
+    if subnet.is_loopback or subnet.is_multicast:
+        raise UsageError(f"{subnet} is not a network for machines", _EXAMPLE)
+    if problem := site_status.conflict(system, subnet):
+        raise UsageError(problem, "The cluster's networks cannot change, so ask for an address in another network")

@@ -22,6 +22,7 @@ from ..host import files, identity
 from ..host.system import System, run
 from ..kube import api_servers
 from ..status.network.probes import is_neighbour
+from ..status.network.site import lease_problem
 from . import ipv6, network_devices, site_address
 from .artifact import Artifact
 
@@ -37,7 +38,9 @@ _TIMEOUT_S = 60  # a switch with the spanning tree protocol blocks a port for up
 
 def check(system: System, artifact: Artifact) -> None:
     """Raise InstallError if the artifact changes the network, and this machine cannot do that."""
-    if _is_change(system, artifact) and not system.exists(PERMANENT):
+    applied = system.text(paths.APPLIED_NETWORK)
+    wanted = artifact.node_files.text(paths.NETWORK)  # without netplan, the machine has no chosen site address
+    if None not in (applied, wanted) and applied != wanted and not system.exists(PERMANENT):
         raise InstallError(
             ExitCode.NETWORK_CHANGE,
             f"cannot change the network: this machine has no {PERMANENT}, and updates need netplan",
@@ -86,12 +89,6 @@ def _change(system: System, wanted: str | None, *, is_from_iso: bool = False, ne
     system.path(TRIAL).unlink(missing_ok=True)
 
 
-def _is_change(system: System, artifact: Artifact) -> bool:
-    applied = system.text(paths.APPLIED_NETWORK)
-    wanted = site_address.merged(artifact.node_files, Choices.read(system.root).site)
-    return None not in (applied, wanted) and applied != wanted
-
-
 def _try(system: System, applied: str, wanted: str, *, needs_lease: bool) -> None:
     old = netplan.parse(applied)
     new = netplan.parse(wanted)
@@ -119,8 +116,8 @@ def _try(system: System, applied: str, wanted: str, *, needs_lease: bool) -> Non
             return f"the machine does not get its address {address}"
         if gateway and not is_neighbour(system, gateway):
             return f"the gateway {gateway} does not answer"
-        if needs_lease and (lease_problem := site_address.lease_problem(system)):
-            return lease_problem
+        if needs_lease and (dhcp_problem := lease_problem(system)):
+            return dhcp_problem
         if (ipv6_problem := ipv6.problem(system, network)) not in (None, old_ipv6_problem):
             return ipv6_problem
         return next((f"{peer} no longer answers" for peer in peers if not _answers(peer)), None)

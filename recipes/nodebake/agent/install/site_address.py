@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
-from ipaddress import IPv4Interface, IPv4Network
+from ipaddress import IPv4Interface
 from typing import Any
 
 from nodebake.protocol import netplan, paths
@@ -12,7 +11,6 @@ from nodebake.protocol.choices import DHCP, SITE, SiteAddress
 
 from ..host import files, identity
 from ..host.system import System
-from ..status.network import kernel
 
 _PROXY_DROP_IN = "/etc/systemd/system/kube-proxy.service.d/nodebake-choice.conf"
 _VIRTUAL_IP_DROP_IN = "/etc/systemd/system/api-vip.service.d/nodebake-choice.conf"
@@ -68,28 +66,6 @@ def first_device(network: dict[str, Any], address: str) -> tuple[dict[str, Any],
             if str(text).startswith(f"{address}/"):
                 return device, IPv4Interface(text)
     return None
-
-
-def conflict(system: System, site: IPv4Network) -> str | None:
-    """Return why this machine cannot have an address in a site's network, or None."""
-    variables = identity.environment(system)
-    devices = netplan.devices(netplan.parse(system.text(paths.NETWORK))).values()
-    used = [address for device in devices for address in device.get("addresses", ())]
-    for text in (*used, variables.get("POD_SUBNET"), variables.get("SERVICE_SUBNET")):
-        with suppress(ValueError):  # IPv6, or a machine without pods
-            other = IPv4Interface(str(text)).network
-            if text != variables.get("SITE_ADDRESS") and site.overlaps(other):
-                return f"the site's network {site} overlaps {other}, which the cluster uses"
-    return None
-
-
-def lease_problem(system: System) -> str | None:
-    """Return why the interface with the machine's own address has no usable DHCP lease, or None."""
-    addresses = kernel.addresses()
-    own_ip = identity.environment(system)["NODE_IP"]
-    interfaces = {entry.interface for entry in addresses if str(entry.address.ip) == own_ip}
-    leases = [entry.address for entry in addresses if entry.is_leased and entry.interface in interfaces]
-    return conflict(system, leases[0].network) if leases else "no DHCP server answers"
 
 
 def store(system: System, site: SiteAddress | None) -> None:

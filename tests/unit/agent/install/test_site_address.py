@@ -151,6 +151,15 @@ def test_a_mistake_changes_nothing(
     assert host.machine.state() == before and not host.machine.path(network.TRIAL).exists()
 
 
+@pytest.mark.parametrize("virtual_ip", ["192.168.10.12", "10.96.0.1", "127.0.0.1"])
+def test_with_dhcp_the_virtual_ip_takes_no_address_from_the_cluster(host: Host, virtual_ip: str) -> None:
+    variables = host.machine.path(paths.NODE_ENV).read_text().replace("worker", "control-plane")
+    host.machine.write(paths.NODE_ENV, f"{variables}VIRTUAL_IP=10.10.0.9/24\n")
+    host.leases = ["10.20.0.100/24"]
+    assert host.command(f"dhcp --virtual-ip {virtual_ip}") == ExitCode.USAGE
+    assert host.command("dhcp --virtual-ip 10.20.0.9") == ExitCode.OK
+
+
 def test_first_boot_is_paused_but_an_update_is_not_disturbed(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.commands.clear()
     with generation_store.lock(host.machine.system, wait=False):

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from nodebake.protocol import netplan, paths
 from nodebake.protocol.choices import DHCP, Choices, SiteAddress
@@ -57,6 +57,28 @@ def warnings(system: System) -> list[str]:
     return lines
 
 
+def conflict(system: System, site: IPv4Network) -> str | None:
+    """Return why this machine cannot have an address in a site's network, or None."""
+    variables = identity.environment(system)
+    devices = netplan.devices(netplan.parse(system.text(paths.NETWORK))).values()
+    used = [address for device in devices for address in device.get("addresses", ())]
+    for text in (*used, variables.get("POD_SUBNET"), variables.get("SERVICE_SUBNET")):
+        with suppress(ValueError):  # IPv6, or a machine without pods
+            other = IPv4Interface(str(text)).network
+            if text != variables.get("SITE_ADDRESS") and site.overlaps(other):
+                return f"the network {site} overlaps {other}, which the cluster uses"
+    return None
+
+
+def lease_problem(system: System) -> str | None:
+    """Return why the interface with the machine's own address has no usable DHCP lease, or None."""
+    addresses = kernel.addresses()
+    own_ip = identity.environment(system)["NODE_IP"]
+    interfaces = {entry.interface for entry in addresses if str(entry.address.ip) == own_ip}
+    leases = [entry.address for entry in addresses if entry.is_leased and entry.interface in interfaces]
+    return conflict(system, leases[0].network) if leases else "no DHCP server answers"
+
+
 def _settings(system: System) -> Iterator[tuple[str, str]]:
     """Yield the key in the cluster file, and one of its values."""
     for line in (system.text(paths.SITE_SERVICES) or "").splitlines():
@@ -68,17 +90,16 @@ def _settings(system: System) -> Iterator[tuple[str, str]]:
 
 
 def _address_warnings(system: System, chosen: SiteAddress | None, settings: list[tuple[str, str]]) -> Iterator[str]:
-    variables = identity.environment(system)
-    addresses = kernel.addresses()
-    if chosen and chosen.address == DHCP and not any(entry.is_leased for entry in addresses):
-        yield "this machine has no site address, because no DHCP server answers"
+    if chosen and chosen.address == DHCP and (problem := lease_problem(system)):
+        yield f"this machine has no usable site address: {problem}. See {_RUNBOOK}"
         return
+    variables = identity.environment(system)
     routes = json.loads(run(["ip", "-json", "-4", "route", "show", "default"]).text or "[]")
     gateway = next((IPv4Address(route["gateway"]) for route in routes if "gateway" in route), None)
     if gateway and not is_neighbour(system, str(gateway)):
         yield f"the gateway {gateway} does not answer. If the cluster has moved, see {_RUNBOOK}"
     virtual_ip = (chosen and chosen.virtual_ip) or variables.get("VIRTUAL_IP", "").partition("/")[0]
-    networks = {str(entry.address.ip): entry.address.network for entry in addresses}
+    networks = {str(entry.address.ip): entry.address.network for entry in kernel.addresses()}
     networks.pop(virtual_ip, None)
     own = networks.pop(variables.get("NODE_IP", ""), None)
     reachable = list(networks.values())
