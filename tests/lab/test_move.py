@@ -6,6 +6,7 @@ import re
 import shutil
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 
@@ -70,12 +71,11 @@ def install_at_the_old_site(lab: Lab) -> None:
 
 
 def move(lab: Lab) -> None:
-    for machine in lab.machines.values():
-        machine.shutdown()
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda machine: machine.shutdown(BOOT), lab.machines.values()))
     renumber(lab, NEW)
     power_on(lab)
     for machine in lab.machines.values():
-        wait_healthy(machine)
         assert f"the gateway {OLD}.1 does not answer" in warnings(machine)
 
 
@@ -198,4 +198,5 @@ def first_plane(lab: Lab) -> Machine:
 
 
 def warnings(machine: Machine) -> str:
-    return "\n".join(status(machine)["warnings"])
+    """Return the warnings of `nodebake status`, as soon as the machine is healthy."""
+    return "\n".join(machine.wait(partial(status, machine), BOOT, "the machine is healthy")["warnings"])

@@ -100,9 +100,10 @@ def _json(value: object) -> bytes:
 
 # ---- objects
 
+# Without the trap, the container's first process ignores SIGTERM, and systemd waits 90 seconds at each shutdown.
 _SERVE = (
-    "busybox mkdir -p /tmp/www && echo $NODE >/tmp/www/index.html && echo serving on $NODE"
-    " && exec busybox httpd -f -p 8080 -h /tmp/www"
+    "busybox mkdir -p /tmp/www && echo $NODE >/tmp/www/index.html && echo serving on $NODE || exit;"
+    " trap exit TERM; busybox httpd -f -p 8080 -h /tmp/www & wait"
 )
 
 
