@@ -620,7 +620,7 @@ def test_sites_share_versions_and_keep_their_own_packages(world: World, monkeypa
     first, second = lock_all("locked")
     assert "amd64/haproxy" in first and first.items() > second.items()
     security = world.security
-    security.add("libssl", "3.5.10-1")
+    security.add("libssl", "3.5.10-1", Depends="libc")
     security.publish(apt.SECURITY)
     assert lock_all("locked") == [first, second]
     assert lock_all("current") == [site | {"amd64/libssl": "3.5.10-1"} for site in (first, second)]

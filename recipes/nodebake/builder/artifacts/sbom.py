@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 from urllib.parse import quote
@@ -175,7 +176,7 @@ class Document:
         pinned = self._catalog.get(origin.component)
         if origin.source == "release" and pinned is not None:
             url, fields = self._from_release(pinned.at(origin.version), name) or (url, fields)
-        if build_info := gobuildinfo.read(program):
+        if build_info := _build_info(program, sha256):
             # A release that was built from a list of files calls its main package "command-line-arguments".
             main_packages = pinned.modules.packages if pinned and pinned.modules else {}
             main_module = build_info.module_of(main_packages.get(name, build_info.package))
@@ -275,6 +276,11 @@ class Document:
         member = component.fill(release.member, arch=self._arch, file=name) if release.member else ""
         qualifiers = {"checksum": digest and f"sha256:{digest}", "download_url": url}
         return purl("generic", component.name, component.version, member, qualifiers), _fetched_from(url, digest)
+
+
+@cache  # for each role and site
+def _build_info(program: Path, _sha256: str) -> gobuildinfo.BuildInfo | None:
+    return gobuildinfo.read(program)
 
 
 def _with_version(module: Module, main_module: Module | None, origin: Origin) -> Module:

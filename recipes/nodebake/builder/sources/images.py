@@ -92,7 +92,7 @@ def obtain(
             if "@" not in name and not is_same:  # read_archive() has verified the names with a digest
                 raise BakeError(
                     f"two different images have the name {name}",
-                    where=cluster.file,
+                    where=locations.place_in(cluster.file, "images"),
                     remedy="remove one of them from `images:`, or rename it",
                 )
     provided.update(by_name)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase, translate
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -144,14 +145,19 @@ def left_out_modules(arch: Arch, host: BuildHost) -> list[str]:
     Nothing is downloaded: the result is empty while the cache lacks the locked kernel.
     """
     definition = Definition.read(arch)
-    files: list[str] = []
+    names: list[str] = []
     with packages.reading(host.choices):
         for deb in Request.of(definition.packages, "whole", arch).entry(host).claimed() or ():
             if deb["name"].startswith("linux-") and (path := host.cache.find(deb["sha256"])):
-                with path.open("rb") as file:
-                    files += DebFile(fileobj=file).md5sums(encoding="utf-8")
-    removed = re.compile("|".join(translate(f"{pattern}/*.ko.xz") for pattern in definition.removed))
-    return sorted(map(modules.name_of, filter(removed.match, files)))
+                names += _modules_below(tuple(definition.removed), path)
+    return sorted(names)
+
+
+@cache  # for each site. The package's path is its digest
+def _modules_below(patterns: tuple[str, ...], package: Path) -> list[str]:
+    expression = re.compile("|".join(translate(f"{pattern}/*.ko.xz") for pattern in patterns))
+    with package.open("rb") as file:
+        return list(map(modules.name_of, filter(expression.match, DebFile(fileobj=file).md5sums(encoding="utf-8"))))
 
 
 def _own_files() -> list[File]:

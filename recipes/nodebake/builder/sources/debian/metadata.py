@@ -46,6 +46,9 @@ class Package:
     licenses: tuple[str, ...]
 
 
+_packages: dict[tuple[Fetched, bytes | None], Package] = {}  # the sites of one command have the same packages
+
+
 def read(
     debs: Iterable[Fetched], cache: Cache, copyrights: Mapping[str, bytes] = MappingProxyType({})
 ) -> list[Package]:
@@ -79,6 +82,12 @@ def _read(deb: Fetched, cache: Cache, copyright_file: bytes | None) -> Package:
     if cache.find(deb.sha256) is None:
         problem = f"cannot use {deb.name}: its copy in the cache is damaged"
         raise BakeError(problem, where=deb.path, remedy="run doit again")
+    if (deb, copyright_file) not in _packages:
+        _packages[deb, copyright_file] = _parse(deb, cache, copyright_file)
+    return _packages[deb, copyright_file]
+
+
+def _parse(deb: Fetched, cache: Cache, copyright_file: bytes | None) -> Package:
     try:
         with deb.path.open("rb") as file:
             archive = DebFile(fileobj=file)

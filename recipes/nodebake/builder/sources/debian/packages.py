@@ -133,11 +133,14 @@ def unpacked(
 def static_program(package_name: str, name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) -> Fetched:
     """Return a statically linked program from /usr/bin of a package of Debian 13."""
     [package] = obtain_alone([package_name], arch, cluster, build_host)
-    with _unpacked([package], build_host) as folder:
-        program = folder / "usr/bin" / name
-        size = program.stat().st_size
-        sha256 = hash_file(program)
-        return Fetched(name, build_host.cache.add(program, sha256), sha256, size, package.origin)
+
+    def extract() -> Path:
+        with _unpacked([package], build_host) as folder:
+            program = folder / "usr/bin" / name
+            return build_host.cache.add(program, hash_file(program))
+
+    path = build_host.cache.derived(["program", package.sha256, name], extract)
+    return Fetched(name, path, path.name, path.stat().st_size, package.origin)
 
 
 def obtain_request(request: Request, cluster: Cluster | None, build_host: BuildHost) -> list[Fetched]:

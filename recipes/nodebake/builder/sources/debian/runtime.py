@@ -16,6 +16,7 @@ import tarfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple, cast
 
@@ -104,6 +105,7 @@ class Listing(NamedTuple):
     copyrights: dict[str, bytes]
 
 
+@cache  # for each site
 def listing(archive: Fetched) -> Listing:
     """List an archive from obtain() without unpacking it."""
     result = Listing({}, {})
