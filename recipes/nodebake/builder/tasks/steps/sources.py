@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from nodebake.builder.model.cluster import Arch
-from nodebake.builder.model.files import Fetched
+from nodebake.builder.model.files import Fetched, Image
 from nodebake.builder.render import overlays
 from nodebake.builder.site.fingerprint import digest_of_files
 from nodebake.builder.site.inputs import image_stamps
@@ -137,21 +137,20 @@ class Images(ArchitectureStep):
         names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}
         programs = [file for file in binaries if file.name in names]
         obtained = images.obtain(self.build.cluster, key, host, programs, images_of_charts(self.build))
-        earlier = self._local_blobs()
+        # Any site that still needs a blob of an archive or directory makes it again from its own copy.
+        local = [image for image in self._recorded() if image.origin.source == "operator" and not image.digest]
         records.write(self.build.paths.record("images", key), obtained, self.build.record_digests)
         if not host.imported:  # inside the air gap, such a blob may also be a download that cannot be repeated
-            for sha256 in earlier - self._local_blobs():
+            for sha256 in _large_blobs(local) - _large_blobs(self._recorded()):
                 host.cache.path(sha256).unlink(missing_ok=True)
 
-    def _local_blobs(self) -> set[str]:
-        """Return the SHA-256 (hex) of the large files that the recorded archives and directories have in the cache.
-
-        Any site that still needs such a file makes it again from its own archive or directory.
-        """
+    def _recorded(self) -> list[Image]:
+        """Return the images in the intact records of all architectures."""
         paths = [self.build.paths.record("images", arch) for arch in self.keys()]
         intact = [path for path in paths if records.is_intact(path, self.build.record_digests)]
-        recorded = [image for path in intact for image in records.read_images(path)]
-        local = [image for image in recorded if image.origin.source == "operator" and not image.digest]
-        return {
-            file.sha256 for image in local for file in (*image.blobs, *image.compressed) if file.size >= _LARGE_BYTES
-        }
+        return [image for path in intact for image in records.read_images(path)]
+
+
+def _large_blobs(owners: Sequence[Image]) -> set[str]:
+    """Return the SHA-256 (hex) of the large files that these images have in the cache."""
+    return {file.sha256 for image in owners for file in (*image.blobs, *image.compressed) if file.size >= _LARGE_BYTES}
