@@ -12,8 +12,9 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, File, Image, NamedImage, Origin
-from nodebake.builder.sources import folder_images, known_hosts, releases
+from nodebake.builder.sources import folder_images, known_hosts, records, releases
 from nodebake.builder.sources.build_host import BuildHost
+from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import Component, components_of
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
@@ -29,7 +30,9 @@ from nodebake.builder.sources.oci.pull import (
     resolve_tag,
 )
 from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol import image_archive
 from nodebake.protocol.image_archive import SAVE_AGAIN, FalseDigest, check_architectures, read_archive
 from nodebake.protocol.image_names import containerd_name, containerd_names, parse
 from nodebake.protocol.untrusted import InvalidArchive
@@ -326,11 +329,7 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
     """
     cache = build_host.cache
     try:
-        with cache.temporary_folder() as extracted:
-            images = read_archive(path, extracted)
-            for image in images:
-                check_architectures(image.name, image.platforms, cluster.architectures_of(()))
-            usable = [assemble.from_archive(image, extracted, cache) for image in images if arch in image.platforms]
+        images = _extract(path, cluster.architectures_of(()), cache)
     except FalseDigest as error:
         remedy = "list the image by its reference, or save it unchanged: "
         remedy += "skopeo copy --all --preserve-digests docker://NAME@DIGEST oci-archive:FILE:NAME@DIGEST"
@@ -339,5 +338,26 @@ def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: Bui
         raise BakeError(
             f"cannot use this image archive: {error}", where=path, remedy=f"save the image again: {SAVE_AGAIN}"
         ) from error
-    listed: dict[str, Image | None] = {image.name: None for image in images}
-    return listed | {image.name: assemble.with_compressed_layers(image, cache) for image in usable}
+    return {
+        image.name: assemble.with_compressed_layers(image, cache) if arch in image.platforms else None
+        for image in images
+    }
+
+
+def _extract(path: Path, architectures: Sequence[Arch], cache: Cache) -> list[Image]:
+    """Return an archive's images. The cache remembers them, because each site and architecture needs them again."""
+    digest = cache.digest_of(path)
+    code = [sha256_of(Path(str(module.__file__))) for module in (image_archive, assemble, records)]
+    inputs = [code, str(cache.root), architectures, digest]
+    if record := cache.find_derived(inputs):
+        images = records.read_images(record)
+        if all(cache.find(blob.sha256) for image in images for blob in image.blobs):
+            return images
+    with cache.temporary_folder() as extracted:
+        archived = read_archive(path, extracted)
+        for image in archived:
+            check_architectures(image.name, image.platforms, architectures)
+        images = [assemble.from_archive(image, extracted, cache) for image in archived]
+    if cache.digest_of(path) == digest:  # otherwise later builds would take these images for the earlier content
+        cache.note_derived(inputs, cache.store([records.encode(images)]).name)
+    return images

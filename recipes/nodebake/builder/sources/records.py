@@ -22,9 +22,13 @@ SECTION = "records"  # of the file with the digests of the records
 
 
 def write(path: Path, entries: Sequence[Fetched | Image], digests: StateFile) -> None:
-    text = json.dumps([asdict(entry) for entry in entries], indent=1, default=str, sort_keys=True)
-    atomic.write(path, text.encode() + b"\n")
+    atomic.write(path, encode(entries))
     remember(path, digests)
+
+
+def encode(entries: Sequence[Fetched | Image]) -> bytes:
+    """Return the content of a record."""
+    return json.dumps([asdict(entry) for entry in entries], indent=1, default=str, sort_keys=True).encode() + b"\n"
 
 
 def remember(path: Path, digests: StateFile) -> None:
