@@ -103,7 +103,11 @@ def test_the_plan_names_the_workloads_that_mount_new_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pools: list[str]
 ) -> None:
     system = System(tmp_path)
-    api = Mock(items=Mock(return_value=[mounting_pod("llm"), mounting_pod("other", reference="app:2")]))
+    pods = [mounting_pod("llm"), mounting_pod("other", reference="app:2"), mounting_pod("pulling")]
+    pods[2]["spec"]["volumes"][1]["image"]["pullPolicy"] = "Always"
+    pods += [pod("runs", f"sha256:{OLD}"), pod("runs-pulling", f"sha256:{OLD}")]
+    pods[4]["spec"]["containers"][0]["imagePullPolicy"] = "Always"
+    api = Mock(items=Mock(return_value=pods))
     monkeypatch.setattr("nodebake.agent.kube.masters.connect", lambda _: nullcontext(api))
     monkeypatch.setattr("nodebake.agent.install.generation_store.prepared", lambda _: Mock(payload=Mock(layers=[""])))
     monkeypatch.setattr(image_plan, "mount_point", lambda _: "/staged")
@@ -111,12 +115,17 @@ def test_the_plan_names_the_workloads_that_mount_new_content(
     bake(system, "/staged", NEW, pools)
     plan = image_plan.create(system, Phase.READY, None)
     warning = f"warning: nodes that have pulled {TAG} keep its old content, unless the pull policy is Always"
+    outcome = "keeps its old content until you change the tag or the pull policy" if pools else "pods are replaced"
     assert plan.lines == [
         f"new content under the same tag: {TAG}",
         *([warning] if pools else []),
-        f"pods are replaced: StatefulSet shop/llm ({TAG})",
+        f"{outcome}: StatefulSet shop/llm ({TAG})",
+        f"pods are replaced: StatefulSet shop/pulling ({TAG})",
+        f"{outcome}: StatefulSet shop/runs ({TAG})",
+        f"pods are replaced: StatefulSet shop/runs-pulling ({TAG})",
     ]
 
+    del pods[3:]
     bake(system, paths.CURRENT_PAYLOAD, NEW, pools)
     finished = Rollout("", 2, 1.0, 10, 60, images=plan.images)
     assert image_plan.create(system, Phase.READY, finished).lines == [], "the next update restarts nothing"

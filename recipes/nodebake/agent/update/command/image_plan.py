@@ -56,14 +56,14 @@ def create(system: System, phase: Phase, previous: Rollout | None) -> ImagePlan:
         outdated = image_digests.outdated_pods(api, images, changed)
     changed.update(pod.image for pods in outdated.values() for pod in pods)
     lines = [f"new content under the same tag: {name}" for name in sorted(changed)]
-    for name in sorted(changed):
-        if wanted.blobs[wanted.names[name]].pools:  # nothing imports it, so nothing replaces it
-            lines.append(
-                f"warning: nodes that have pulled {name} keep its old content, unless the pull policy is Always"
-            )
+    pulled = [name for name in sorted(changed) if wanted.blobs[wanted.names[name]].pools]
+    for name in pulled:  # nothing imports it, so nothing replaces it
+        lines.append(f"warning: nodes that have pulled {name} keep its old content, unless the pull policy is Always")
     for owner, pods in sorted(outdated.items()):
         verb = "pods are replaced" if owner.is_restartable else "keeps its old content until you replace it"
-        lines.append(f"{verb}: {owner} ({pods[0].image})")
+        if stuck := [pod for pod in pods if pod.image in pulled and pod.policy != "Always"]:
+            verb = "keeps its old content until you change the tag or the pull policy"
+        lines.append(f"{verb}: {owner} ({(stuck or pods)[0].image})")
     namespaces = frozenset(owner.namespace for owner in outdated)
     return ImagePlan({name: images[name] for name in sorted(changed)}, lines, namespaces)
 

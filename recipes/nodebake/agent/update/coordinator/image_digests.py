@@ -38,10 +38,11 @@ class Owner(NamedTuple):
 
 
 class OutdatedPod(NamedTuple):
-    """A pod's metadata, and the name of an image of which the pod has other content."""
+    """A pod's metadata, and the name and pull policy of an image of which the pod has other content."""
 
     metadata: Json
     image: str
+    policy: str
 
 
 def outdated_pods(
@@ -60,28 +61,28 @@ def outdated_pods(
     outdated = defaultdict(list)
     for pod in api.items("/api/v1/pods", fieldSelector="status.phase!=Succeeded,status.phase!=Failed"):
         metadata = pod["metadata"]
-        mounted = [image for image in _mounted_images(pod) if image in changed and not is_new(metadata)]
-        for image in (*_outdated_containers(pod, images), *mounted):
+        mounted = [(name, policy) for name, policy in _mounted_images(pod) if name in changed and not is_new(metadata)]
+        for image, policy in (*_outdated_containers(pod, images), *mounted):
             if "deletionTimestamp" not in metadata:
                 kind, name = workloads.workload_of(pod)
-                outdated[Owner(kind, metadata["namespace"], name)].append(OutdatedPod(metadata, image))
+                outdated[Owner(kind, metadata["namespace"], name)].append(OutdatedPod(metadata, image, policy))
     return outdated
 
 
-def _outdated_containers(pod: Json, images: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    """Yield the names of images. A container's imageID names its manifest or its configuration."""
+def _outdated_containers(pod: Json, images: Mapping[str, Sequence[str]]) -> Iterator[tuple[str, str]]:
+    """Yield names of images with pull policies. A container's imageID names its manifest or its configuration."""
     statuses = {status["name"]: status for status in workloads.container_statuses(pod)}
     for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
         image = image_names.containerd_name(container["image"])
         digest = statuses.get(container["name"], {}).get("imageID", "").rpartition(":")[2]
         if image in images and digest and not digest.startswith(tuple(images[image])):
-            yield image
+            yield image, container.get("imagePullPolicy", "")
 
 
-def _mounted_images(pod: Json) -> Iterator[str]:
+def _mounted_images(pod: Json) -> Iterator[tuple[str, str]]:
     for volume in pod["spec"].get("volumes", ()):
         if reference := volume.get("image", {}).get("reference"):
-            yield image_names.containerd_name(reference)
+            yield image_names.containerd_name(reference), volume["image"].get("pullPolicy", "")
 
 
 def replace_pods(api: Api, images: Mapping[str, Sequence[str]], sequence: int, since: float) -> list[str]:
@@ -115,7 +116,7 @@ def _restart(api: Api, owner: Owner, pods: Sequence[OutdatedPod], stamp: str, si
         patch = {"spec": {"template": {"metadata": {"annotations": {_RESTARTED: stamp}}}}}
         workload = api.call("PATCH", path, patch, kind=MERGE, query={"fieldManager": "nodebake-restart"})
     is_replacing = bool(workloads.count_pods(workload).missing)
-    for metadata, _ in pods:
+    for metadata, _, _ in pods:
         is_restarted = metadata.get("annotations", {}).get(_RESTARTED) == stamp
         if is_restarted and workloads.seconds(metadata["creationTimestamp"]) < since:
             eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": metadata["name"]}}
