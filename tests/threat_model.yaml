@@ -274,6 +274,7 @@ An image archive is malicious:
 
 A model's directory is malicious:
   - unit/builder/sources/test_folder_images.py::test_an_unsuitable_directory_is_refused
+  - unit/builder/sources/test_folder_images.py::test_a_directory_with_secrets_is_refused
   - unit/builder/sources/test_folder_images.py::test_a_wrong_entry_gets_one_error
   - unit/builder/sources/test_folder_images.py::test_each_large_file_gets_a_layer_and_small_files_come_last
 

@@ -162,6 +162,8 @@ class _Rules:
         download_hosts = tuple(self._download_hosts())
         backup_target = self._backup_target()
         images = tuple(self._image(entry, at) for at, entry in enumerate(spec.images))
+        for at, _ in _duplicates(images):  # also in two spellings, because the options belong to the path
+            self.error(f"images contains {spec.images[at].image} twice", "Remove one of them.", "images", at)
         folders = tuple(self._image_folders(images))
         image_pools = tuple(self._image_pools(images))
         image_keys = tuple(self._image_keys(images))
@@ -286,7 +288,6 @@ class _Rules:
             "access.clusterAdmins": spec.access.cluster_admins,
             "registries": [registry.host for registry in spec.registries],
             "downloads.hosts": [server_of(entry.host.removesuffix(":443")) for entry in spec.downloads.hosts],
-            "images": [entry.image for entry in spec.images],
             "extraObjects": [
                 f"{entry.path} for the namespace {entry.namespace}" if entry.namespace else entry.path
                 for entry in spec.extra_objects

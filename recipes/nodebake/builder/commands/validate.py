@@ -48,7 +48,8 @@ class Check(NamedTuple):
 
 
 def _cluster_file(build: Build, _: Programs) -> Sequence[BakeWarning]:
-    """Return the warnings about the cluster file. Its errors have ended the command before."""
+    """Return the warnings about the cluster file. Most of its errors have ended the command before."""
+    secret_files.check_image_folders(build)
     return [*build.cluster.warnings, *advisories.warnings(build.cluster), *secret_files.warnings(build)]
 
 

@@ -1,13 +1,16 @@
-"""Warn about the operator's secret files that git would commit: keys and passwords."""
+"""Keep the operator's keys and passwords out of git and out of images."""
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import tempfile
 from pathlib import Path
 
+from nodebake.builder.clusterfile import locations
 from nodebake.builder.site.context import Build
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warnings import BakeWarning
 
 _NOT_IGNORED = 1  # exit code of `git check-ignore`, also for a file that is committed already
@@ -18,13 +21,6 @@ def warnings(build: Build) -> list[BakeWarning]:
     """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
     if build.scratch:  # a rehearsal is root, and `git check-ignore` runs commands from the repository's configuration
         return []
-    files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
-    files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
-    if target := build.cluster.backup_target:
-        files[target.password_file] = f"the password for {target.host}"
-    files[build.key.file] = "the key of the secret store"
-    if build.cluster.public_certificate:
-        files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"
     site = build.cluster.file.resolve().parent
     return [
         BakeWarning(
@@ -32,9 +28,35 @@ def warnings(build: Build) -> list[BakeWarning]:
             f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it to "
             ".gitignore. If the file was committed, replace the secret",
         )
-        for path, content in files.items()
-        if path is not None and path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), site)
+        for path, content in _secret_files(build).items()
+        if path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), site)
     ]
+
+
+def check_image_folders(build: Build) -> None:
+    """Raise BakeError if a directory in `images` contains secrets, which bundles and pods would then reveal."""
+    cluster = build.cluster
+    secrets = {build.store_dir: "the secret store", build.host.build: "the build directory", **_secret_files(build)}
+    for source, folder in cluster.image_folders:
+        for path, content in secrets.items():
+            if Path(os.path.realpath(path)).is_relative_to(folder.path.resolve()):
+                raise BakeError(
+                    f"cannot pack {folder.path}: it contains {content} ({path})",
+                    where=locations.parse(cluster.file).place("images", cluster.images.index(source)),
+                    remedy="move the image's files into a directory of their own",
+                )
+
+
+def _secret_files(build: Build) -> dict[Path, str]:
+    """Return path -> description of the content."""
+    files = {registry.password_file: f"the password for {registry.host}" for registry in build.cluster.registries}
+    files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
+    if target := build.cluster.backup_target:
+        files[target.password_file] = f"the password for {target.host}"
+    files[build.key.file] = "the key of the secret store"
+    if build.cluster.public_certificate:
+        files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"
+    return {path: content for path, content in files.items() if path}
 
 
 def _would_be_committed(file: Path, site: Path) -> bool:

@@ -20,8 +20,10 @@ def prepare_build(build: Build) -> None:
     No other build may run in this folder.
 
     Raises:
-        BakeError: If the history, the store or the build folder belong to another cluster.
+        BakeError: If the history, the store or the build folder belong to another cluster, or an image would contain
+            secrets.
     """
+    secret_files.check_image_folders(build)
     history.replace_revoked(build)
     build.ownership.claim(build.secrets)
     build.follow_lock()

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,10 +19,14 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.files import Image
 from nodebake.builder.site import outline
 from nodebake.builder.site.context import Build
+from nodebake.builder.sources import images
+from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
+from nodebake.protocol.image_archive import read_archive
 from nodebake.protocol.manifest import Part
 from tests.support.build_host import FILE, Host
+from tests.support.charts import publish_index
 from tests.support.image_archives import docker, tar_of
 from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 
@@ -167,6 +172,59 @@ def test_the_cache_forgets_the_large_layers_that_were_replaced(
     assert len(large) == (8 if imported else 4)
 
 
+def test_the_cache_keeps_a_replaced_layer_that_a_pulled_image_has(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sources, "_LARGE_BYTES", 1000)
+    mirror = model.with_name("mirror")
+    mirror.mkdir()
+    publish_index(mirror, "registry.example/app:1", "amd64")
+    tar_of(model.with_name("app.tar"), docker(["a:1"]) | {"l/layer.tar": (mirror / "layer.tar").read_bytes()})
+    [saved] = obtain(site(model, "app.tar"), "amd64")
+    build = site(model, "'registry.example/app:1'")
+    build.host.mirror = str(mirror)
+    [pulled] = obtain(build, "amd64")
+    assert saved.blobs[-1].path in [blob.path for blob in pulled.blobs]
+    assert sources.Images(build).is_intact("amd64")
+
+
+def test_an_unchanged_archive_is_extracted_only_if_the_cache_lacks_a_blob(
+    model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(images, "read_archive", read := Mock(wraps=read_archive))
+    tar_of(model.with_name("app.tar"), docker(["a:1"]))
+    [first] = obtain(site(model, "app.tar"), "amd64")
+    assert obtain(site(model, f"app.tar, {ENTRY}"), "amd64")[0] == first
+    assert read.call_count == 1
+    first.blobs[-1].path.write_bytes(b"damaged")
+    assert obtain(site(model, "app.tar"), "amd64") == [first]
+    assert first.blobs[-1].path.read_bytes() == b"layer"
+
+
+def test_an_archive_that_changes_while_it_is_read_is_not_remembered(
+    model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive = tar_of(model.with_name("app.tar"), docker(["a:1"]))
+    with monkeypatch.context() as patch:
+        patch.setattr(images, "read_archive", lambda path, to: read_archive(tar_of(path, docker(["a:2"])), to))
+        obtain(site(model, "app.tar"), "amd64")
+    tar_of(archive, docker(["a:1"]))
+    assert [image.name for image in obtain(site(model, "app.tar"), "amd64")] == ["docker.io/library/a:1"]
+
+
+@pytest.mark.parametrize("content", ["the secret store", "the build directory", "the password for registry.example"])
+def test_a_directory_with_secrets_is_refused(model: Path, content: str) -> None:
+    (model / "password").write_text("hunter2")
+    login = "downloads: {hosts: [{host: registry.example, username: robot, passwordFile: model/password}]}"
+    build = site(model, more=login if "password" in content else "")
+    model.with_name("link").symlink_to(model)
+    if "store" in content:
+        build.store_dir = model.with_name("link") / "keys"
+    if "build" in content:
+        build.host.build = model / "build"
+    with pytest.raises(BakeError, match=f"ha.yaml:7:10: cannot pack .*model: it contains {content}"):
+        prepare_build(build)
+    assert not build.store_dir.exists()
+
+
 def test_a_pod_may_mount_only_the_directorys_name(model: Path) -> None:
     def check(reference: str) -> None:
         spec = {"containers": [], "volumes": [{"name": "model", "image": {"reference": reference}}]}
@@ -200,6 +258,7 @@ def test_two_directories_cannot_have_the_same_name(model: Path) -> None:
         ("{image: model, name: 'Llama:1'}", "7:31: .*is not a valid image name"),
         ("{image: missing, name: 'a:1'}", "7:18: cannot use missing: there is no such directory"),
         ("{image: 'nginx:1', name: 'a:1'}", "7:18: cannot use nginx:1: there is no such directory"),
+        ("{image: model, name: 'a:1'}, {image: ./model/, name: 'a:2'}", "7:39: images contains ./model/ twice"),
         ("{image: ., name: 'a:1'}", "7:18: cannot use .: it contains the cluster file"),
         ("{image: model, name: 'a:1', signedBy: key.pub}", "signature of an archive or directory"),
     ],
