@@ -612,10 +612,15 @@ def test_sites_share_versions_and_keep_their_own_packages(world: World, monkeypa
         for name in ("haproxy", "libssl"):  # each site is named after its package
             host = replace(world.build_host(), site=name)
             build = Build(world.cluster(name=name), host, world.tmp / name, NOW, debian=debian, shared=shared)
+            monkeypatch.setattr(host.progress, "note", notes.append)
             debian_versions.lock_debian_versions(build)
         return [versions.debian_versions(host.choices, name) for name in ("haproxy", "libssl")]
 
-    monkeypatch.setattr(debian_versions, "_shipped", lambda cluster: [Request.of([cluster.name], "whole", "amd64")])
+    def shipped(cluster: Cluster) -> list[Request]:
+        return [Request.of([name], "whole", "amd64") for name in (cluster.name, "libc")]
+
+    notes: list[str] = []
+    monkeypatch.setattr(debian_versions, "_shipped", shipped)
     monkeypatch.setattr(debian_versions, "_tools", lambda _: [])
     first, second = lock_all("locked")
     assert "amd64/haproxy" in first and first.items() > second.items()
@@ -624,6 +629,7 @@ def test_sites_share_versions_and_keep_their_own_packages(world: World, monkeypa
     security.publish(apt.SECURITY)
     assert lock_all("locked") == [first, second]
     assert lock_all("current") == [site | {"amd64/libssl": "3.5.10-1"} for site in (first, second)]
+    assert not [note for note in notes if "(added)" in note]
 
 
 @needs_apt

@@ -181,10 +181,10 @@ def test_a_receipt_for_other_inputs_is_not_accepted(build: Build) -> None:
 
 def test_a_receipt_for_other_outputs_of_earlier_steps_is_not_accepted(build: Build) -> None:
     [definition] = tasks(AdminFiles(build), needs=[Schema(build)])
-    atomic.write(build.paths.schemas[0], b"earlier")
+    atomic.write(build.paths.schema, b"earlier")
     earlier = values_after(definition, {})
     assert values_after(definition, earlier) is earlier
-    atomic.write(build.paths.schemas[0], b"later")
+    atomic.write(build.paths.schema, b"later")
     assert values_after(definition, earlier) is not earlier
 
 

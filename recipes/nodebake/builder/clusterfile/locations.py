@@ -30,6 +30,7 @@ _NOT_IN_VALUE: Final = re.compile(f"[\t\n\r{_INVISIBLE}]")
 # Only here a text may have several lines: certificates in PEM format, and expressions.
 _MULTILINE: Final = ("kubernetes", "apiServer", "authentication")
 _RELEASE: Final = ("helmCharts", 0)  # stands for each entry of that list
+_DISK_RULE: Final = ("operatingSystem", "installDisk")  # never merged, or `wipe` could reach another disk
 _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
 
 
@@ -95,6 +96,11 @@ class Document:
                     return key, at
         return ()
 
+    def place_for(self, machine: str, *loc: str) -> Location:
+        """Return the location of a setting in a machine's entry, or else that of the setting for all machines."""
+        own = (*self.entry_of(machine), *loc)
+        return self.place(*(own if self.contains(*own) else loc))
+
 
 def parse(file: Path) -> Document:
     """Parse a file that holds one mapping, and merge it with the file that its key `base` names.
@@ -112,7 +118,7 @@ def parse(file: Path) -> Document:
         raise BakeError("cannot read the base file: there is no such file", where=site.place("base"), remedy=remedy)
     base = _parse_one(path)
     for key in filter(base.contains, ("name", "base")):
-        remedy = f"Remove the key. Only the file of each site has {key}."
+        remedy = "Remove the key. If this file is a site, correct base in the file that names it instead."
         raise BakeError(f"a base file cannot have the key {key}", where=base.place(key, key=True), remedy=remedy)
     return Document(file, _merged(base.root, site.root, ()), path)
 
@@ -127,7 +133,7 @@ def place_in(file: Path, *loc: str | int) -> Location:
 
 def _merged(base: YamlValue, site: YamlValue, loc: Loc) -> YamlValue:
     """Return the value at loc. Mappings and releases merge, and any other value of the site replaces the base's."""
-    if isinstance(base.value, dict) and isinstance(site.value, dict):
+    if isinstance(base.value, dict) and isinstance(site.value, dict) and loc != _DISK_RULE:
         children = dict(base.children)
         for key, child in site.children.items():
             children[key] = _merged(children[key], child, (*loc, key)) if key in children else child

@@ -642,17 +642,9 @@ class _ForEditors(GenerateJsonSchema):
         return False
 
 
-class _ForPartialFiles(_ForEditors):
-    """Requires no key, because the other one of a base file and a site's file may have that key."""
-
-    def field_is_required(self, field: Any, total: bool) -> bool:
-        return False
-
-
-def json_schema(*, is_partial: bool = False) -> dict[str, Any]:
-    """Return the JSON Schema for editors: of a whole cluster file, or of a base file and the files that name one."""
-    generator = _ForPartialFiles if is_partial else _ForEditors
-    return {"$schema": generator.schema_dialect, **ClusterFile.model_json_schema(schema_generator=generator)}
+def json_schema() -> dict[str, Any]:
+    """Return the JSON Schema of the cluster file, for editors."""
+    return {"$schema": _ForEditors.schema_dialect, **ClusterFile.model_json_schema(schema_generator=_ForEditors)}
 
 
 def read(file: Path) -> tuple[ClusterFile, Document]:
@@ -718,6 +710,8 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     if kind == "missing":
         problem = f"this entry of {names[-2]} has no {name}" if len(names) > 1 else f"the cluster file has no {name}"
         remedy = translation or f"Add {name}:; {REFERENCE} has an example."
+        if loc == ("name",) and not document.base:
+            remedy = "Add name:. If this is a base file, name a site's file or the directory of sites with cluster=."
         if document.contains(*loc[:-1], f"{name}6"):
             remedy = f"Add {name}: with an IPv4 address. IPv6-only clusters are not supported."
     elif kind == "extra_forbidden":
@@ -729,6 +723,8 @@ def _explain(document: Document, detail: ErrorDetails) -> BakeError:
     elif isinstance(node.value, AmbiguousScalar) and node.value.meaning == "nothing":
         problem = f"{name} has no value"
         remedy = translation or "Give it a value, or remove the key."
+        if document.base and node.file == document.file:
+            remedy += f" To drop the base's value, also move the key from {document.base.name} to the other sites."
     elif kind == "too_short":
         problem = f"{name} is an empty list"
         remedy = "Add at least one item."

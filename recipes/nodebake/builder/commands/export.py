@@ -52,6 +52,7 @@ def write_export(build: Build, base: str | None = None, sites: Sequence[Build] =
     records = host.build / f"{owner}.exports"  # lists the content of each export so far. `doit clean` keeps it
     carriers = _carriers(records, base.lower()) if base else {}
     sites = sites or [build]
+    max_file_size = min(filter(None, (site.cluster.max_file_size for site in sites)), default=None)
     for site in sites:
         site.examine_host()
     for leftover in host.build.glob(".*-export*.tar*"):  # of killed exports. The build lock excludes running ones
@@ -76,7 +77,7 @@ def write_export(build: Build, base: str | None = None, sites: Sequence[Build] =
             parts=[blob.part for blob in blobs],
             omitted={name: carriers[name] for name in needed if name in carriers},
         )
-        digest = export_file.write(path, manifest, blobs, host, build.cluster.max_file_size)
+        digest = export_file.write(path, manifest, blobs, host, max_file_size)
     title = f"{_date(build.now)}: {path.name}, SHA-256 {digest}"
     StateFile(records / digest).replace({_CARRIERS: dict.fromkeys(needed, title) | manifest.omitted})
     # The connected host runs no build, and inside the air gap another version would cost another trip.
@@ -84,7 +85,7 @@ def write_export(build: Build, base: str | None = None, sites: Sequence[Build] =
         for warning in (*advisories.warnings(site.cluster), *secret_files.warnings(site)):
             host.progress.warn(warning)
     print(f"Wrote {path} ({split.describe(path)}). {security_status(host.choices)}")
-    if build.cluster.max_file_size:
+    if max_file_size:
         print(f"Copy all pieces and {path.name}{export_file.CHECKSUMS} into one directory, and import the first piece.")
     print(f"Transfer its SHA-256 separately from the file: {digest}")
 

@@ -98,20 +98,31 @@ def _build_sites(file: Path, names: Sequence[str], commands: Collection[str]) ->
     builds = command_line.sites
     if any(fnmatch(task, name) for task in ("lab", "lab:down") for name in names):
         raise sites.only_for_one("run a lab", builds[0])
-    exit_codes = {}
+    exit_codes: dict[Build, int] = {}
     agreeing = []
-    for build in builds:
-        print(f"\n{sites.heading(build, builds)}", flush=True)
-        command_line.build = build
-        exit_codes[build] = _build(load(file), names, commands)
-        if exit_codes[build] and "continue" not in command_line.options:
-            break
-        if not exit_codes[build] and build.agrees_with_lock():
-            agreeing.append(build)
+    try:
+        for build in builds:
+            print(f"\n{sites.heading(build, builds)}", flush=True)
+            command_line.build = build
+            exit_codes[build] = ExitCode.INTERRUPTED  # unless the next statement finishes
+            exit_codes[build] = _build_site(file, names, commands)
+            if exit_codes[build] and "continue" not in command_line.options:
+                break
+            if not exit_codes[build] and build.agrees_with_lock():
+                agreeing.append(build)
+    finally:
+        print(sites.summary(builds, exit_codes, _bundle), flush=True)
     for build in agreeing:
         build.remember_lock()  # later sites have only added entries, so the next build need not repeat any step
-    print(sites.summary(builds, exit_codes, _bundle))
     return max(exit_codes.values())
+
+
+def _build_site(file: Path, names: Sequence[str], commands: Collection[str]) -> int:
+    try:
+        return _build(load(file), names, commands)
+    except BakeError as error:  # such as the name of a machine that only other sites have
+        print(f"ERROR: {error_message(error)}", file=sys.stderr)
+        return ExitCode.ERROR
 
 
 def _bundle(build: Build) -> Path | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
-from nodebake.builder.commands.result import Result
+from nodebake.builder.commands.result import ExitCode, Result
 from nodebake.builder.site import history, iso_renewal, ownership
 from nodebake.builder.site.context import Build, SharedWork
 from nodebake.builder.sources.components import versions_of
@@ -18,10 +18,11 @@ from nodebake.protocol.tables import table
 # These describe the keys or the history of one cluster. For other clusters, they would be wrong or skip a check.
 _ARGUMENTS_OF_ONE_SITE = ("secrets", "since", "after", "round")
 _ACCEPTED_FOR_ONE_SITE = (ownership.NO_HISTORY, ownership.OLDER_STORE, history.RETURNING)
+_RESULTS: dict[int | None, str] = {None: "not started", ExitCode.INTERRUPTED: "interrupted"}
 
 
 def read(folder: Path, read_site: Callable[[Path], Build], arguments: Collection[str]) -> list[Build]:
-    """Return the build of each *.yaml in a directory. The builds share work, so run them one after the other.
+    """Return the build of each YAML file in a directory. The builds share work, so run them one after the other.
 
     Args:
         arguments: The names of the arguments on the command line.
@@ -31,15 +32,22 @@ def read(folder: Path, read_site: Callable[[Path], Build], arguments: Collection
     """
     builds = []
     errors: list[BakeError] = []
-    invalid = []
-    for file in sorted(folder.glob("[!.]*.yaml")):
+    misfits = []  # a line of the base may be wrong only together with the values of some sites
+    files = sorted([*folder.glob("[!.]*.yaml"), *folder.glob("[!.]*.yml")])
+    for file in files:
         try:
+            _require_base(file)
             builds.append(read_site(file))
         except BakeError as error:
             errors += single_errors(error)
-            invalid.append(file.name)
-    if errors:  # a line of the base may be wrong only together with the values of some sites
-        raise BakeErrors([*_distinct(errors), BakeError(f"cannot read these sites: {abbreviate(invalid)}")])
+            if any(getattr(single.where, "file", file) != file for single in single_errors(error)):
+                misfits.append(file.name)
+    has_equal_errors = len(errors) == len(files) * len(_distinct(errors))
+    if misfits and not has_equal_errors:
+        remedy = "if the base's value is right for the other sites, override it in the files of these sites"
+        errors.append(BakeError(f"cannot use the base for these sites: {abbreviate(misfits)}", remedy=remedy))
+    if errors:
+        raise BakeErrors(_distinct(errors))
     if not builds:
         remedy = "name a cluster file, or a directory with cluster files"
         raise BakeError("cannot find a site: the directory has no *.yaml", where=folder, remedy=remedy)
@@ -54,6 +62,13 @@ def read(folder: Path, read_site: Callable[[Path], Build], arguments: Collection
     return sorted(builds, key=lambda build: not build.updates_debian)  # no site is built before the versions change
 
 
+def _require_base(file: Path) -> None:
+    document = locations.parse(file)
+    if not document.base:
+        remedy = "for a site, add a line such as base: ../base.yaml. Move base and values files out of this directory"
+        raise BakeError("cannot use this file as a site: it names no base", where=document.place(), remedy=remedy)
+
+
 def _check(builds: Sequence[Build], arguments: Collection[str]) -> None:
     first = builds[0]
     words = [f"{name}=" for name in _ARGUMENTS_OF_ONE_SITE if name in arguments]
@@ -61,16 +76,20 @@ def _check(builds: Sequence[Build], arguments: Collection[str]) -> None:
     if words:
         raise only_for_one(f"use {words[0]}", first)
     files: dict[str, Path] = {}
-    for build in sorted(builds, key=lambda build: not build.ownership.id_path.exists()):  # a copy has no ID
+    for build in sorted(builds, key=_signs_of_a_copy):
         cluster = build.cluster
         if files.setdefault(cluster.name, cluster.file) != cluster.file:
             raise build.ownership.name_error(files[cluster.name])
-        if not cluster.base_file or build.host.choices.path != first.host.choices.path:
+        if build.host.choices.path != first.host.choices.path:
             raise BakeError(
                 "cannot build this site with the others: all sites need base files in one directory, to share versions",
                 where=locations.parse(cluster.file).place("base"),
                 remedy="name the same base in each file of this directory, or move this site to another directory",
             )
+
+
+def _signs_of_a_copy(build: Build) -> tuple[bool, bool]:
+    return not build.ownership.id_path.exists(), build.cluster.file.stem != build.cluster.name
 
 
 def only_for_one(action: str, example: Build) -> BakeError:
@@ -110,7 +129,7 @@ def summary(builds: Sequence[Build], exit_codes: Mapping[Build, int], bundle_of:
     rows: list[Sequence[str]] = [("SITE", "RESULT", "GENERATION", "KUBERNETES", "WARNINGS", "OUTPUT")]
     for build in sorted(builds, key=lambda build: build.cluster.name):
         if exit_codes.get(build) != 0:
-            rows.append((build.cluster.name, "failed" if build in exit_codes else "not started", "-", "-", "-", "-"))
+            rows.append((build.cluster.name, _RESULTS.get(exit_codes.get(build), "failed"), "-", "-", "-", "-"))
             continue
         generations = build.ownership.history()
         bundle = bundle_of(build)

@@ -148,9 +148,8 @@ class Paths:
         return self.folder / "report.html"
 
     @property
-    def schemas(self) -> tuple[Path, Path]:
-        """The JSON Schemas of a whole cluster file, and of a base file and the files that name one."""
-        return self.build / "cluster-file.schema.json", self.build / "partial-cluster-file.schema.json"
+    def schema(self) -> Path:
+        return self.build / "cluster-file.schema.json"
 
     @property
     def artifacts(self) -> list[Path]:

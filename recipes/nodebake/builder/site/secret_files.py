@@ -21,7 +21,6 @@ def warnings(build: Build) -> list[BakeWarning]:
     """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
     if build.scratch:  # a rehearsal is root, and `git check-ignore` runs commands from the repository's configuration
         return []
-    site = build.cluster.file.resolve().parent
     return [
         BakeWarning(
             f"secret-in-git:{path.name}",
@@ -29,7 +28,7 @@ def warnings(build: Build) -> list[BakeWarning]:
             ".gitignore. If the file was committed, replace the secret",
         )
         for path, content in _secret_files(build).items()
-        if path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), site)
+        if path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), build)
     ]
 
 
@@ -59,14 +58,16 @@ def _secret_files(build: Build) -> dict[Path, str]:
     return {path: content for path, content in files.items() if path}
 
 
-def _would_be_committed(file: Path, site: Path) -> bool:
+def _would_be_committed(file: Path, build: Build) -> bool:
+    site = build.cluster.file.resolve().parent
     # Beside the file, git could find a supplier's repository, whose configuration names commands to run.
     code = _git(site, "check-ignore", str(file))
-    if code == _NO_REPOSITORY and file.is_relative_to(site) and (site / ".gitignore").exists():
+    top = site if (site / ".gitignore").exists() else (build.cluster.base_file or build.cluster.file).resolve().parent
+    if code == _NO_REPOSITORY and file.is_relative_to(top) and (top / ".gitignore").exists():
         # A new site becomes a repository later. Until then, git needs an empty repository to read the site's rules.
         with tempfile.TemporaryDirectory() as repository:
-            _git(site, "init", "--bare", repository)
-            code = _git(site, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file))
+            _git(top, "init", "--bare", repository)
+            code = _git(top, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file))
     return code == _NOT_IGNORED
 
 

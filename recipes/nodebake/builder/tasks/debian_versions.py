@@ -91,6 +91,8 @@ def _lock(build: Build, others: list[Request], command: str | None) -> None:
             where=error.where,
             remedy=f"{error.remedy}. To continue without Debian's updates, use os=locked",
         ) from error
+    if is_updated:  # the first site has reported the updates, and this site's own packages would all look new
+        return
     if refresh and build.shared:
         build.shared.has_updated_debian = True
     for change in changes:

@@ -41,7 +41,7 @@ def _remove_temporary_files(build: Build) -> None:
     paths = build.paths
     site_files = (build.host.choices.path, build.ownership.id_path, build.ownership.history_path)
     for_admins = (*admin_files(build), *paths.rotation_kubeconfigs.values())
-    files = (*for_admins, *paths.checksums, paths.report, *paths.schemas, *site_files)
+    files = (*for_admins, *paths.checksums, paths.report, paths.schema, *site_files)
     others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
     for path in {*in_folders, *others}:
         path.unlink()

@@ -5,12 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import jsonschema  # type: ignore[import-untyped]
 import pytest
-import yaml
 
-from nodebake.builder.clusterfile import schema, validation
+from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.tasks.steps.disks import Disks
 from nodebake.builder.util.errors import BakeError, single_errors
 from tests.support import many_sites
 from tests.support.build_host import NOW, Host
@@ -128,8 +127,37 @@ def test_only_merged_values_make_a_new_generation(root: Path) -> None:
     assert host.build(many_sites.write(root, "kubelet: {maxPods: 50}", fra1="")[0]) == 2
 
 
-def test_editors_accept_both_files_and_find_unknown_keys(root: Path) -> None:
-    [file] = many_sites.write(root, CHARTS, fra1="helmCharts: [{name: shop, valuesFile: values.yaml}]")
-    validator = jsonschema.Draft202012Validator(schema.json_schema(is_partial=True))
-    assert all(validator.is_valid(yaml.safe_load(path.read_text())) for path in (file, root / "base.yaml"))
-    assert not validator.is_valid({"kubelet": {"maxPod": 1}})
+def test_wipe_does_not_reach_the_disk_of_a_site(root: Path) -> None:
+    base = "operatingSystem: {installDisk: {serial: A1, wipe: true}}"
+    rule = load(root, base, "operatingSystem: {installDisk: {serial: B2}}").nodes[0].install_disk
+    assert rule and (rule.serial, rule.wipe) == ("B2", False)
+
+
+def test_null_does_not_remove_a_key_of_the_base(root: Path) -> None:
+    [error] = errors(root, "kubelet: {maxPods: 50}", "kubelet: {maxPods: null}")
+    assert error.startswith("sites/fra1.yaml:5:20: ") and "move the key from base.yaml" in error
+
+
+def test_no_remedy_breaks_a_file_that_was_named_by_mistake(root: Path) -> None:
+    [error] = errors(root, "name: ams1")
+    assert "If this file is a site, correct base" in error
+    many_sites.write(root, "nodes: [{name: a, role: control-plane, address: 10.0.1.11}]")
+    with pytest.raises(BakeError, match="If this is a base file, name a site's file"):
+        validation.load(root / "base.yaml", now=NOW)
+
+
+@pytest.mark.parametrize(
+    ("base", "own", "place"),
+    [
+        ("operatingSystem: {installDisk: {mirror: true}}", "", "base.yaml:3:41"),
+        ("", ", operatingSystem: {installDisk: {mirror: true}}", "sites/fra1.yaml:4:108"),
+        ("media: {type: thin}", "", "sites/fra1.yaml:4:9"),
+    ],
+)
+def test_a_refused_disk_image_has_its_line(root: Path, base: str, own: str, place: str) -> None:
+    [file] = many_sites.write(root, fra1="")
+    (root / "base.yaml").write_text(f"apiVersion: nodebake/v1\n\n{base}")
+    file.write_text(file.read_text().replace("}]", own + "}]"))
+    build = Host(root).create_build(file)
+    with pytest.raises(BakeError, match=f"{place}: cannot build disk images"):
+        Disks(build).check(build.cluster.nodes)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -88,6 +89,23 @@ def test_one_export_has_the_downloads_of_all_sites(outside: Build, monkeypatch: 
     first, second = builds(outside.cluster.file.parent.with_name("inside"))
     export.import_export(first, str(path), hash_file(path))
     assert second.host.imported and all(second.host.cache.find(sha256(name)) for name in (b"ams1", b"fra1"))
+
+
+def test_an_export_fits_the_smallest_limit_of_all_sites(outside: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = []
+    monkeypatch.setattr(export, "_downloads", lambda _: [])
+    write = export_file.write
+
+    def watch(*arguments: Any) -> str:
+        limits.append(arguments[-1])
+        return write(*arguments)
+
+    monkeypatch.setattr(export_file, "write", watch)
+    root = outside.cluster.file.parent
+    files = many_sites.write(root, ams1="", fra1="media: {maxFileSize: 2Gi}", lon1="media: {maxFileSize: 3Gi}")
+    sites = [Host(root).create_build(file) for file in files]
+    export.write_export(sites[0], None, sites)
+    assert limits == [2 << 30]
 
 
 def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) -> None:

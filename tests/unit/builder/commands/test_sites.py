@@ -72,8 +72,9 @@ def test_a_mistake_in_the_base_is_reported_once_and_nothing_is_built(doit: Doit,
     done = doit()
     assert [line.partition(" a node")[0] for line in done.stderr.splitlines() if line.startswith("ERROR")] == [
         "ERROR: base.yaml:3:20:",
-        "ERROR: cannot read these sites: fra1.yaml, lon1.yaml",
+        "ERROR: cannot use the base for these sites: fra1.yaml, lon1.yaml",
     ]
+    assert "override it in the files of these sites" in done.stderr
     assert not list(tmp_path.glob("sites/*.id"))
 
 
@@ -89,7 +90,11 @@ def test_a_copy_with_the_same_name_is_named_and_its_remedy_works(doit: Doit, tmp
 
 def test_a_site_with_another_lock_file_is_refused(doit: Doit, tmp_path: Path) -> None:
     shutil.copy(tmp_path / "fra1.yaml", tmp_path / "sites")
-    assert "sites/fra1.yaml:5:1: cannot build this site with the others" in doit("validate").stderr
+    assert "sites/fra1.yaml:5:1: cannot use this file as a site" in doit("validate").stderr
+    shutil.copy(tmp_path / "base.yaml", tmp_path / "sites/.other.yaml")
+    site = many_sites.SITE.format(name="fra1", number=2)
+    (tmp_path / "sites/fra1.yaml").write_text(site.replace("../base", ".other"))
+    assert "sites/fra1.yaml:1:7: cannot build this site with the others" in doit("validate").stderr
     assert "cannot find a site" in doit("cluster=build").stderr
 
 
@@ -101,3 +106,37 @@ def test_validate_checks_each_site(doit: Doit, tmp_path: Path) -> None:
     statuses = {name: {check["status"] for check in site["checks"]} for name, site in document["sites"].items()}
     assert done.returncode == 3 and statuses == {"ams1": {"passed"}, "fra1": {"passed", "failed"}, "lon1": {"passed"}}
     assert document["errors"][-1]["problem"].endswith("these sites: fra1")
+
+
+@pytest.mark.parametrize("text", [many_sites.BASE, "replicas: 2\nimage: a"])
+def test_a_file_that_is_not_a_site_gets_one_error(doit: Doit, tmp_path: Path, text: str) -> None:
+    (tmp_path / "sites/shared.yaml").write_text(text)
+    problem, remedy = doit("validate").stderr.splitlines()
+    assert problem.startswith("ERROR: sites/shared.yaml:1:1: cannot use this file as a site")
+    assert "out of this directory" in remedy
+
+
+def test_a_site_in_a_yml_file_is_not_left_out(doit: Doit, tmp_path: Path) -> None:
+    (tmp_path / "sites/lon1.yaml").rename(tmp_path / "sites/lon1.yml")
+    assert results(doit("admin").stdout)[-1] == "lon1 built"
+
+
+def test_the_original_of_a_complete_copy_is_not_told_to_replace_its_keys(doit: Doit, tmp_path: Path) -> None:
+    for name in ("fra1", "ber1"):
+        (tmp_path / f"sites/{name}.id").write_text("the same")
+    shutil.copy(tmp_path / "sites/fra1.yaml", tmp_path / "sites/ber1.yaml")
+    assert "-> change name in ber1.yaml" in doit("validate").stderr
+
+
+def test_a_target_that_a_site_lacks_fails_only_that_site(doit: Doit, tmp_path: Path) -> None:
+    done = doit(f"{tmp_path}/build/fra1/admin.conf", "--continue")
+    assert done.returncode == 3 and "unknown task" in done.stderr
+    assert results(done.stdout) == ["SITE RESULT", "ams1 failed", "fra1 built", "lon1 failed"]
+
+
+def test_an_interrupted_command_ends_with_the_table(doit: Doit, tmp_path: Path) -> None:
+    with (tmp_path / "dodo.py").open("a") as dodo:
+        dodo.write('import signal\nif build.cluster.name == "fra1":\n    signal.raise_signal(signal.SIGTERM)\n')
+    done = doit("admin", "--continue")
+    assert done.returncode == 130
+    assert results(done.stdout) == ["SITE RESULT", "ams1 built", "fra1 interrupted", "lon1 not"]

@@ -13,6 +13,7 @@ from nodebake.builder.commands import main
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.site import secret_files
 from nodebake.builder.util.errors import BakeError
+from tests.support import many_sites
 from tests.support.build_host import FILE, Host
 
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
@@ -92,3 +93,10 @@ def test_an_error_in_a_secret_does_not_show_the_value(host: Host) -> None:
     with pytest.raises(BakeError) as caught:
         host.build(host.file("ha.yaml", f"{FILE}extraObjects: [secret.yaml]\n"))
     assert "does not match its tag" in str(caught.value) and "73519" not in str(caught.value)
+
+
+def test_the_password_file_of_a_base_gives_a_warning_before_git_init(host: Host) -> None:
+    host.file("password", "hunter2\n")
+    host.file(".gitignore", "/build/\n")
+    [file] = many_sites.write(host.root, REGISTRY, fra1="")
+    assert len(secret_files.warnings(host.create_build(file))) == 1

@@ -64,11 +64,10 @@ class Schema(ClusterStep):
     """Writes the cluster file's JSON Schema, for editors."""
 
     def outputs(self, key: None) -> Sequence[Path]:
-        return self.build.paths.schemas
+        return [self.build.paths.schema]
 
     def run(self, key: None) -> None:
-        for path, is_partial in zip(self.outputs(key), (False, True), strict=True):
-            atomic.write(path, json.dumps(schema.json_schema(is_partial=is_partial), indent=1).encode() + b"\n")
+        atomic.write(self.build.paths.schema, json.dumps(schema.json_schema(), indent=1).encode() + b"\n")
 
 
 def kubeconfigs(build: Build, name: str) -> dict[Path, bytes]:

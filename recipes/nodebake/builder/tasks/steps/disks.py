@@ -36,35 +36,36 @@ class Disks(MachineStep):
     def check(self, nodes: Sequence[Node]) -> None:
         """Raise BakeError if the disk images of these machines cannot be what the cluster file asks for."""
         cluster = self.build.cluster
+        document = locations.parse(cluster.file)
         if not cluster.has_os_image:
             raise BakeError(
                 "cannot build disk images: the cluster has operatingSystem.type: none",
-                where=locations.place_in(cluster.file, "operatingSystem", "type"),
+                where=document.place("operatingSystem", "type"),
                 remedy="remove that key, or install your own Linux and attach the machine's ISO",
             )
         if cluster.disk_encryption:
             raise BakeError(
                 "cannot build disk images: operatingSystem.diskEncryption needs the machine's own TPM",
-                where=locations.place_in(cluster.file, "operatingSystem", "diskEncryption"),
+                where=document.place("operatingSystem", "diskEncryption"),
                 remedy=f"install the machine from its ISO: doit node:{nodes[0].name}",
             )
         for node in nodes:
             if node.install_disk and node.install_disk.mirror:
                 raise BakeError(
                     f"cannot build disk images: operatingSystem.installDisk.mirror gives {node.name} two disks",
-                    where=cluster.file,
+                    where=document.place_for(node.name, "operatingSystem", "installDisk", "mirror"),
                     remedy=f"install the machine from its ISO: doit node:{node.name}",
                 )
             if node.media == "thin" and any(link.name == AUTOMATIC_CARD for link in node.network.links):
                 raise BakeError(
                     f"cannot build disk images: {node.name} has thin media, and names no interface for the download",
-                    where=cluster.file,
+                    where=document.place_for(node.name),
                     remedy="set machineNetwork.interface or mac. Or install this machine from its ISO",
                 )
             if cluster.needs_passphrase(node):
                 raise BakeError(
                     f"cannot build disk images: media.isoPassphrase cannot protect the image of {node.name}",
-                    where=locations.place_in(cluster.file, "media", "isoPassphrase"),
+                    where=document.place("media", "isoPassphrase"),
                     remedy="install this machine from its ISO. Name the other machines: doit disk:NAME",
                 )
 

@@ -54,11 +54,9 @@ class Seeds(MachineStep):
         disk_gib = disk_space.need(self.build, key).disk
         if key.install_disk and key.install_disk.max_size and key.install_disk.max_size < disk_gib << 30:
             document = locations.parse(self.build.cluster.file)
-            shared = ("operatingSystem", "installDisk", "maxSize")
-            own = (*document.entry_of(key.name), *shared)
             raise BakeError(
                 f"cannot install {key.name} on a disk up to maxSize: its images and their updates need {disk_gib} GiB",
-                where=document.place(*(own if document.contains(*own) else shared)),
+                where=document.place_for(key.name, "operatingSystem", "installDisk", "maxSize"),
                 remedy="raise maxSize, or limit large images to the pools that need them",
             )
         return disk_gib
