@@ -302,7 +302,8 @@ def test_the_record_counts_all_files_of_a_payload(
     images = image_catalog.read(machine.image / image_catalog.FILE).pinned
     byte_code = list(machine.image.glob("nodebake/**/*.pyc"))  # is added while the layer is packed
     assert len(byte_code) == len(list(machine.image.glob("nodebake/**/*.py")))
-    assert sum(count for *_, count, _ in rows) == len(files_below(machine.image)) - len(byte_code) + len(images)
+    image_files = 3 * len(images)  # a manifest, a configuration and one layer
+    assert sum(count for *_, count, _ in rows) == len(files_below(machine.image)) - len(byte_code) + image_files
     for component, version, source, *_ in rows:
         if source not in ("Nodebake", "debian"):
             assert version == pinned[component]

@@ -138,7 +138,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
         )
     assert re.search(r"^Sources: .*\d+ packages from debian", output, re.MULTILINE)
     assert re.search("security (fixes up to|index of) 20", output)
-    assert "keep there: each machine's newest ISO" in output and "update bundles, and an etcd backup" in output
+    assert "keep there: each machine's newest ISO" in output and "with their blobs, and an etcd backup" in output
     assert re.search(r"^Install by 20\d\d-\d\d-\d\d", output, re.MULTILINE)
     for step in ("Next:", "seeds", "boot-amd64/boot.iso", "payloads.iso", "admin.conf get nodes", "small.yaml.secrets"):
         assert step in output
