@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.lab import applications, benchmark, notes, openscap, rootfs
+from tests.lab import applications, benchmark, notes, nvidia, openscap, rootfs
 from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
 from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
 from tests.support import upstream
@@ -25,6 +25,11 @@ def _applications(folder: Path) -> None:
     for name in ("podinfo", "podcli"):
         upstream.program("podinfo", name)
     applications.postgresql(folder)
+
+
+def _nvidia(folder: Path) -> None:
+    nvidia.driver(folder / "driver")
+    nvidia.plugin_image(folder / "plugin.tar")
 
 
 def _helm(folder: Path) -> None:
@@ -48,6 +53,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "notes": notes.write_images,
     "cert-manager": applications.cert_manager_images,
     "prometheus-operator": applications.prometheus_operator,
+    "nvidia": _nvidia,
     "multus": applications.multus,
     "kube-router": applications.kube_router,
     "addons": lambda folder: Baker(folder)("addons"),

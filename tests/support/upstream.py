@@ -31,6 +31,11 @@ _MODULES = {
     "kube-router": ("github.com/cloudnativelabs/kube-router/v2@v2.1.0", "xWsptKtmZ44L+NjwFKoFAFlVdxCz8fka9A/eYJe95Ok="),
     "migrate": ("github.com/golang-migrate/migrate/v4@v4.20.1", "2N/ToVTKrKl58ynBpgeVJ4In7VcLCjWTZtm4eP1LxhU="),
     "multus": ("gopkg.in/k8snetworkplumbingwg/multus-cni.v4@v4.3.0", "kPiUUo48VIwd2oIHydo2kkvHkrnJ+E6Pz+KWziqkpFg="),
+    "nvidia-plugin": ("github.com/NVIDIA/k8s-device-plugin@v0.20.2", "SxyzZC1uqGtYB1ndG8/yNSVp4LWV4emVFgmn8q7WYj0="),
+    "nvidia-toolkit": (
+        "github.com/NVIDIA/nvidia-container-toolkit@v1.20.2",
+        "ndvx+2v4c8HmRf8A5aONf1+sE32jNDZ7qnIaBEAN5i8=",
+    ),
     "podinfo": (
         "github.com/stefanprodan/podinfo@v1.8.1-0.20250910200901-e86405a8674e",  # release 6.9.2
         "ikpMMm5HbQT/1DehrPM+Lpwk3WAw/1Hg540eR+jsXus=",
@@ -87,6 +92,18 @@ def program(name: str, command: str, *options: str) -> Path:
     return _build(f"{command}-{version}", _sources(name), f"./cmd/{command}", *_BUILD, *options)
 
 
+def nvidia_program(name: str, command: str) -> Path:
+    """Like program(), but with the C compiler. The program finds the driver's functions only when it calls them."""
+    version = _MODULES[name][0].rpartition("@")[2]
+    flags = "-ldflags=-s -w -extldflags=-Wl,--export-dynamic,--unresolved-symbols=ignore-in-object-files,-z,lazy"
+    return _build(f"{command}-{version}", _sources(name), f"./cmd/{command}", "build", flags, uses_c=True)
+
+
+def nvidia_chart() -> Path:
+    """Return the read-only folder with the chart of NVIDIA's device plugin."""
+    return _sources("nvidia-plugin") / "deployments/helm/nvidia-device-plugin"
+
+
 def source_controller() -> tuple[Path, Path]:
     """Return Flux's source-controller, and the folder with its resource definitions. The first call builds it."""
     sources = _sources("flux")
@@ -137,16 +154,16 @@ def kubernetes_program(package: str, *, tests: bool = False) -> Path:
         return _build(f"{Path(package).name}-{digest[:12]}", module, package, *command, "-mod=mod", f"-tags={tags}")
 
 
-def _build(name: str, module: Path, package: str, *command: str) -> Path:
+def _build(name: str, module: Path, package: str, *command: str, uses_c: bool = False) -> Path:
     target = _PROGRAMS / name
     partial = _PROGRAMS / f"{name}.part"
     with locked(_PROGRAMS / f"{name}.lock"):
         if not target.exists():
-            _go(module, *command, *COMPILER_FLAGS, "-buildvcs=false", f"-o={partial}", package)
+            _go(module, *command, *COMPILER_FLAGS, "-buildvcs=false", f"-o={partial}", package, uses_c=uses_c)
             partial.rename(target)
     return target
 
 
-def _go(folder: Path, *arguments: str) -> bytes:
-    environment = {**os.environ, "CGO_ENABLED": "0", "GOGC": "400"}  # GOGC: more memory, less time
+def _go(folder: Path, *arguments: str, uses_c: bool = False) -> bytes:
+    environment = {**os.environ, "CGO_ENABLED": str(int(uses_c)), "GOGC": "400"}  # GOGC: more memory, less time
     return subprocess.check_output([find_go().program, *arguments], cwd=folder, env=environment)
