@@ -129,13 +129,13 @@ def serve() -> None:
             with Path(name).open("wb") as file:
                 while file.tell() < size:
                     file.write(channel.receive()[1])
-        run_nodebake(channel, has_download=request["download"])
+        run_nodebake(channel, sizes, has_download=request["download"])
     except Exception as error:  # without a frame, both sides would wait for each other
         with suppress(ConnectionError):
             channel.send(Frame.ERROR, f"cannot use the machine: {error}\n  -> try --node, or {USE_A_LOGIN}".encode())
 
 
-def run_nodebake(channel: Channel, *, has_download: bool) -> None:
+def run_nodebake(channel: Channel, uploads: Collection[str], *, has_download: bool) -> None:
     """Send the command's output, the file that the command has written, and its exit code."""
     process: Any = subprocess.Popen(["nodebake", *sys.argv[1:]], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
@@ -152,7 +152,8 @@ def run_nodebake(channel: Channel, *, has_download: bool) -> None:
     output = b""
     while text := process.stdout.read1():
         if BUNDLE_STORED in output + text and BUNDLE_STORED not in output:
-            empty_uploads()
+            for name in uploads:  # a deleted file would keep its space while the command has it open
+                os.truncate(name, 0)
         output += text
         with suppress(ConnectionError):
             channel.send(Frame.TEXT, text)
@@ -161,12 +162,6 @@ def run_nodebake(channel: Channel, *, has_download: bool) -> None:
         for chunk in chunks(Path(backup[1].decode()) if backup else next(Path().iterdir())):
             channel.send(Frame.FILE, chunk)
     channel.send(Frame.EXIT, bytes([process.returncode % 256]))
-
-
-def empty_uploads() -> None:
-    """Make room for the machine's own download. A deleted file would keep its space while the command has it open."""
-    for file in filter(Path.is_file, Path().rglob("*")):
-        os.truncate(file, 0)
 
 
 # ---- on the workstation

@@ -44,7 +44,8 @@ def test_it_knows_the_agents_options_python_and_output() -> None:
 def test_an_upload_takes_no_space_once_its_bundle_is_stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     last_line = re.findall(r'print\("(.*)"\)', inspect.getsource(stored_bundles.distribute))[-1]
     uploads = [tmp_path / "update.tar", tmp_path / "blobs" / "digest"]
-    for file in uploads:
+    other_file = tmp_path / "notes"  # in a container, systemd may go on without a private /var/tmp
+    for file in (*uploads, other_file):
         write_atomic(file, "content")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(plugin, "threading", Mock())
@@ -53,8 +54,9 @@ def test_an_upload_takes_no_space_once_its_bundle_is_stored(tmp_path: Path, monk
     monkeypatch.setattr(plugin, "subprocess", Mock(Popen=Mock(return_value=process)))
     sizes = []
     channel = Mock(send=lambda *_: sizes.append(sum(file.stat().st_size for file in uploads)))
-    plugin.run_nodebake(channel, has_download=False)
+    plugin.run_nodebake(channel, ["./update.tar", "./blobs/digest"], has_download=False)
     assert sizes == [14, 14, 0, 0]
+    assert other_file.read_text() == "content"
 
 
 @pytest.mark.parametrize("is_rollback", [False, True])
@@ -129,7 +131,7 @@ def test_a_command_at_its_prompt_gets_the_signal_before_the_end_of_input(monkeyp
     monkeypatch.setattr(plugin, "subprocess", Mock(Popen=lambda *_, **__: process))
     monkeypatch.setattr(plugin, "threading", Mock(Thread=lambda target: Mock(start=target)))
     monkeypatch.setattr("sys.stdin", Mock())
-    plugin.run_nodebake(Mock(receive=Mock(side_effect=ConnectionError)), has_download=False)
+    plugin.run_nodebake(Mock(receive=Mock(side_effect=ConnectionError)), [], has_download=False)
     assert process.mock_calls[:2] == [call.terminate(), call.stdin.close()]
 
 
