@@ -147,7 +147,10 @@ def _new_isos(build: Build) -> str:
     since = f"since generation {history.base.newest.number}"
     if not nodes:
         return f"No machine needs a new ISO {since}: machines from older ISOs catch up."
-    shared = ", with this build's shared ISOs" if any(node.media == "thin" for node in nodes) else ""
+    thin = {node.name for node in nodes if node.media == "thin"}
+    shared = ", with this build's shared ISOs" if thin else ""
+    if thin and any(node.media == "thin" and node.name not in thin for node in build.cluster.nodes):
+        shared += ".\nKeep the earlier shared ISOs too: the other machines' seeds need them"
     names = join_ranges([node.name for node in nodes])
     return f"New ISOs {since}: {names}. Carry them from {_short(build.paths.seeds)} too{shared}."
 

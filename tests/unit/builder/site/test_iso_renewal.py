@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from nodebake.builder.commands import report
 from nodebake.builder.site import history, iso_renewal
 from nodebake.builder.tasks.steps.update import iso_tasks
 from nodebake.protocol.generation import Generation
@@ -105,6 +106,15 @@ def test_the_shared_isos_come_only_with_a_new_thin_seed(host: Host) -> None:
 
     assert tasks(GROWN) == ["node:worker-2"]
     assert tasks(GROWN.replace(".22}", ".22, media: {type: thin}}")) == ["volume", "boot", "node:worker-2"]
+
+
+def test_older_thin_seeds_still_need_their_shared_isos(tmp_path: Path) -> None:
+    def advice(text: str, **arguments: Any) -> str:
+        host = Host(tmp_path)
+        return report._new_isos(host.record(host.file("ha.yaml", merged(text, "media: {type: thin}")), **arguments))
+
+    assert advice(SITE).endswith("with this build's shared ISOs.")
+    assert advice(GROWN, since=1).endswith("Keep the earlier shared ISOs too: the other machines' seeds need them.")
 
 
 def test_a_minor_version_counts_and_a_patch_does_not(tmp_path: Path) -> None:
