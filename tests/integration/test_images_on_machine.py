@@ -518,6 +518,19 @@ def test_containerd_unpins_images_of_an_earlier_payload(real: Machine, parts: Pa
     assert real.run() == (0, "")
 
 
+def test_containerd_needs_no_more_space_for_an_image_from_a_dry_run(
+    real: Machine, parts: Parts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(images, "check_space_for_update", check := Mock())
+    system = System(real.root)
+    first, second = (image(parts.folder, "model", ["registry.example/model:1"], content=text) for text in "ab")
+    for model in (first, first, second):
+        images.offer(system, service.add_generation(real.root, [*parts.images, model], {}))
+        images.withdraw(system)
+        assert real.run()[0] == 0
+    assert [call.args[2] > 0 for call in check.call_args_list] == [True, False, True]
+
+
 def test_containerd_mounts_a_directory_with_the_most_layers(real: Machine, parts: Parts, tmp_path: Path) -> None:
     """`ctr images mount` unpacks and mounts an image as the CRI plugin does for an image volume."""
     model = tmp_path / "model"

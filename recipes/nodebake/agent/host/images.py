@@ -49,11 +49,12 @@ def offer(system: System, payload: Path) -> None:
     offered = image_catalog.read(payload / image_catalog.FILE)
     installed = image_catalog.read(system.path(_CATALOG))
     names = offered.pinned.keys() - installed.pinned.keys()
-    changed = [blobs for name, blobs in offered.pinned.items() if blobs != installed.pinned.get(name)]
+    changed = {name: blobs for name, blobs in offered.pinned.items() if blobs != installed.pinned.get(name)}
     if not changed:
         return
     stored = {digest for blobs in installed.pinned.values() for digest in blobs}
-    size = offered.containerd_bytes({digest for blobs in changed for digest in blobs}, stored)
+    missing = [blobs for name, blobs in changed.items() if not _is_unpacked(system, name, blobs[0])]
+    size = offered.containerd_bytes({digest for blobs in missing for digest in blobs}, stored)
     check_space_for_update(system, paths.CONTAINERD_DATA, size)
     write_atomic(system.path(paths.UPDATE_PINNED_IMAGES), offered.encode())
     for name, problem in _sync(system).items():
@@ -115,6 +116,12 @@ def _pinned_images(system: System) -> dict[str, str]:
     if result.code != 0 and not result.text:  # ctr also fails after it has listed a damaged image
         raise UpdateError(f"cannot list the container images: {result.error or 'containerd does not answer'}", _REMEDY)
     return {row[0]: row[3] for row in map(str.split, result.text.splitlines())}
+
+
+def _is_unpacked(system: System, name: str, digest: str) -> bool:
+    """Return whether containerd has an image already, as it does after a dry run or a declined plan."""
+    selector = f'name=="{name}",target.digest=="sha256:{digest}"'
+    return run(_ctr(system, "check", "--quiet", selector), seconds=_TIMEOUT_S).text.strip() == name
 
 
 def _import(system: System, catalog: Catalog, name: str) -> str:
