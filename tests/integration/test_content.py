@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -249,6 +250,21 @@ def test_a_full_store_refuses_images_but_not_updates(tmp_path: Path) -> None:
     files.put("update", digest, [digest])
     files.collect_garbage()
     assert files.used() == 11
+
+
+def test_an_upload_that_takes_hours_keeps_its_first_blobs(tmp_path: Path) -> None:
+    files = Store(tmp_path, limit=10)
+    blobs = {}
+    for age_min in (10, 60, 110, 180):  # the oldest blob is not of this upload, because more than an hour lies between
+        blobs[age_min] = files.path(hashlib.sha256(bytes(age_min)).hexdigest())
+        files.add(blobs[age_min].name, [bytes(age_min)])
+        os.utime(blobs[age_min], (0, time.time() - age_min * 60))
+    files.collect_garbage()
+    assert [age_min for age_min, blob in blobs.items() if blob.exists()] == [10, 60, 110]
+    blobs[10].unlink()
+    os.utime(blobs[60], (0, time.time() - 61 * 60))
+    files.collect_garbage()
+    assert files.used() == 0
 
 
 def test_a_full_store_copies_no_images_from_other_control_planes(planes: list[Layout], tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 IMAGE = "image/"  # prefix of the entries of container images
 VOLUME = "volume/"  # prefix of the entries of payloads from payloads.iso
 _SCRUB_PAUSE_S = 0.05  # after each MiB, because etcd may use the same disk
-_GRACE_S = 3600  # how long a file without an entry stays, because an upload may still need it
+_GRACE_S = 3600  # the longest pause between the files of an upload, which have no entry yet
 _RESERVED_BYTES = 1 << 30  # bytes that stay free, because etcd may use the same disk
 
 
@@ -229,16 +229,23 @@ class Store:
                     self.path(digest).unlink(missing_ok=True)
 
     def collect_garbage(self) -> None:
-        """Delete old files that no entry needs. If entries were lost, delete nothing."""
+        """Delete the files that no entry and no running upload needs. If entries were lost, delete nothing."""
         if self.index.has_lost_entries:
             return
         with self._lock:
             needed = self._referenced_digests()
+            unused = []
             for file in self._files.iterdir():
                 with suppress(FileNotFoundError):
-                    if file.name not in needed and time.time() - file.stat().st_mtime > _GRACE_S:
-                        file.unlink()
-                        log.debug("deleted the unused file %s", file)
+                    if file.name not in needed:
+                        unused.append((file.stat().st_mtime, file))
+            upload_start = time.time()  # a bundle with a large model can take hours, and its entry comes last
+            for written, file in sorted(unused, reverse=True):
+                if upload_start - written <= _GRACE_S:
+                    upload_start = min(upload_start, written)
+                else:
+                    file.unlink(missing_ok=True)
+                    log.debug("deleted the unused file %s", file)
 
     def _has_blobs(self, entry: Entry) -> bool:
         return all(self.path(digest).exists() for digest in entry.blobs)
