@@ -78,6 +78,9 @@ def upload(system: System, further: Callable[[str, Path], None] | None = None) -
         except AgentError as error:
             result = replace(result, problem=error.problem)
             raise
+        except OSError as error:
+            result = replace(result, problem=f"cannot upload to the backup target: {error}")
+            raise
         finally:
             write_atomic(record, json.dumps(asdict(result)), mode=0o644)
     return newest

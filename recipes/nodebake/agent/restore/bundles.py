@@ -31,6 +31,7 @@ from ..etcd import backup_target
 from ..host import generations
 from ..host.identity import identity
 from ..host.system import System
+from ..volumes import tree
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +100,10 @@ def upload(system: System, installation: str, workspace: Path) -> None:
     file = workspace / "part"
     for name, size in wanted.items():
         if present.get(name) != size or name in damaged:
+            file.unlink(missing_ok=True)
+            if (missing_bytes := size - tree.usable_bytes(workspace)) > 0:  # a model must not fill the disk of etcd
+                problem = f"{workspace.parent} needs {missing_bytes / 1e6 + 1:.0f} MB more free space"
+                raise AgentError(f"cannot upload the update bundles: {problem}")
             with file.open("wb") as part:
                 part.writelines([text.encode()] if name == index_name else content.stream("GET", f"/blobs/{name}"))
             backup_target.rclone(system, "upload to", "copyto", "--ignore-times", str(file), f"{folder}/{name}")
