@@ -219,8 +219,8 @@ def check_usable(candidate: Candidate, kubernetes: str, keys: Collection[str] | 
     if candidate.revision is None and candidate.kind != CandidateKind.EMPTY:
         raise EtcdError(f"cannot recover from {candidate.name}: {candidate.problem}", "Fix that, or choose other data")
     remedy = (
-        "Copy the newest update bundle to each control plane and etcd machine, and run: sudo nodebake apply BUNDLE. "
-        f"Then run again: {RECOVER}"
+        "Copy the newest update bundle with its blobs/ to each control plane and etcd machine, and run: "
+        f"sudo nodebake apply BUNDLE. Then run again: {RECOVER}"
     )
     if keys is not None and (missing := sorted(set(candidate.keys) - set(keys))):
         raise EtcdError(

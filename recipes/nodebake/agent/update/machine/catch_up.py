@@ -246,7 +246,7 @@ class CatchUp:
             reason = reason or "the cluster has finished a later generation than this control plane has"
             obstacle = f"The machine has failed to catch up ({error})"
         remedy = (
-            "Copy the newest update bundle to this machine, and run: sudo nodebake apply BUNDLE."
+            "Copy the newest update bundle with its blobs/ to this machine, and run: sudo nodebake apply BUNDLE."
             " If the machine was removed from the cluster or denied, power it off"
         )
         self._report(f"the API server is out of service: {reason}. {obstacle}. {remedy}" if reason else otherwise)
