@@ -20,7 +20,7 @@ def test_claims_are_restored_and_pods_wait_for_lost_data(bake: Baker) -> None:
     with switched_on(bake, "volumes") as lab:
         install(lab)
         operator = Operator(lab, bake.project, has_plugin=True)
-        run_steps(operator, save, restore_and_return, try_the_copy, lose_the_worker)
+        run_steps(operator, save, restore_and_return, try_the_copy, inherit_the_volumes, lose_the_worker)
 
 
 def run(operator: Operator, script: str) -> str:
@@ -72,6 +72,25 @@ def try_the_copy(operator: Operator) -> None:
     operator.lab.kubectl("delete", "pod/reader", "pvc/trial")
     run(operator, "kubectl nodebake restore default/disk --output copy.tar")
     assert run(operator, "tar -xOf copy.tar ./file") == "saved\n"
+
+
+def inherit_the_volumes(operator: Operator) -> None:
+    """A container has no disk that survives it, so the worker only forgets its volumes, as a new installation does."""
+    worker = operator.lab.machine("worker-1")
+    run(operator, "kubectl scale deployment/files --replicas=0; kubectl wait --for=delete pods -l app=files")
+    of_another_claim = "import os; os.setxattr('/srv/disk', 'trusted.nodebake.bound', b'1')"
+    worker.run("python3", "-c", of_another_claim)
+    worker.run(f"rm -r {paths.KNOWN_VOLUMES}; systemctl restart kubelet")
+    run(operator, "kubectl scale deployment/files --replicas=1")
+    problems = worker.wait(
+        lambda: worker.run("cat", paths.LOST_VOLUMES).stdout, 90, "status names the inherited volume"
+    )
+    [remedy] = re.findall("use the data as it is: (.*)", problems)
+    assert "default/disk" in remedy
+    assert not operator.lab.kubectl("get", "pods", "--field-selector=status.phase=Running", "-o=name").stdout
+
+    run(operator, f"{remedy} --yes; kubectl delete pods -l app=files")
+    assert in_pod(operator, "busybox cat /data/disk/file /data/directory/file") == "changed\nsaved\n"
 
 
 def lose_the_worker(operator: Operator) -> None:

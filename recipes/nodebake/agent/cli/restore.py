@@ -17,6 +17,7 @@ from ..kube.client import Api, get_object
 from ..update.command.control import ask
 from ..volumes import repository, tree
 from ..volumes import restore as volumes
+from ..volumes.directory import EXISTING
 from ..volumes.on_node import REPLACED
 from ..volumes.repository import Copy
 from .requirements import local_content_service
@@ -57,7 +58,7 @@ def _restore_claim(
 ) -> None:
     if not re.fullmatch(f"{_NAME}/{_NAME}", subject) or not re.fullmatch(f"({_NAME})?", other_name):
         raise UsageError("the claim's name is invalid", "Write NAMESPACE/CLAIM, and only CLAIM after --as")
-    is_earlier = copy_id.startswith(REPLACED)
+    is_earlier = copy_id.startswith((REPLACED, EXISTING))
     if (empty or is_earlier) and (other_name or output):
         raise UsageError("--as and --output need a copy from the backup target", "Remove the option")
     local_content_service()
@@ -122,13 +123,18 @@ def _plan(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
         return [*lines, f"volume: a new one, preferably on the copy's node{origin}"]
     state = volumes.inspect(api, claim)
     volumes.require_stopped(api, state.pods)
+    if source == EXISTING and state.is_inherited:
+        return [
+            f"pods get the data that an earlier installation has left in {state.volume.path} on {state.volume.node}"
+        ]
     if isinstance(source, str) and source not in state.replaced:
         raise AgentError(f"the volume has no {source}", f"It has: {', '.join(state.replaced) or 'no replaced data'}")
     if isinstance(source, Copy) and (missing_bytes := source.size - state.usable_bytes) > 0:
         remedy = f"Free {missing_bytes / 1e6 + 1:.0f} MB there. The replaced data stays on the disk"
         raise AgentError(f"the disk of {state.volume.path} on {state.volume.node} is too full", remedy)
     lines.append(f"volume: {state.volume.path} on {state.volume.node}")
-    lines.append("old data: gone. Any remains are set aside" if state.is_lost else "old data: set aside on that node")
+    is_gone = state.is_lost and not state.is_inherited
+    lines.append("old data: gone. Any remains are set aside" if is_gone else "old data: set aside on that node")
     return lines + [f"set aside earlier: {name}" for name in state.replaced]
 
 

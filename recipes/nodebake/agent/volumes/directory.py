@@ -6,6 +6,9 @@ an ordinary directory is held while it is missing, and a mount point while it is
 Provisioned directories are created only once. But a volume in the cluster file has the same path on a new disk, or in a
 new installation. Its directory is therefore held until a pod needs it, and released only if the claim was bound after
 the hold began. An extended attribute then records the time of that binding, which reveals a restore of an earlier etcd.
+
+A data disk can outlive the machine's installation. Its volumes are then *inherited*, and held until the claim with the
+recorded binding needs them. Otherwise an empty cluster would run the ISO's old application on the site's data.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from ..host import files
 from ..host.system import System, run_checked
 
 RESERVED = "lost+found"  # on a disk of its own, the only place beside the data that applications tolerate
+EXISTING = "existing"  # for `nodebake restore --copy`: the data of an inherited volume
 _MARK = "trusted.nodebake.bound"  # pods can neither read nor write this namespace
 _HELD = "held"  # the mark of a mount point that must be held again after a reboot
 
@@ -43,12 +47,14 @@ class LocalVolume:
         node: The name of the Node.
         path: The directory.
         bound_at: The time of the binding to its claim, in seconds since 1970.
+        is_declared: The cluster file has this PersistentVolume. Other PersistentVolumes may share its directory.
     """
 
     name: str
     node: str
     path: str
     bound_at: int
+    is_declared: bool = False
 
     @classmethod
     def of(cls, volume: Json) -> LocalVolume | None:
@@ -61,7 +67,8 @@ class LocalVolume:
             return None
         bound_at = volume.get("status", {}).get("lastPhaseTransitionTime")
         seconds = int(datetime.fromisoformat(bound_at).timestamp()) if bound_at else 0
-        return cls(volume["metadata"]["name"], nodes[0], spec["local"]["path"], seconds)
+        is_declared = volume["metadata"].get("labels", {}).get("app.kubernetes.io/managed-by") == "nodebake"
+        return cls(volume["metadata"]["name"], nodes[0], spec["local"]["path"], seconds, is_declared)
 
 
 class BusyError(AgentError):
@@ -88,6 +95,12 @@ class Directory:
         self._system = system
         self._state = system.path(paths.VOLUME_RUNTIME) / quote(path, safe="")
         self._new_since = self._state / "new-since"  # the monotonic clock, because the date may be wrong at boot
+        self._known = system.path(paths.KNOWN_VOLUMES) / self._state.name
+
+    @property
+    def is_inherited(self) -> bool:
+        """True if the data belongs to a claim from before this machine's installation, which has not come back."""
+        return self.is_declared and not self._known.exists() and self._mark() not in ("", "0", _HELD)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -102,7 +115,7 @@ class Directory:
 
     def is_lost(self, bound_at: int) -> bool:
         """Return whether the volume is held, or has the data of a later binding than this one."""
-        if not self.path.exists() or (self.is_mount and self._new_since.exists()):
+        if not self.path.exists() or self.is_inherited or (self.is_mount and self._new_since.exists()):
             return True
         mark = self._mark()
         return mark == _HELD or int(mark or 0) > bound_at
@@ -113,6 +126,9 @@ class Directory:
         checked = self._state / "checked"
         new_since = None if checked.exists() else self._system.text(paths.VOLUMES_WATCHED)
         checked.touch()
+        if self.is_inherited:
+            self._hide()
+            return
         if self.is_mount and self._mark() == _HELD:
             self.hold()
             return
@@ -129,6 +145,11 @@ class Directory:
         elif not self._new_since.exists():
             files.write_atomic(self._new_since, new_since or str(time.monotonic()))
 
+    def adopt(self, bound_at: int) -> None:
+        """Release an inherited volume if its data belongs to the claim with this binding."""
+        if self.is_inherited and self._mark() == str(bound_at):
+            self.release(bound_at)
+
     def review(self, bound_at: int, now: float) -> None:
         """Hold a lost volume. Release a new one if its claim is newer still, and so never had data.
 
@@ -136,23 +157,27 @@ class Directory:
             bound_at: The time of the binding.
             now: The time of the API server.
         """
-        if not self._new_since.exists():
+        if self.is_inherited:
+            self.adopt(bound_at)
+        elif not self._new_since.exists():
             if self.is_lost(bound_at):
                 self.hold()
         elif bound_at >= now - (time.monotonic() - float(self._new_since.read_text())):
             self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
             self.release(bound_at)
 
+    def record(self, bound_at: int) -> None:
+        """Record the binding of a claim that has got data which was there before."""
+        if not self.is_lost(bound_at) and self._mark() != str(bound_at):
+            self.release(bound_at)
+
     def hold(self) -> None:
         """Keep further pods from mounting the volume, also after a reboot. Pods that have mounted it keep it."""
         self._new_since.unlink(missing_ok=True)
+        self._hide()  # first, because the disk may be read-only
         if self.is_mount:
-            run_checked("mount", "--make-unbindable", str(self.path))  # first, because the disk may be read-only
             self._set_mark(self.path, _HELD)
-        elif self.path.is_dir():
-            self.create_work()
-            self.path.rename(self.content)
-            files.fsync(self.path.parent)
+        self._take_over()  # adopt() must not release the remains of an interrupted restore
 
     def release(self, bound_at: int) -> None:
         """Let pods mount the volume."""
@@ -165,6 +190,7 @@ class Directory:
         if self.is_mount:
             run_checked("mount", "--make-shared", str(self.path))
         self._new_since.unlink(missing_ok=True)
+        self._take_over()
 
     def create_work(self) -> None:
         """Create `work`, which only root may enter."""
@@ -175,11 +201,23 @@ class Directory:
         """Return the entries of a directory that are the application's data."""
         return [entry for entry in directory.iterdir() if entry != self.work.parent] if directory.is_dir() else []
 
+    def _hide(self) -> None:
+        if self.is_mount:
+            run_checked("mount", "--make-unbindable", str(self.path))
+        elif self.path.is_dir():
+            self.create_work()
+            self.path.rename(self.content)
+            files.fsync(self.path.parent)
+
+    def _take_over(self) -> None:
+        if self.is_declared and not self._known.exists():
+            files.write_atomic(self._known, "")
+
     def _mark(self) -> str:
         try:
-            return os.getxattr(self.path, _MARK).decode()
+            return os.getxattr(self.path if self.path.exists() else self.content, _MARK).decode()
         except OSError as error:
-            if error.errno not in (errno.ENODATA, errno.ENOTSUP):
+            if error.errno not in (errno.ENODATA, errno.ENOTSUP, errno.ENOENT):
                 raise
             return ""
 

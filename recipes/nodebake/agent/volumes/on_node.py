@@ -20,7 +20,7 @@ from ..host import files
 from ..host.log import abbreviate, printable
 from ..host.system import System, run_checked
 from . import tree
-from .directory import RESERVED, BusyError, Directory, declared, pods_with, without_links
+from .directory import EXISTING, RESERVED, BusyError, Directory, declared, pods_with, without_links
 
 log = logging.getLogger(__name__)
 
@@ -42,10 +42,11 @@ def hold_new() -> None:
 
 def inspect(name: str, path: str, bound_at: int) -> None:
     """Print the facts for a restore's plan."""
-    directory = Directory(System(), path)
+    directory = _adopted(path, bound_at)
     existing = next(place for place in (directory.path, *directory.path.parents) if place.exists())
     facts = {
         "is_lost": directory.is_lost(bound_at),
+        "is_inherited": directory.is_inherited,
         "pods": pods_with(name),
         "usable_bytes": tree.usable_bytes(existing),
         "replaced": sorted(entry.name for entry in directory.work.glob(f"{REPLACED}*"))[-20:],
@@ -65,7 +66,7 @@ def hold(name: str, path: str, bound_at: int) -> None:
 
 def pack(name: str, path: str, bound_at: int, *, idle: bool) -> None:
     """Write the volume to standard output as a tar archive. With `idle`, fail if tar notices a change."""
-    directory = Directory(System(), path)
+    directory = _adopted(path, bound_at)
     if directory.is_lost(bound_at):
         raise AgentError(f"the data of the volume {name} is gone", "Run: kubectl nodebake restore NAMESPACE/CLAIM")
     command = tree.pack_command(directory.path, [RESERVED] if directory.is_mount else [])
@@ -85,7 +86,8 @@ def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: st
         bound_at: The time of its binding.
         subdirectory: The part of the volume that the archive replaces, or "".
         end_mark: The text that follows the archive on standard input, or "" if there is no archive.
-        earlier: The name of replaced data that returns, or "". Without this and an archive, the volume becomes empty.
+        earlier: The name of replaced data that returns, EXISTING, or "". Without this and an archive, the volume
+            becomes empty.
     """
     directory = Directory(System(), path)
     left_out = []
@@ -102,8 +104,23 @@ def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: st
         return new
 
     with directory.locked():
-        replaced = _replace(directory, name, bound_at, unquote(earlier.partition("+")[2]) or subdirectory, create)
+        if earlier != EXISTING:
+            replaced = _replace(directory, name, bound_at, unquote(earlier.partition("+")[2]) or subdirectory, create)
+        elif directory.is_inherited:
+            directory.release(bound_at)
+            replaced = ""
+        else:
+            raise AgentError(f"the volume {name} has no data of an earlier installation")
     print(json.dumps({"replaced": replaced, "left_out": abbreviate(list(map(printable, left_out)))}))
+
+
+def _adopted(path: str, bound_at: int) -> Directory:
+    """Return the directory. After a reinstallation, no pod may have needed it yet."""
+    directory = Directory(System(), path)
+    if directory.is_inherited:
+        with suppress(BusyError), directory.locked():
+            directory.adopt(bound_at)
+    return directory
 
 
 def _replace(directory: Directory, name: str, bound_at: int, subdirectory: str, create: Callable[[Path], Path]) -> str:

@@ -46,6 +46,7 @@ class VolumeState:
     Attributes:
         volume: The volume.
         is_lost: Its data is gone, or a restore was interrupted.
+        is_inherited: It counts as lost, but has the data of another claim from before the machine's installation.
         pods: The pods that have it mounted, and are not ending.
         usable_bytes: The free space for new data.
         replaced: The names of the data that earlier restores have set aside.
@@ -53,6 +54,7 @@ class VolumeState:
 
     volume: LocalVolume
     is_lost: bool
+    is_inherited: bool
     pods: list[Json]
     usable_bytes: int
     replaced: list[str]
@@ -70,7 +72,8 @@ def inspect(api: Api, claim: Json) -> VolumeState:
     facts = node.run(api, volume, "inspect")
     pods = api.items(f"/api/v1/namespaces/{claim['metadata']['namespace']}/pods")
     users = [pod for pod in pods if pod["metadata"]["uid"] in facts["pods"] and not _is_ending(pod)]
-    return VolumeState(volume, facts["is_lost"], users, facts["usable_bytes"], list(map(printable, facts["replaced"])))
+    replaced = list(map(printable, facts["replaced"]))
+    return VolumeState(volume, facts["is_lost"], facts["is_inherited"], users, facts["usable_bytes"], replaced)
 
 
 def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
@@ -81,7 +84,7 @@ def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
     Args:
         api: A client with all permissions.
         claim: The claim.
-        source: A copy, a name in VolumeState.replaced, or None for an empty volume.
+        source: A copy, a name in VolumeState.replaced, EXISTING, or None for an empty volume.
     """
     volume = _volume_of(api, claim)
     log.info("replacing the data on %s, as soon as no pod has the volume mounted", volume.node)

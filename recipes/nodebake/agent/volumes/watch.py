@@ -20,7 +20,7 @@ from ..host.files import write_atomic
 from ..host.system import System
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError, Connection
-from .directory import BusyError, Directory, LocalVolume
+from .directory import EXISTING, BusyError, Directory, LocalVolume
 
 log = logging.getLogger(__name__)
 
@@ -79,27 +79,36 @@ class Watcher:
                     self._volumes[use] = _volume_of(connection, use[1])
         # A tenant can send a pod to any node. There, the path of its volume may belong to somebody else.
         volumes = {use[1]: volume for use, volume in self._volumes.items() if volume and volume.node == self._node}
-        lines = [
-            f"the data of the claim {claim} is gone. Restore it, or accept an empty volume with --empty:"
-            f" kubectl nodebake restore {claim}\n"
-            for claim, volume in sorted(volumes.items())
-            if self._is_lost(volume, clock_offset + time.monotonic())
-        ]
+        now = clock_offset + time.monotonic()
+        lines = [line for claim, volume in sorted(volumes.items()) if (line := self._problem(claim, volume, now))]
         if "".join(lines) != (self._system.text(paths.LOST_VOLUMES) or ""):
             write_atomic(self._system.path(paths.LOST_VOLUMES), "".join(lines), mode=0o644)
             self._on_change()
         return not lines and set(uses) == set(self._volumes)
 
-    def _is_lost(self, volume: LocalVolume, now: float) -> bool:
+    def _problem(self, claim: str, volume: LocalVolume, now: float) -> str:
+        """Review a volume, and return a line if pods cannot have it."""
         try:
             directory = Directory(self._system, volume.path)
             if directory.is_lost(volume.bound_at):
                 with suppress(BusyError), directory.locked():
                     directory.review(volume.bound_at, now)
-            return directory.is_lost(volume.bound_at)
+            elif volume.is_declared:
+                with suppress(BusyError), directory.locked():
+                    directory.record(volume.bound_at)
+            if directory.is_inherited:
+                return (
+                    f"the volume of the claim {claim} has the data of an earlier installation. Run `nodebake restore"
+                    f" site`, or use the data as it is: kubectl nodebake restore {claim} --copy {EXISTING}\n"
+                )
+            if directory.is_lost(volume.bound_at):
+                return (
+                    f"the data of the claim {claim} is gone. Restore it, or accept an empty volume with --empty:"
+                    f" kubectl nodebake restore {claim}\n"
+                )
         except OSError as error:  # the volumes on other disks must still be released
             log.warning("cannot check the volume %s: %s", volume.path, error)
-            return False
+        return ""
 
 
 def _claims_of(pod: Json) -> list[tuple[str, str]]:

@@ -20,7 +20,7 @@ import pytest
 
 from nodebake.agent.host.system import System
 from nodebake.agent.volumes import on_node, watch
-from nodebake.agent.volumes.directory import BusyError, Directory
+from nodebake.agent.volumes.directory import BusyError, Directory, LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 
@@ -71,6 +71,16 @@ class Volume:
         if self.directory.is_mount:
             subprocess.run(["mount", "--make-shared", self.directory.path], check=True)
         on_node.hold_new()
+
+    def reinstall(self) -> None:
+        """Lose the boot disk, and keep the volume's disk."""
+        subprocess.run(["rm", "-rf", self.system.path("/var/lib/nodebake")], check=True)
+        self.reboot()
+
+    def problem(self, bound_at: int, *, is_declared: bool = True) -> str:
+        """Return what the watcher reports when a pod needs the volume."""
+        watcher = watch.Watcher(self.system, "worker-1", lambda: None)
+        return watcher._problem("shop/db", LocalVolume("pv", "worker-1", PATH, bound_at, is_declared), bound_at)
 
     def replace(
         self, files: dict[str, str] | None, subdirectory: str = "", earlier: str = "", end: bytes = b"e"
@@ -197,6 +207,58 @@ def test_a_change_fails_only_a_copy_of_idle_files(volume: Volume) -> None:
             volume.system.path(f"{PATH}/b").unlink()
             stream.read()
         assert bool(os.waitpid(child, 0)[1]) == is_idle
+
+
+@pytest.fixture(params=["new", "filled by hand"])
+def inherited(request: pytest.FixtureRequest, volume: Volume) -> Volume:
+    """A volume that a claim has used before the machine was reinstalled."""
+    if request.param == "filled by hand":
+        volume.fill(OLD)
+    volume.reboot()
+    assert not volume.problem(LONG_AGO)
+    volume.fill(OLD)
+    volume.reinstall()
+    return volume
+
+
+def test_an_empty_cluster_does_not_get_the_data_of_the_site(inherited: Volume) -> None:
+    for _ in range(2):
+        assert inherited.seen_by_a_pod() is None
+        assert "kubectl nodebake restore shop/db --copy existing" in inherited.problem(LONG_AGO + 3600)
+        assert inherited.seen_by_a_pod() is None
+        inherited.reboot()
+    assert not inherited.problem(LONG_AGO)  # etcd is restored
+    assert inherited.seen_by_a_pod() == OLD
+    inherited.reboot()
+    assert inherited.seen_by_a_pod() == OLD
+
+
+def test_a_restore_of_the_site_finds_inherited_data_in_place(inherited: Volume) -> None:
+    for bound_at, is_lost in ((LONG_AGO + 3600, True), (LONG_AGO, False)):
+        on_node.inspect("pv", PATH, bound_at)
+        facts = json.loads(inherited.capfd.readouterr().out)
+        assert facts["is_lost"] == facts["is_inherited"] == is_lost
+    assert inherited.seen_by_a_pod() == OLD
+
+
+def test_the_operator_can_give_inherited_data_to_a_new_claim(inherited: Volume) -> None:
+    on_node.replace("pv", PATH, LONG_AGO + 3600, "", "", "existing")
+    inherited.reboot()
+    assert not inherited.problem(LONG_AGO + 3600)
+    assert inherited.seen_by_a_pod() == OLD
+    with pytest.raises(AgentError, match="no data of an earlier installation"):
+        on_node.replace("pv", PATH, LONG_AGO + 3600, "", "", "existing")
+
+
+def test_a_second_persistent_volume_may_share_the_directory(inherited: Volume) -> None:
+    assert not inherited.problem(LONG_AGO)
+    assert not inherited.problem(LONG_AGO + 3600, is_declared=False)
+    assert not inherited.problem(LONG_AGO)
+
+
+def test_a_restore_sets_inherited_data_aside(inherited: Volume) -> None:
+    assert read(Path(inherited.replace(NEW)["replaced"])) == OLD
+    assert inherited.seen_by_a_pod() == NEW
 
 
 def test_data_that_the_operator_brings_is_accepted(volume: Volume) -> None:
