@@ -64,6 +64,8 @@ def command(api: Api, volume: LocalVolume, program: str, *options: str) -> Itera
         words = [f"{program}-volume", *options, "--", volume.name, volume.path, str(volume.bound_at)]
         unit += [paths.NODEBAKE, *(word.replace("$", "$$") for word in words)]  # systemd expands variables
         in_pod = [*KUBECTL, f"--namespace={NAMESPACE}", "exec", "--stdin", pod["metadata"]["name"], "--"]
+        if program == "replace":  # kubectl sends its input twice as fast with SPDY (measured with 1.37)
+            in_pod = ["env", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false", *in_pod]
         yield [*in_pod, *kubectl_plugin.ON_HOST, *unit]
 
 
