@@ -19,7 +19,7 @@ import requests
 
 from nodebake.builder.util import atomic
 
-FOLDER = Path(os.environ.get("NODEBAKE_UPSTREAM") or Path(__file__).parents[2] / "build/tests/upstream")
+FOLDER = Path(os.environ.get("NODEBAKE_UPSTREAM") or Path(__file__).parents[2] / "build/tests/upstream").resolve()
 
 
 class Source(NamedTuple):
