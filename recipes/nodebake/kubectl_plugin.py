@@ -365,7 +365,7 @@ def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Cha
 
 
 def size_of(path: Path) -> int:
-    with path.open("rb") as file:  # stat() does not know the size of a device
+    with path.open("rb") as file:  # unlike stat(), this refuses an unreadable file before the upload
         return file.seek(0, os.SEEK_END)
 
 

@@ -37,7 +37,7 @@ def present(path: Path) -> list[Path]:
 
 
 def open_joined(path: Path) -> BinaryIO:
-    """Open a whole file, a device, or all pieces of the file to which a piece belongs."""
+    """Open a whole file, or all pieces of the file to which a piece belongs."""
     return join(present(path)) if is_piece(path) else path.open("rb")
 
 

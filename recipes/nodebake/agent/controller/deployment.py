@@ -23,13 +23,11 @@ class Plan:
     Attributes:
         is_running: Whether objects may change now.
         consent: Rollout.consent while the rollout runs.
-        attempt: Rollout.attempt while the rollout runs.
     """
 
     target: ClusterTarget
     is_running: bool
     consent: Mapping[str, str] = field(default_factory=dict)
-    attempt: int = 0
 
     def undoes(self, record: InventoryRecord) -> bool:
         """Return whether undo records are carried out now. An empty cluster has none, and needs a build's objects."""
@@ -63,7 +61,7 @@ def plan_of(rollout: Rollout | None, on_disk: ClusterTarget | None, local: Inven
     confirmed = rollout.target if rollout and rollout.state != RolloutState.OFFERED else None
     target = latest([on_disk, confirmed]) or installed
     if rollout and rollout.deploys(target):
-        return Plan(target, is_running=True, consent=rollout.consent, attempt=rollout.attempt)
+        return Plan(target, is_running=True, consent=rollout.consent)
     if record.deployed is None:  # the cluster is empty
         return Plan(target, is_running=True)
     is_installation = target.sequence == record.sequence == 0 and record.deployed.generation <= target.build.number

@@ -59,11 +59,6 @@ class Artifact:
         return Payload.of(self.manifest)
 
     @property
-    def release(self) -> str:
-        """The name of the payload."""
-        return self.payload.release
-
-    @property
     def digest(self) -> str:
         """SHA-256 (hex) of the packed node files."""
         return self.manifest.part(NODE_FILES).digest

@@ -23,7 +23,6 @@ from ...kube.client import ApiError
 log = logging.getLogger(__name__)
 
 _CSRS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
-_CSR_REMEDY = "To see whether the request was approved, run: kubectl get csr"
 # The units that authenticate with the kubelet's client certificate
 _CLIENT_UNITS = {"kubelet.service", "kube-proxy.service", "flanneld.service", NETWORK_POLICIES}
 
@@ -49,7 +48,7 @@ def renew(system: System, timeout: int) -> None:
     log.info("the kubelet has a new client certificate; restarting the services that use the certificate")
     run(["systemctl", "restart", *_CLIENT_UNITS.intersection(systemd.names(system))], seconds=timeout)
     while not system.exists(paths.KUBELET_SERVING_CERTIFICATE):
-        _sleep_or_fail(deadline, "cannot renew the kubelet's serving certificate: none was issued in time", _CSR_REMEDY)
+        _sleep_or_fail(deadline, "cannot renew the kubelet's serving certificate: none was issued in time")
     while remaining := old_tokens & _token_folders(system, pod_uids):
         if time.monotonic() > deadline:  # a tenant can cause this, by deleting the ServiceAccount of a running pod
             log.warning("the kubelet has not renewed the service account tokens of %d pods; continuing", len(remaining))
@@ -86,7 +85,7 @@ def _request_client_certificate(system: System, deadline: float) -> bytes:
             reason = "none was issued in time"
         except (OSError, ApiError) as error:
             reason = str(error)
-        _sleep_or_fail(deadline, f"cannot renew the kubelet's client certificate: {reason}", _CSR_REMEDY)
+        _sleep_or_fail(deadline, f"cannot renew the kubelet's client certificate: {reason}")
     return base64.b64decode(csr["status"]["certificate"]) + key
 
 
@@ -126,8 +125,8 @@ def _openssl(*arguments: str, data: bytes = b"") -> bytes:
     return result.text.encode()
 
 
-def _sleep_or_fail(deadline: float, problem: str, remedy: str) -> None:
+def _sleep_or_fail(deadline: float, problem: str) -> None:
     """Sleep for a second, or raise UpdateError if the monotonic deadline has passed."""
     if time.monotonic() > deadline:
-        raise UpdateError(problem, remedy)
+        raise UpdateError(problem, "To see whether the request was approved, run: kubectl get csr")
     time.sleep(1)
