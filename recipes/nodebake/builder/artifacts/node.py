@@ -52,7 +52,6 @@ from nodebake.protocol.manifest import Manifest, ManifestKind, verify
 from nodebake.protocol.payload import ALWAYS_ALLOWED, LARGEST_RATIO, NODE_FILES
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key"
-ABOUT = "/etc/nodebake/node.json"
 FETCH = "/etc/nodebake/fetch-payload"
 FETCH_SOURCE = overlays.AGENT / "install" / "fetch.py"
 _NO_LINEAGE = Lineage(Generation(0))
@@ -165,7 +164,7 @@ def own_files(
     records = [
         sbom.node_files(f"{cluster.name}/{node.name}", f"{node.role}-{node.arch}", payload.release, life.generated),
         File(agent_paths.GENERATION, data=lineage.to_json().encode()),
-        File(ABOUT, data=_about(cluster, node, secrets, payload)),
+        File(agent_paths.NODE_JSON, data=_about(cluster, node, secrets, payload)),
     ]
     files += [*records, parts.listing(agent_paths.NODE_SETTINGS, [file for file in files if file.is_setting], records)]
     if node.system is not None:

@@ -20,12 +20,9 @@ from nodebake.builder.checks.secretscan import SecretIndex
 from nodebake.builder.credentials import machine_certificates, pki, registry_login, tokens
 from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
-    BACKUP_KEY,
     PKI,
     PROFILES,
-    UPDATE_KEY,
     WORKERS,
-    WORKERS_KEY,
     AuthoritySpec,
     CertificateSpec,
     Holder,
@@ -36,7 +33,15 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol.administrators import ADMIN_USER
-from nodebake.protocol.paths import API_SNI, BACKUP_TARGET, MACHINE_CERTIFICATE, RETIRED_BACKUP_KEYS
+from nodebake.protocol.paths import (
+    API_SNI,
+    BACKUP_TARGET,
+    ETCD_BACKUP_KEY,
+    MACHINE_CERTIFICATE,
+    RETIRED_BACKUP_KEYS,
+    UPDATE_KEY,
+    WORKERS_KEY,
+)
 
 ROLES: tuple[Holder, ...] = ("control-plane", "etcd-member", "worker", "load-balancer")
 _KUBELETS: tuple[Holder, ...] = ("control-plane", "worker")
@@ -115,7 +120,7 @@ _AUTHORITY: dict[str, Kind] = {spec.name: _kind_of_authority(spec) for spec in A
 _LEAF = {spec.name: _kind_of_certificate(spec) for spec in PROFILES}
 _SERVICE_ACCOUNT = Kind("service account key", (SecretLocation("control-plane", f"{PKI}/sa.key"),))
 _ENCRYPTION = Kind("encryption key for Secrets", (SecretLocation("control-plane", "/etc/kubernetes/encryption.yaml"),))
-_BACKUP = Kind("key of backups", tuple(SecretLocation(holder, BACKUP_KEY) for holder in _HOLDERS_OF_KEYS))
+_BACKUP = Kind("key of backups", tuple(SecretLocation(holder, ETCD_BACKUP_KEY) for holder in _HOLDERS_OF_KEYS))
 _RETIRED_BACKUP = Kind(
     "retired key of backups", tuple(SecretLocation(holder, RETIRED_BACKUP_KEYS) for holder in _HOLDERS_OF_KEYS)
 )

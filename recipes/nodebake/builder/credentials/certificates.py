@@ -15,12 +15,9 @@ from nodebake.builder.credentials.kubeconfig import Credential, kubeconfig
 from nodebake.builder.credentials.profiles import (
     AUTHORITIES,
     BACKDATED,
-    BACKUP_KEY,
     PKI,
     PROFILES,
-    UPDATE_KEY,
     WORKERS,
-    WORKERS_KEY,
     CertificateSpec,
     admin_owner,
     holds,
@@ -82,16 +79,16 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
         files += [
             _file(f"{PKI}/sa.pub", secrets.trusted[SERVICE_ACCOUNT]),
             _file(f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
-            _file(WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
+            _file(paths.WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
         ]
         if cluster.public_certificate:
             files += _public_files(cluster.public_certificate, secrets)
     if node.role == "etcd" and cluster.monitoring_namespace:
         files.append(_file(paths.METRICS_API_CA, secrets.trusted["kubernetes"]))
     if node.role != "worker":
-        files.append(_file(UPDATE_KEY, secrets.update_keys[node.name], secret=True))
+        files.append(_file(paths.UPDATE_KEY, secrets.update_keys[node.name], secret=True))
     if node.role in ("control-plane", "etcd"):
-        files.append(_file(BACKUP_KEY, secrets.backup_key, secret=True))
+        files.append(_file(paths.ETCD_BACKUP_KEY, secrets.backup_key, secret=True))
         if secrets.retired_backup_keys:  # in their own file, because age encrypts for every key in a file
             files.append(_file(paths.RETIRED_BACKUP_KEYS, secrets.retired_backup_keys, secret=True))
     return sorted(files, key=lambda file: file.path)

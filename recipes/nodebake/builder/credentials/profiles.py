@@ -25,13 +25,10 @@ Form = Literal["pair", "kubeconfig"]  # <path>.crt and <path>.key, or one kubeco
 # A certificate's notBefore is this much earlier than its key's generation, because a machine's clock may be slow.
 BACKDATED = timedelta(hours=1)
 
-PKI = "/etc/kubernetes/pki"
-ETCD_PKI = "/etc/etcd/pki"
-BACKUP_KEY = f"{ETCD_PKI}/backup.key"
-UPDATE_KEY = "/etc/nodebake/update.key"
-WORKERS_KEY = paths.WORKERS_KEY
+PKI = paths.KUBERNETES_PKI
+ETCD_PKI = paths.ETCD_PKI
 WORKERS = "_workers"  # owns the key to all workers' files in an update. Only control planes have this key.
-CONTENT_CA = "/etc/nodebake/content-ca.crt"
+CONTENT_CA = paths.CONTENT_CA
 CONTENT_API_USER = "nodebake:content"  # the content service as a client of the API server
 
 

@@ -104,7 +104,7 @@ def test_only_one_user_can_read_each_secret(cluster: Cluster, secrets: store.Sec
 
 def test_node_files_name_the_machine_its_payload_and_the_signing_key(cluster: Cluster, secrets: store.Secrets) -> None:
     files = node_files(cluster, "worker-2", secrets)
-    about = json.loads(files[nodes.ABOUT].data or b"")
+    about = json.loads(files[paths.NODE_JSON].data or b"")
     assert (about["cluster"], about["node"], about["role"], about["arch"]) == ("ha", "worker-2", "worker", "amd64")
     assert (about["clusterId"], about["release"]) == (secrets.cluster_id, NOT_BUILT.release)
     assert about["installBy"].endswith("Z") and about["generated"] == "2026-11-01T12:00:00Z"
@@ -140,7 +140,7 @@ def test_all_files_agree_on_install_by(cluster: Cluster, tmp_path: Path) -> None
         ("worker-2", "2027-03-01T12:00:00Z", "2027-05-30T12:00:00Z"),
     ):
         files = node_files(cluster, name, secrets)
-        about = json.loads(files[nodes.ABOUT].data or b"")
+        about = json.loads(files[paths.NODE_JSON].data or b"")
         environment = (files["/etc/nodebake/node.env"].data or b"").decode()
         assert (about["generated"], about["installBy"]) == (generated, install_by)
         assert f"\nGENERATED='{generated}'\nINSTALL_BY='{install_by}'\n" in environment
