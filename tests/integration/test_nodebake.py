@@ -24,7 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -35,6 +35,7 @@ import pytest
 from nodebake.agent.cli import apply
 from nodebake.agent.cli import main as program
 from nodebake.agent.cli import status as status_commands
+from nodebake.agent.controller.apply_report import ApplyReport
 from nodebake.agent.host import systemd
 from nodebake.agent.host.identity import identity
 from nodebake.agent.host.log import AGENT_LOGGER
@@ -954,7 +955,7 @@ def test_apply_starts_first_boot_and_shows_why_it_fails(
 def report_objects(baked: Baked, **changes: object) -> None:
     """Write the controller's report, as nodebake-controller does."""
     digest = hashlib.sha256((baked.root / "etc/nodebake/inventory.json").read_bytes()).hexdigest()
-    report = {"artifact": digest, "state": "generation 7 is applied", "problems": [], "warnings": [], **changes}
+    report = asdict(ApplyReport(digest, "generation 7 is applied", deployed=digest)) | changes
     file = baked.root / "run/nodebake-controller/status.json"
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(json.dumps(report))
