@@ -143,11 +143,8 @@ def test_artifacts_are_the_same_in_another_environment(baked: Project, again: Ag
     # 2 payloads with 2 JSON files each, 6 tarballs, 6 ISOs, admin.conf, and SHA256SUMS
     assert len(first) == 18, sorted(first)
     assert second == first
-
-
-def test_without_any_network(again: Again) -> None:
     if not again.isolated:
-        pytest.skip("this build host does not allow network namespaces")
+        pytest.skip("cannot create a network namespace: the build had a network")
 
 
 def test_by_another_user(again: Again) -> None:

@@ -408,7 +408,8 @@ def test_damage_is_reported_until_a_new_start_and_nothing_expires(site: Site) ->
     assert len(repository.copies(site.system)) == 2 and site.warnings() == ""
 
 
-def test_a_hostile_tenant_stops_only_its_own_copies(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hostile_tenant_stops_only_its_own_copies(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site = disk_site
     monkeypatch.setattr(transfer, "_START_S", 10)
     attacks = {
         "binary": ("head -c 100000 /dev/urandom", "not a complete tar archive"),
