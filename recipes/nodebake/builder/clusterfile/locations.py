@@ -134,7 +134,8 @@ def place_in(file: Path, *loc: str | int) -> Location:
 def _merged(base: YamlValue, site: YamlValue, loc: Loc) -> YamlValue:
     """Return the value at loc. Mappings and releases merge, and any other value of the site replaces the base's."""
     if isinstance(base.value, dict) and isinstance(site.value, dict) and loc != _DISK_RULE:
-        children = dict(base.children)
+        replaced = _replaced_source(site.value) if loc == _RELEASE else ()
+        children = {key: child for key, child in base.children.items() if key not in replaced}
         for key, child in site.children.items():
             children[key] = _merged(children[key], child, (*loc, key)) if key in children else child
         # Errors about a release name its entry, and belong in the file that selects the chart.
@@ -147,8 +148,20 @@ def _merged(base: YamlValue, site: YamlValue, loc: Loc) -> YamlValue:
     return site
 
 
+def _replaced_source(entry: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the keys of the base's release that cannot apply to the chart in a site's entry."""
+    if "chart" not in entry:
+        return ()
+    is_file = "repo" not in entry and "://" not in str(entry["chart"])
+    return ("repo", "version", "signedBy") if is_file else ("repo",)
+
+
 def _merged_releases(base: list[YamlValue], site: list[YamlValue]) -> list[YamlValue]:
     """Return the base's releases in their order, each merged with the site's entry, and then the site's others."""
+    for item in site:
+        if sum(_extends(item, release) for release in base) > 1 and "namespace" not in item.value:
+            problem = "cannot extend a release: the base has several releases with this name"
+            raise BakeError(problem, where=Location(item.file, item.line, item.column), remedy="Add its namespace.")
     releases = []
     for release in base:
         if entry := next((entry for entry in site if _extends(entry, release)), None):

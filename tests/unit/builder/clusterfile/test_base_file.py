@@ -71,6 +71,27 @@ def test_a_site_adds_values_and_releases_to_those_of_the_base(root: Path) -> Non
     assert load(root, CHARTS, "helmCharts: []").helm_charts == ()
 
 
+@pytest.mark.parametrize("source", ["chart: shop, repo: 'https://a.test'", "chart: 'oci://a.test/shop', signedBy: a"])
+def test_a_site_replaces_a_chart_from_a_repository(root: Path, source: str) -> None:
+    base = f"helmCharts: [{{name: shop, {source}, version: 1.0.0, valuesFile: values.yaml}}]"
+    [shop] = load(root, base, "helmCharts: [{name: shop, chart: app.tgz}]").helm_charts
+    assert (shop.file, shop.values_files) == (root / "sites/app.tgz", (root / "values.yaml",))
+
+
+def test_a_chart_from_another_registry_still_needs_the_signature_of_the_base(root: Path) -> None:
+    base = "helmCharts: [{name: shop, chart: 'oci://a.test/shop', version: 1.0.0, signedBy: missing.pem}]"
+    [error] = errors(root, base, "helmCharts: [{name: shop, chart: 'oci://b.test/shop'}]")
+    assert "cannot read missing.pem" in error
+
+
+def test_values_do_not_reach_one_of_two_releases_by_chance(root: Path) -> None:
+    base = CHARTS.replace("name: db", "name: shop")
+    [error] = errors(root, base, "helmCharts: [{name: shop, valuesFile: values.yaml}]")
+    assert error.startswith("sites/fra1.yaml:5:14: cannot extend a release")
+    first, _ = load(root, base, "helmCharts: [{name: shop, namespace: shop, valuesFile: values.yaml}]").helm_charts
+    assert not first.values_files
+
+
 def test_each_path_of_the_base_is_relative_to_the_base(root: Path) -> None:
     private_ca(root, "a.test")[0].rename(root / "ca.pem")
     (root / "objects").mkdir()
