@@ -628,6 +628,12 @@ def test_sites_share_versions_and_keep_their_own_packages(world: World, monkeypa
     security.add("libssl", "3.5.10-1", Depends="libc")
     security.publish(apt.SECURITY)
     assert lock_all("locked") == [first, second]
+    host = replace(world.build_host(), site="libssl")
+    alone = Build(world.cluster(name="libssl"), host, world.tmp / "libssl", NOW, debian="current")
+    with pytest.raises(BakeError, match="libssl shares versions with haproxy"):
+        debian_versions.lock_debian_versions(alone)
+    debian_versions.lock_debian_versions(replace(alone, debian="locked"))
+    assert lock_all("locked") == [first, second]
     assert lock_all("current") == [site | {"amd64/libssl": "3.5.10-1"} for site in (first, second)]
     assert not [note for note in notes if "(added)" in note]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -21,6 +22,7 @@ from nodebake.builder.sources.debian import apt, packages, pending, runtime, ver
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.facts import Topic
 
 
@@ -68,6 +70,8 @@ def _lock(build: Build, others: list[Request], command: str | None) -> None:
     is_updated = build.shared and build.shared.has_updated_debian  # a second update would drop other sites' packages
     refresh = not is_updated and (build.updates_debian if command else build.debian == "current")
     cluster = build.cluster
+    if refresh and build.host.site and not (build.shared or build.scratch):
+        _require_only_site(build)
 
     def check(chosen: dict[str, str]) -> None:  # otherwise a lagging mirror leaves a lock file that no build accepts
         history = build.ownership.history()
@@ -101,6 +105,17 @@ def _lock(build: Build, others: list[Request], command: str | None) -> None:
         build.host.progress.note("Debian has no updates.")
     if command and had_versions and not (refresh or build.debian or build.host.imported):
         pending.warn_about_fixes(cluster, build.host, command)
+
+
+def _require_only_site(build: Build) -> None:
+    """Refuse new versions for one of several sites: they would reach the others, and unlock their own packages."""
+    if others := versions.other_sites(build.host.choices, build.host.site):
+        directory = os.path.relpath(build.cluster.file.parent)
+        raise BakeError(
+            f"cannot take Debian's updates for one site: {build.host.site} shares versions with {abbreviate(others)}",
+            where=build.host.choices.path,
+            remedy=f"take the updates for all sites with cluster={directory}, or keep the versions with os=locked",
+        )
 
 
 def _shipped(cluster: Cluster) -> list[Request]:

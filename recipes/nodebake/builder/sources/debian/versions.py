@@ -18,6 +18,7 @@ from nodebake.builder.util.warnings import BakeWarning
 # Section of the lock file: architecture -> "securityIndex", and the keys of the "requests" that machines get.
 # A shared lock file has "requests of SITE" for each site.
 SECTION = "debian"
+_OF_SITE = "requests of "
 
 
 def choose(
@@ -86,8 +87,14 @@ def debian_versions(choices: StateFile, site: str) -> dict[str, str]:
     return _versions(choices.section(SECTION), choices.section(packages.SECTION), choices, site)
 
 
+def other_sites(choices: StateFile, site: str) -> list[str]:
+    """Return the names of the other sites that have packages in a shared lock file."""
+    keys = {key for entry in choices.section(SECTION).values() for key in entry} - {_requests_of(site)}
+    return sorted(key.removeprefix(_OF_SITE) for key in keys if key.startswith(_OF_SITE))
+
+
 def _requests_of(site: str) -> str:
-    return f"requests of {site}" if site else "requests"
+    return _OF_SITE + site if site else "requests"
 
 
 def _versions(sets: Mapping[str, Any], locked: Mapping[str, Any], choices: StateFile, site: str) -> dict[str, str]:
