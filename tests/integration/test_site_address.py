@@ -21,6 +21,7 @@ from tests.support import namespaces
 from tests.support.cluster_files import load
 from tests.support.namespaces import Host
 from tests.support.needs import require, unavailable
+from tests.support.plane import eventually
 
 pytestmark = pytest.mark.built
 
@@ -100,6 +101,27 @@ def test_status_names_what_belongs_to_the_previous_site(hosts: list[Host]) -> No
     assert "virtualIP 10.10.0.9 is not in" in text and "serviceAddresses 10.10.0.200-10.10.0.210 is not in" in text
     site_address.store(machine.system, MOVED)
     assert "virtualIP" not in warnings(machine)
+
+
+@pytest.mark.needs("keepalived", "root")
+def test_status_names_a_control_plane_with_another_virtual_ip(hosts: list[Host]) -> None:
+    machine, other = hosts
+    machine.write(paths.API_SERVERS, "".join(f"{host.name} {host.address}\n" for host in hosts))
+    settings = f"unicast_peer {{\n{machine.address}\n}}\nvirtual_ipaddress {{\n10.10.0.9\n}}"
+    other.write("/config", f"vrrp_instance api {{\ninterface eth0\nvirtual_router_id 1\n{settings}\n}}\n")
+    other.run(f"""
+        mount -t tmpfs tmpfs /run
+        /usr/sbin/keepalived --dont-fork --vrrp --use-file={other.system.path("/config")} >/dev/null 2>&1 &
+        echo $! >/run/pid
+    """)
+    try:
+        site_address.store(machine.system, SiteAddress("10.10.0.11/24", "10.10.0.1", "10.10.0.8"))
+        expected = "control-2 has the virtual IP 10.10.0.9, but this machine has 10.10.0.8"
+        eventually(lambda: expected in warnings(machine), "status names the other address")
+        site_address.store(machine.system, None)
+        assert "virtual IP" not in warnings(machine)
+    finally:
+        other.run("kill $(cat /run/pid)")
 
 
 def test_a_machine_without_a_site_address_probes_nothing(hosts: list[Host]) -> None:

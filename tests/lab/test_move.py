@@ -102,7 +102,7 @@ def update(lab: Lab) -> None:
     check_from_outside(lab, NEW)
     for machine in lab.machines.values():
         assert f"{NEW}.0/23 via 192.168.10.254" in machine.run("ip route").stdout
-        assert not re.search("of the site|site's network|the gateway", warnings(machine))
+        assert not re.search("of the site|site's network|the gateway|virtual IP", warnings(machine))
 
 
 def use_dhcp(lab: Lab) -> None:

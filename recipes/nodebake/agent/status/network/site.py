@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import socket
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -17,6 +18,7 @@ from nodebake.protocol.choices import DHCP, Choices, SiteAddress
 
 from ...host import identity
 from ...host.system import System, run
+from ...kube import api_servers
 from . import kernel
 from .probes import TIMEOUT_S, is_neighbour
 
@@ -30,6 +32,8 @@ _SERVERS = {
     "dnsUpstream": (53, _DNS_QUERY),
     "backupTarget": (443, None),
 }
+_VRRP = 112  # the number of the IP protocol (RFC 5798)
+_LISTEN_S = 1.5  # the holder of a virtual IP announces it to the other control planes each second
 _RUNBOOK = f"{paths.RUNBOOK}/move-a-cluster.md"
 _REMEDY = "If the cluster has moved, correct the cluster file, and update the cluster"
 
@@ -106,11 +110,32 @@ def _address_warnings(system: System, chosen: SiteAddress | None, settings: list
     if own and gateway and gateway in own:  # otherwise the site has no route to the cluster's own subnet
         reachable.append(own)
     if virtual_ip and variables.get("ROLE") == "control-plane":
+        for name, other in sorted(_announced_addresses(system).items()):
+            if other != virtual_ip:
+                yield (
+                    f"{name} has the virtual IP {other}, but this machine has {virtual_ip}, so neither takes over for"
+                    " the other. Run nodebake address with the same --virtual-ip on each control plane"
+                )
         settings = [("virtualIP", virtual_ip), *settings]
     for key, value in settings:
         if key not in _SERVERS and not any(IPv4Address(value.partition("-")[0]) in network for network in reachable):
             remedy = "Run nodebake address with --virtual-ip on each control plane" if key == "virtualIP" else _REMEDY
             yield f"{key} {value} is not in the site's network, so the site's clients cannot reach it. {remedy}"
+
+
+def _announced_addresses(system: System) -> dict[str, str]:
+    """Return the name of another control plane -> the virtual IP that it holds. Each address has its own holder."""
+    names = {server.host: server.name for server in api_servers.listed(system.text(paths.API_SERVERS) or "")}
+    announced = {}
+    deadline = time.monotonic() + _LISTEN_S
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_RAW, _VRRP) as channel:
+        while len(names) > 1 and (remaining_s := deadline - time.monotonic()) > 0:
+            channel.settimeout(remaining_s)
+            packet, (sender, _) = channel.recvfrom(128)
+            advertisement = packet[(packet[0] & 0xF) * 4 :]
+            if sender in names and len(advertisement) >= 12:
+                announced[names[sender]] = str(IPv4Address(advertisement[8:12]))
+    return announced
 
 
 def _answers(key: str, server: str) -> bool:
