@@ -52,7 +52,7 @@ class Command:
 
 @dataclass(frozen=True)
 class Coverage:
-    """The method for a claim, with the reason for Method.NONE, or the command for Method.COMMAND."""
+    """The method for a claim, the reason if any of its data is not copied, and the command of Method.COMMAND."""
 
     method: Method
     reason: str = ""
@@ -87,7 +87,7 @@ def coverage(claim: Json, pods: Iterable[Json], *, is_local: bool, has_target: b
     running_first = sorted(filter(is_active, pods), key=lambda pod: _phase(pod) != "Running")
     for pod in running_first:
         if command := _command(claim, pod):
-            return Coverage(Method.COMMAND, command=command)
+            return Coverage(Method.COMMAND, _left_out(claim, running_first, command.directory), command)
     if not is_local:
         return Coverage(Method.NONE, "the volume is not a local file system, and no pod has a backup command")
     return Coverage(Method.FILES)
@@ -119,6 +119,16 @@ def _writable_mounts(claim: Json, pod: Json) -> Iterator[Json]:
         for container in pod["spec"].get(key) or ():
             mounts = container.get("volumeMounts") or ()
             yield from (mount for mount in mounts if mount["name"] in writable and not mount.get("readOnly"))
+
+
+def _left_out(claim: Json, pods: Iterable[Json], directory: str) -> str:
+    """Return a reason if a pod writes to a directory of the claim that is neither inside nor above `directory`."""
+    copied = directory.split("/") if directory else []
+    for mount in (mount for pod in pods for mount in _writable_mounts(claim, pod)):
+        written = [part for part in str(mount.get("subPath") or "").split("/") if part not in ("", ".")]
+        if written[: len(copied)] != copied[: len(written)]:
+            return "the backup command leaves out a subPath that a pod writes to, so give that subPath its own claim"
+    return ""
 
 
 def _command(claim: Json, pod: Json) -> Command | None:

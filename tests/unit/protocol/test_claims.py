@@ -72,6 +72,21 @@ def test_only_writable_mounts_make_a_writer() -> None:
     assert claims.writers({"metadata": {"name": "unrelated"}}, [pod()]) == []
 
 
+@pytest.mark.parametrize(
+    ("mount", "is_left_out"),
+    [
+        ({"subPath": "uploads"}, True),
+        ({"subPath": "db2"}, True),
+        ({"subPath": "uploads", "readOnly": True}, False),
+        ({"subPath": "./db/log"}, False),
+        ({}, False),
+    ],
+)
+def test_a_directory_that_the_command_leaves_out_is_reported(mount: Json, is_left_out: bool) -> None:
+    coverage = cover(pod(subPath="db"), pod(command="", **mount))
+    assert coverage.method == Method.COMMAND and bool(coverage.reason) == is_left_out
+
+
 def test_a_huge_pod_delays_neither_status_nor_an_update() -> None:
     huge = pod(path="/x" * 250)
     huge["spec"]["volumes"] *= 2000

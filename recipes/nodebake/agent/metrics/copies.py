@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from nodebake.protocol.claims import Method
-
 from ..host.system import System
 from ..status import copies
 from .gauges import Gauge, Sample
@@ -19,6 +17,6 @@ def samples(system: System) -> list[Sample]:
     return [
         *(Sample(Gauge.CLAIM_COPY_TIMESTAMP_SECONDS, claim.last_time, labels) for claim, labels in covered),
         *(Sample(Gauge.CLAIM_COPY_FAILED, bool(claim.result.problem), labels) for claim, labels in covered),
-        Sample(Gauge.UNPROTECTED_CLAIMS, sum(claim.coverage.method == Method.NONE for claim in claims)),
+        Sample(Gauge.UNPROTECTED_CLAIMS, sum(bool(claim.coverage.reason) for claim in claims)),
         Sample(Gauge.REPOSITORY_FAILED, bool(record.problem or record.damage)),
     ]

@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Method
 from nodebake.protocol.errors import AgentError
 
 from ..etcd.backups import OVERDUE
@@ -54,7 +53,7 @@ def state(system: System) -> tuple[str, list[str]]:
 def _unprotected(claims: Sequence[Claim]) -> list[str]:
     names = defaultdict(list)
     for claim in claims:
-        if claim.coverage.method == Method.NONE:
+        if claim.coverage.reason:
             names[claim.coverage.reason].append(claim.name)
     return [f"no backup covers {abbreviate(names[reason])}: {reason}. {REMEDY}" for reason in names]
 

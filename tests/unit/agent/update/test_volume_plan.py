@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake import kubectl_plugin
 from nodebake.agent.update.command import control, image_plan, offer, volume_plan
 from nodebake.agent.update.command import main as command
 from nodebake.agent.volumes.save import Outcome
@@ -127,6 +128,16 @@ def test_a_failed_copy_needs_more_than_yes(
     monkeypatch.setattr("sys.stdin", io.StringIO("continue\n"))
     site.update(SECOND)
     assert site.cluster.rollout.is_running
+
+
+def test_the_restore_runs_on_the_machine_with_the_mounted_target(
+    site: Site, target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{volume_plan.__name__}.backup_target.mount_point", lambda _: "/mnt/backups")
+    monkeypatch.setattr(volume_plan, "identity", lambda _: Mock(node="control-2"))
+    site.finish(SECOND)
+    [line] = [line for line in advice_of_rollback(site) if line.startswith("kubectl nodebake")]
+    assert kubectl_plugin.parse(line.split()[2:]).node == "control-2"
 
 
 def test_a_rollback_prints_the_commands_and_takes_no_copy(site: Site, target: Target, capsys: Output) -> None:

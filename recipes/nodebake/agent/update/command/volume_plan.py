@@ -17,6 +17,8 @@ from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.types import Json
 
 from ...controller.checkpoint import Checkpoint, Kind
+from ...etcd import backup_target
+from ...host.identity import identity
 from ...host.log import printable
 from ...host.system import System
 from ...kube import masters
@@ -49,7 +51,7 @@ class VolumePlan:
         """Yield the lines of the plan."""
         uncovered = defaultdict(list)
         for claim in self._claims:
-            if claim.coverage.method == Method.NONE:
+            if claim.coverage.reason:
                 uncovered[claim.coverage.reason].append(claim.name)
         for reason, names in uncovered.items():
             yield f"warning: no backup covers {', '.join(names)}: {reason}"
@@ -110,6 +112,8 @@ class VolumePlan:
                 if copy := claim.name in self._outcomes and self._outcomes[claim.name].copy:
                     stop, start = restore.stop_commands(api, list(filter(is_active, claim.pods)))
                     record: Json = {"id": copy.id, "text": f"copy {copy.describe()}", "stop": stop, "start": start}
+                    if backup_target.mount_point(self._system):  # the other control planes may lack the disk
+                        record["node"] = identity(self._system).node
                 else:
                     record = {"text": f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}"}
                 checkpoint.save(Kind.COPY, claim.name, record)
@@ -136,10 +140,11 @@ def rollback_advice(system: System, build: Build) -> str:
     for group in by_workloads.values():
         first = next(iter(group.values()))
         lines += [f"  # {name}: {record['text']}" for name, record in group.items()]
-        restores = [
-            f"kubectl nodebake restore {name} --copy {record['id']} --yes"
-            for name, record in group.items()
-            if "id" in record
-        ]
+        restores = [_restore_command(name, record) for name, record in group.items() if "id" in record]
         lines += [f"  {command}" for command in (*first.get("stop", ()), *restores, *first.get("start", ()))]
     return "\n".join(lines)
+
+
+def _restore_command(name: str, record: Json) -> str:
+    command = f"kubectl nodebake restore {name} --copy {record['id']} --yes"
+    return f"{command} --node {record['node']}" if "node" in record else command
