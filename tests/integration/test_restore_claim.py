@@ -12,9 +12,10 @@ import subprocess
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Iterator
-from contextlib import closing, nullcontext, suppress
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -27,7 +28,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
-from nodebake.agent.volumes import node, repository, restore, tree, watch
+from nodebake.agent.volumes import catalog, node, repository, restore, save, tree, watch
 from nodebake.agent.volumes.directory import Directory
 from nodebake.agent.volumes.repository import Copy
 from nodebake.builder.model.cluster import BackupTarget
@@ -80,14 +81,18 @@ class Site:
         """Create a bound claim, copy it, and change its file."""
         self.provision(self.stand.admin, name, node_name)
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": name}
-        self.stand.admin.call("POST", f"{SHOP}/persistentvolumeclaims", {"metadata": {"name": name}, "spec": spec})
+        manifest = {"metadata": {"name": name}, "spec": spec}
+        uid = self.stand.admin.call("POST", f"{SHOP}/persistentvolumeclaims", manifest)["metadata"]["uid"]
         eventually(lambda: restore.is_bound(self.stand.found(restore.claim_path(f"shop/{name}")) or {}), "it is bound")
         (self.directory(name) / "file").write_text("saved")
         archive = subprocess.run(tree.pack_command(self.directory(name), ()), capture_output=True, check=True).stdout
-        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE}
+        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE, "uid": uid}
         repository.of_keys(self.system)[-1].save([archive], repository.file_name(f"shop/{name}"), tags)
         (self.directory(name) / "file").write_text("changed")
-        return repository.copies(self.system)[-1]
+        return self.last_good(name)
+
+    def last_good(self, claim: str) -> Copy:
+        return next(copy for copy in catalog.read(self.system).last_good_copies() if copy.name == f"shop/{claim}")
 
     def deploy(self, claim: str) -> Json:
         """Create a Deployment with two pods that use the claim, and return a pod."""
@@ -116,8 +121,8 @@ class Site:
     def text(self, claim: str) -> str:
         return (self.directory(claim) / "file").read_text()
 
-    def connect(self, thread: str) -> Api:
-        identity = Identity(self.stand.authority, self.stand.folder / f"{thread}.pem", "tester", "system:masters")
+    def connect(self, thread: str, user: str = "tester") -> Api:
+        identity = Identity(self.stand.authority, self.stand.folder / f"{thread}.pem", user, "system:masters")
         return Api(self.stand.server, self.stand.authority.certificate, identity)
 
     def run_pods(self, stop: threading.Event) -> None:
@@ -163,7 +168,7 @@ def running(binaries: Path, module_path: Path) -> Iterator[Site]:
 @pytest.fixture
 def site(running: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setattr(node, "KUBECTL", (sys.executable, "-c", ON_NODE, str(running.system.root)))
-    monkeypatch.setattr(masters, "connect", lambda *_: nullcontext(running.stand.admin))
+    monkeypatch.setattr(masters, "connect", lambda _, user: closing(running.connect(uuid.uuid4().hex, user)))
     monkeypatch.setattr(command, "System", lambda: running.system)
     monkeypatch.setattr(command, "local_content_service", lambda: None)
     yield running
@@ -195,6 +200,21 @@ def test_a_restore_needs_stopped_pods_and_a_confirmation_and_can_be_undone(
     [way_back] = re.findall("To get it back: kubectl nodebake restore (.*)", capsys.readouterr().out)
     run(*way_back.split(), "--yes")
     assert site.text("db") == "changed"
+
+
+def test_the_restored_data_becomes_the_newest_copy(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    def newest_text() -> bytes:
+        archive = b"".join(restore.chunks_of(site.last_good("older")))
+        return subprocess.check_output(["tar", "-xO", "./file"], input=archive)
+
+    older = site.claim("older")
+    save.save(site.system, [older.name])
+    assert newest_text() == b"changed"
+    run(older.name, "--yes", f"--copy={older.id}")
+    assert newest_text() == b"saved"
+    [way_back] = re.findall("To get it back: kubectl nodebake restore (.*)", capsys.readouterr().out)
+    run(*way_back.split(), "--yes")
+    assert newest_text() == b"changed"
 
 
 def test_a_copy_goes_to_a_new_claim_in_a_restricted_namespace_or_to_a_file(site: Site, tmp_path: Path) -> None:
@@ -260,6 +280,8 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
     subprocess.run(["rm", "-r", site.directory("lost")], check=True)
     eventually(lambda: "the data of the claim shop/lost is gone" in problems(), "the node reports the claim", 20)
 
+    assert "of another claim" in restore.restore_lost(site.stand.admin, replace(copy, uid="deleted"))
+    assert not site.directory("lost").exists()
     assert "restored the copy" in restore.restore_lost(site.stand.admin, copy)
     assert site.text("lost") == "saved"
     assert not problems()

@@ -9,29 +9,33 @@ import io
 import json
 import multiprocessing
 import os
+import re
 import shutil
 import signal
 import subprocess
 import tarfile
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.cli import copies as commands
-from nodebake.agent.etcd import backup_target, database
+from nodebake.agent.cli import restore as restore_command
+from nodebake.agent.etcd import backup_target, backups, database
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api
 from nodebake.agent.kube.client_certificates import Identity
 from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
+from nodebake.agent.restore import bundles
 from nodebake.agent.status import copies as status
-from nodebake.agent.volumes import node, repository, save, session, survey, transfer, upkeep
+from nodebake.agent.volumes import catalog, node, repository, save, session, survey, transfer, upkeep
 from nodebake.agent.volumes.directory import LocalVolume
 from nodebake.agent.volumes.repository import Copy, Repository
 from nodebake.builder.model.cluster import BackupTarget
@@ -42,6 +46,7 @@ from tests.lab.outside import Host
 from tests.support import backup_programs, s3, samples
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
+from tests.support.runbook import RUNBOOK
 
 pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "ip", "nft", "pgrep")]
 
@@ -239,7 +244,7 @@ def test_each_copy_says_what_it_is_and_plain_restic_reads_it(disk_site: Site) ->
 
     assert [outcome.problem for outcome in save.save_due(site.system)] == ["", "", ""]
     assert list(save.save_due(site.system)) == []
-    application, idle, live = repository.copies(site.system)
+    application, idle, live = catalog.read(site.system).copies
     assert (application.is_consistent, idle.is_consistent, live.is_consistent) == (True, True, False)
     assert (application.directory, idle.directory, idle.node) == ("in, here", "", "worker-1")
     line, [warning] = status.state(site.system)
@@ -276,7 +281,7 @@ def test_the_commands_print_each_outcome_and_fail_with_any(
     commands.check()
     *_, heading, first, second, verdict = capsys.readouterr().out.splitlines()
     assert heading == "copies of shop/files" and verdict.endswith("is intact.")
-    assert [line.split()[0] for line in (first, second)] == [copy.id for copy in repository.copies(disk_site.system)]
+    assert [line.split()[0] for line in (first, second)] == [copy.id for copy in catalog.read(disk_site.system).copies]
 
 
 def test_retention_keeps_the_data_of_an_emptied_claim(disk_site: Site) -> None:
@@ -289,10 +294,10 @@ def test_retention_keeps_the_data_of_an_emptied_claim(disk_site: Site) -> None:
     assert outcome.copy and outcome.copy.is_empty and outcome.copy.before == 2
     assert outcome.last_good == full.describe()
     for _ in range(9):
-        site.repository.save([b"empty"], "shop_files.tar", {"claim": "shop/files", "empty": "true"})
+        site.repository.save([b"empty"], "shop_files.tar", {"claim": "shop/files", "empty": "true", "run": "3"})
     other = site.repository.save([b"images"], "images.tar", {})
     site.check()
-    remaining = repository.copies(site.system)
+    remaining = catalog.read(site.system).copies
     assert len(remaining) == 10 and remaining[:2] == [full, outcome.copy] and site.repository.snapshots(other)
     assert repository.last_good(remaining, "shop/files") == full and content(full) == data
 
@@ -331,7 +336,7 @@ def test_a_missing_or_full_target_loses_nothing(site: Site) -> None:
             shortage.callback(run, "mount", "-o", "remount,size=1200m", mount)
         assert ("restic backup failed" if site.server else "the backup target is full") in site.fail("shop/files")
         assert "the last copy of shop/files has failed" in site.warnings()
-        assert repository.copies(site.system) == [first] and content(first) == data
+        assert catalog.read(site.system).copies == [first] and content(first) == data
     assert content(site.save("shop/files")) == (directory / "data").read_bytes()
     assert site.warnings() == ""
     site.check()
@@ -375,7 +380,7 @@ def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(
             os.killpg(process.pid, signal.SIGKILL)
     assert not kills_restic or "waiting until control-1 has finished" in caplog.text
     site.check()  # needs an exclusive lock
-    assert repository.copies(site.system) == [first, second]
+    assert catalog.read(site.system).copies == [first, second]
 
 
 def test_damage_is_reported_until_a_new_start_and_nothing_expires(site: Site) -> None:
@@ -405,7 +410,7 @@ def test_damage_is_reported_until_a_new_start_and_nothing_expires(site: Site) ->
     name = session.start_over(site.system)
     assert len(site.rclone("lsf", "-R", "--files-only", f"target:{name}").split()) > len(before)
     assert [outcome.problem for outcome in save.save_due(site.system)] == ["", ""]
-    assert len(repository.copies(site.system)) == 2 and site.warnings() == ""
+    assert len(catalog.read(site.system).copies) == 2 and site.warnings() == ""
 
 
 def test_a_hostile_tenant_stops_only_its_own_copies(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -428,7 +433,7 @@ def test_a_hostile_tenant_stops_only_its_own_copies(disk_site: Site, monkeypatch
     for outcome, (_, reason) in zip(failures, attacks.values(), strict=True):
         assert reason in outcome.problem and outcome.problem.isprintable() and len(outcome.problem) < 500
     assert "is not a size" in invalid.problem
-    assert repository.copies(site.system) == [success.copy]
+    assert catalog.read(site.system).copies == [success.copy]
     assert json.loads(site.rclone("size", "--json", f"target:{site.cluster}"))["bytes"] < 1 << 20
     assert "the last copy of evil/binary, evil/cut" in site.warnings()
     assert 'nodebake_claim_copy_failed{claim="evil/cut"} 1' in exposition(metrics.samples(site.system))
@@ -463,7 +468,7 @@ def test_a_pod_that_starts_during_a_copy_of_idle_files_fails_the_copy(
 
     monkeypatch.setattr(node, "command", pack)
     assert "a pod has begun to use the claim" in disk_site.fail("shop/files")
-    assert repository.copies(disk_site.system) == []
+    assert catalog.read(disk_site.system).copies == []
 
 
 def test_an_application_on_a_lost_volume_makes_no_copy(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -474,7 +479,7 @@ def test_an_application_on_a_lost_volume_makes_no_copy(disk_site: Site, monkeypa
     monkeypatch.setattr(node, "run", lambda *_: {"is_lost": next(answers)})
     first = disk_site.save("shop/database")
     assert "data is gone" in disk_site.fail("shop/database")
-    assert repository.copies(disk_site.system) == [first]
+    assert catalog.read(disk_site.system).copies == [first]
 
 
 def test_only_the_known_repository_of_this_installation_is_written(disk_site: Site) -> None:
@@ -500,7 +505,7 @@ def test_only_the_known_repository_of_this_installation_is_written(disk_site: Si
     with pytest.raises(AgentError, match="earlier installation"):
         list(save.save_due(site.system))
     assert site.files() == before and "the site can be restored with `sudo nodebake restore site`" in site.warnings()
-    assert repository.copies(site.system) == [first]
+    assert catalog.read(site.system).copies == [first]
     (top / "installation").write_text(uid)
     site.plane.control_plane.call("PATCH", survey.RECORD, {"data": record}, kind=MERGE)
 
@@ -508,10 +513,95 @@ def test_only_the_known_repository_of_this_installation_is_written(disk_site: Si
     write_atomic(site.system.path(paths.RETIRED_BACKUP_KEYS), KEY)
     write_atomic(site.system.path(paths.ETCD_BACKUP_KEY), "AGE-SECRET-KEY-1SECOND\n")
     second = site.save("shop/files")
-    retired, current = repository.copies(site.system)
+    retired, current = catalog.read(site.system).copies
     assert current == second and "retired key" in retired.remarks and content(retired) == content(second)
     assert len(list(top.glob("restic-*"))) == 2
     assert "lacks the key of the repository" in site.fail("shop/files", old_iso)
+    with pytest.raises(AgentError, match=f"add: --copy {first.id}"):
+        restore_command._choose_copy(catalog.read(old_iso), "shop/files", "")
+
+
+def test_damage_hides_no_other_copy_and_no_older_copy_is_chosen_silently(
+    disk_site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    site = disk_site
+
+    def choose(copy_id: str = "") -> str:
+        return restore_command._choose_copy(catalog.read(site.system), "shop/files", copy_id).id
+
+    monkeypatch.setattr(commands, "System", lambda: site.system)
+    top = site.folder / "mount" / site.cluster
+    site.claim("shop/files")
+    retired = site.save("shop/files")
+    write_atomic(site.system.path(paths.RETIRED_BACKUP_KEYS), KEY)
+    write_atomic(site.system.path(paths.ETCD_BACKUP_KEY), "AGE-SECRET-KEY-1SECOND\n")
+    older = site.save("shop/files")
+    newest = site.save("shop/files")
+
+    config = top / retired.repository.name / "config"
+    intact = config.read_bytes()
+    config.write_bytes(intact[::-1])
+    assert choose() == newest.id
+    with pytest.raises(AgentError, match=retired.repository.name):
+        commands.list_backups()
+    assert newest.id in capsys.readouterr().out
+    config.write_bytes(intact)
+
+    [snapshot] = top.glob(f"*/snapshots/{newest.id}*")
+    snapshot.write_bytes(snapshot.read_bytes()[::-1])
+    with pytest.raises(AgentError, match=f"add: --copy {older.id}"):
+        choose()
+    assert choose(older.id) == older.id
+    snapshot.unlink()
+    assert choose() == older.id
+
+    (top / newest.repository.name / "config").unlink()
+    with pytest.raises(AgentError, match=f"add: --copy {retired.id}"):
+        choose()
+
+
+def test_a_copy_from_a_wrong_clock_does_not_stay_the_newest(disk_site: Site) -> None:
+    directory = disk_site.claim("shop/files")
+    first = disk_site.save("shop/files")
+    disk_site.repository.run("rewrite", "--forget", "--new-time=2099-01-01 00:00:00", first.id)
+    (directory / "data").write_text("newer")
+    second = disk_site.save("shop/files")
+    found = catalog.read(disk_site.system)
+    assert found.copies[0].time.year == 2099 and found.last_good_copies() == [second]
+
+
+def test_the_runbook_removes_the_copies_of_one_claim(disk_site: Site) -> None:
+    (disk_site.claim("shop/old") / "data").write_bytes(os.urandom(4 << 20))
+    disk_site.claim("shop/old-but-needed")
+    disk_site.save("shop/old")
+    needed = disk_site.save("shop/old-but-needed")
+    [line] = re.findall(r"^restic (forget .*)", (RUNBOOK / "back-up-volumes.md").read_text(), re.MULTILINE)
+    disk_site.repository.run(*line.replace("NAMESPACE/CLAIM", "shop/old").split())
+    disk_site.check()
+    assert catalog.read(disk_site.system).copies == [needed]
+    assert shutil.disk_usage(disk_site.folder / "mount").used < 1 << 20
+
+
+def test_a_restored_claim_stays_due_until_it_has_a_new_copy(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk_site.claim("shop/files")
+    disk_site.save("shop/files")
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(transfer, "store", Mock(side_effect=SystemExit))
+        save.save_restored(disk_site.system, "shop/files")
+    assert [outcome.problem for outcome in save.save_due(disk_site.system)] == [""]
+
+
+def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def upload(system: System, further: Callable[[str, Path], None]) -> None:
+        further("uid", disk_site.folder)
+
+    write_atomic(disk_site.system.path(paths.UPDATE_KEY), "key")
+    monkeypatch.setattr(commands, "System", lambda: disk_site.system)
+    monkeypatch.setattr(backups, "create", Mock())
+    monkeypatch.setattr(backup_target, "upload", upload)
+    monkeypatch.setattr(bundles, "local_client", lambda seconds: Mock(send=Mock(return_value=b"{}")))
+    commands.start_over(yes=True)
+    assert bundles.read_index(disk_site.system).installation == "uid"
 
 
 def test_a_backup_of_etcd_names_its_installation(started: Stand) -> None:

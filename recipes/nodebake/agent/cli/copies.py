@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import partial
 from itertools import groupby
 
 from nodebake.protocol.errors import AgentError, UsageError
@@ -14,7 +15,9 @@ from ..etcd import backup_target, backups
 from ..host import identity
 from ..host.system import System
 from ..kube.client import ApiError
-from ..volumes import repository
+from ..restore import bundles
+from ..volumes import catalog
+from ..volumes.repository import REMEDY
 from .requirements import local_content_service, require_root
 
 log = logging.getLogger(__name__)
@@ -85,13 +88,16 @@ def list_backups() -> None:
     print("\n".join(lines) or "The backup target has no backup of this cluster's etcd.")
     if identity.identity(system).role != "control-plane":
         return
-    by_claim = sorted(repository.copies(system), key=lambda copy: copy.name)
+    found = catalog.read(system)
+    by_claim = sorted(found.copies, key=lambda copy: copy.name)
     for name, copies in groupby(by_claim, key=lambda copy: copy.name):
         rows = [
             (copy.id, f"{copy.time:%Y-%m-%d %H:%M} UTC", f"{copy.size / 1e6:.1f} MB", ", ".join(copy.remarks))
             for copy in copies
         ]
         print(f"\n{table([[f'copies of {name}']])}\n{table(rows, indent=2)}")
+    if found.problems:
+        raise AgentError(f"cannot list all copies of claims: {'; '.join(found.problems)}", REMEDY)
 
 
 def check() -> None:
@@ -118,7 +124,7 @@ def start_over(*, yes: bool) -> None:
         raise AgentError("cannot start over without confirmation", "Nothing was changed. Answer y, or add: --yes")
     print(f"The earlier backups, if there were any, are now in {session.start_over(system)} at the target.")
     backups.create(identity.environment(system))  # older backups of etcd expect the earlier repository
-    backup_target.upload(system)
+    backup_target.upload(system, partial(bundles.upload, system))  # no site can be restored without the index
     print("The target has a new backup of etcd. To copy the claims now: sudo nodebake backup volumes")
 
 

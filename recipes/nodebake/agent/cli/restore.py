@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,13 +16,15 @@ from ..host.log import printable
 from ..host.system import System
 from ..kube.client import Api, get_object
 from ..update.command.control import ask
-from ..volumes import repository, tree
+from ..volumes import catalog, repository, tree
 from ..volumes import restore as volumes
 from ..volumes.directory import EXISTING
 from ..volumes.on_node import REPLACED
 from ..volumes.repository import Copy
 from .requirements import local_content_service
 from .update import exit_on_signals
+
+log = logging.getLogger(__name__)
 
 _NAME = "[a-z0-9][a-z0-9.-]*"
 
@@ -65,17 +68,24 @@ def _restore_claim(
     from ..kube import masters  # needs `cryptography`, which only control planes have
 
     system = System()
-    source = None
-    if not empty:
-        source = copy_id if is_earlier else _choose_copy(system, subject, copy_id)
+    name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
+    source: Copy | str | None = copy_id or None
+    needs_copy = is_earlier and system.exists(paths.BACKUP_TARGET)
+    if not (empty or is_earlier):
+        if not system.exists(paths.BACKUP_TARGET):
+            raise AgentError("this cluster has no backup target", _without_data(subject))
+        found = catalog.read(system)
+        source = _choose_copy(found, subject, copy_id)
+        needs_copy = repository.last_good(found.copies, name) not in (None, source)
     if output and isinstance(source, Copy):
         _write_archive(source, output, dry_run=dry_run)
         return
-    name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
     with masters.connect(system, "nodebake:restore") as api:
         claim = get_object(api, volumes.claim_path(name))
         if not claim and not other_name:
-            remedy = f"Create the claim first, or let this command create it: add --as {name.partition('/')[2]}"
+            remedy = "Create the claim first"
+            if isinstance(source, Copy):
+                remedy += f", or let this command create it: add --as {name.partition('/')[2]}"
             raise AgentError(f"the claim {name} does not exist", remedy)
         print(f"Plan for the claim {name}", *(f"  {line}" for line in _plan(api, claim, source)), sep="\n")
         if dry_run:
@@ -87,15 +97,37 @@ def _restore_claim(
         if not volumes.is_bound(claim):
             claim = volumes.bind(api, claim, source.node if isinstance(source, Copy) else "")
         report = volumes.replace(api, claim, source)
-    print(f"The claim {name} is {'empty' if empty else 'restored'}. Its pods can start.", *report, sep="\n")
+    print(f"The claim {name} is {'empty' if empty else 'restored'}.", *report, sep="\n")
+    if needs_copy:
+        _copy_again(system, name)
+    print("Its pods can start.")
 
 
-def _choose_copy(system: System, name: str, copy_id: str) -> Copy:
-    alternative = f"To continue without the data, add --empty. Or read {volumes.PAGE}"
-    if not system.exists(paths.BACKUP_TARGET):
-        raise AgentError("this cluster has no backup target", alternative)
-    copies = [copy for copy in repository.copies(system) if copy_id in ("", copy.id)]
+def _copy_again(system: System, name: str) -> None:
+    """Make the restored data the claim's newest copy. The restore has succeeded, so a failure is only a warning."""
+    from ..volumes import save
+
+    print("Copying the claim, so that a later restore does not choose the replaced data. You can interrupt this.")
+    for outcome in save.save_restored(system, name):
+        print(printable(outcome.describe(), 2000))
+        if outcome.problem:
+            log.warning("WARNING: when the application works, run: kubectl nodebake backup volumes %s", name)
+
+
+def _without_data(name: str) -> str:
+    return f"Read {volumes.PAGE}. To continue without the data, run: kubectl nodebake restore {name} --empty"
+
+
+def _choose_copy(found: catalog.Catalog, name: str, copy_id: str) -> Copy:
+    for problem in found.problems:
+        log.warning("WARNING: %s", problem)
+    copies = [copy for copy in found.copies if copy_id in ("", copy.id)]
     if copy := repository.last_good(copies, name):
+        if not copy_id and found.may_hide_better(copy):
+            raise AgentError(
+                f"the newest copy of {name} may be among those that cannot be read",
+                f"Remove the cause. Or, to restore the copy {copy.describe()}, add: --copy {copy.id}",
+            )
         # An application fills a new claim at once, so the newest copy may have only its initial files.
         if earlier := repository.last_good([other for other in copies if other.uid != copy.uid], name):
             print(
@@ -103,8 +135,8 @@ def _choose_copy(system: System, name: str, copy_id: str) -> Copy:
                 f" To restore that copy instead, add: --copy {earlier.id}"
             )
         return copy
-    problem = f"the backup target has no copy {copy_id} of {name}" if copy_id else f"{name} has no copy"
-    raise AgentError(problem, f"See `kubectl nodebake backup list`. {alternative}")
+    problem = f"{name} has no readable copy {copy_id}".strip()
+    raise AgentError(problem, f"See `kubectl nodebake backup list`. {_without_data(name)}")
 
 
 def _plan(api: Api, claim: Json, source: Copy | str | None) -> list[str]:

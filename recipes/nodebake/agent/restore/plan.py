@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
@@ -13,6 +13,7 @@ from ..host.log import printable
 from ..volumes.repository import Copy
 from .bundles import REMEDY, Index
 
+_CLOCK_TOLERANCE = timedelta(hours=1)
 _DIFFERENT_TIMES = (
     "Volumes and etcd were not saved at the same moment:",
     "  - Whatever was written after a copy or after etcd's backup is lost.",
@@ -38,9 +39,15 @@ def check_generation(index: Index, installed: Head) -> None:
         )
 
 
-def choose_backup(backups: Sequence[backup_target.Copy], name: str) -> backup_target.Copy:
+def choose_backup(backups: Sequence[backup_target.Copy], name: str, now: datetime) -> backup_target.Copy:
     """Return the backup of etcd with a name, or the newest one. `backups` begin with the oldest."""
     if chosen := [backup for backup in backups if name in ("", backup.name)]:
+        if not name and chosen[-1].backup.time > now + _CLOCK_TOLERANCE:
+            raise AgentError(
+                f"cannot find the newest backup of etcd: {chosen[-1].name} is dated in the future, so a clock is or was"
+                " wrong",
+                "Check `date`. Then choose a backup from `sudo nodebake backup list`, and add: --copy NAME",
+            )
         return chosen[-1]
     raise AgentError(
         f"cannot restore the site: the backup target has no {name or 'backup of etcd'}",

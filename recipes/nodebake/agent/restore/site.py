@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import subprocess
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
 
 from nodebake.protocol import paths
@@ -25,8 +27,8 @@ from ..install import cluster_record, share_payloads
 from ..kube import masters
 from ..update.command import control
 from ..update.machine import behind
-from ..volumes import added_images, repository
-from ..volumes.repository import Copy
+from ..volumes import added_images, catalog
+from ..volumes.repository import Repository
 from ..volumes.restore import restore_lost
 from . import bundles, control_planes, nodes, plan, retired_keys, typed_target
 from .bundles import Index
@@ -36,7 +38,6 @@ log = logging.getLogger(__name__)
 
 _SETTLE_S = 300  # for machines that have just joined to finish their installation
 _RETRY_S = 15
-_AGAIN = "sudo nodebake restore site"
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,12 @@ class Options:
     def without(self) -> list[str]:
         """`absent` as arguments of a command."""
         return [f"--without={name}" for name in self.absent]
+
+    @property
+    def again(self) -> str:
+        """The command that continues this restore."""
+        chosen = [f"--{name}={value}" for name, value in (("target", self.target), ("copy", self.backup)) if value]
+        return shlex.join(["sudo", "nodebake", "restore", "site", *chosen, *self.without])
 
 
 def restore(system: System, options: Options) -> None:
@@ -90,16 +97,13 @@ def _agree(
     """Print the plan, and ask unless it is confirmed already. Return None after a dry run."""
     plan.check_generation(index, installed)
     earlier = Progress.load(system)
-    backup = plan.choose_backup(available, options.backup or (earlier.backup if earlier else ""))
+    backup = plan.choose_backup(available, options.backup or (earlier.backup if earlier else ""), datetime.now(UTC))
     is_restored = control_planes.is_restored(system, index)
     abandoned = earlier.abandoned if earlier else {}
     ended = [] if is_restored else sorted(control_planes.clusters_to_end(system, available) - abandoned.keys())
     copies = None
-    try:
-        if installed.generation.number >= index.generation:
-            copies = _last_good_copies(system)
-    except repository.RepositoryError as error:  # everything else can still be restored
-        log.warning("%s", error)
+    if installed.generation.number >= index.generation:
+        copies = _read_catalog(system).last_good_copies()
     print(*plan.describe(index, None if is_restored else backup, copies, ended), sep="\n")
     if options.dry_run:
         return None
@@ -109,7 +113,7 @@ def _agree(
     is_confirmed = ended or options.yes or (earlier and earlier.backup == backup.name)
     if not is_confirmed and control.ask("Restore the site? [y/N] ") not in ("y", "yes"):
         raise AgentError("the plan was not confirmed", "Nothing was changed. Answer y, or add --yes")
-    print(f"If this command is interrupted, continue with: {_AGAIN}")
+    print(f"If this command is interrupted, continue with: {options.again}")
     return Progress(backup.name, dict.fromkeys(ended, "") | abandoned)
 
 
@@ -135,14 +139,24 @@ def _install_generation(system: System, index: Index, progress: Progress) -> Non
 
 def _restore_applications(system: System, progress: Progress, options: Options) -> None:
     """Restore images, Nodes and volumes. One failure does not stop the others."""
-    outcomes = {"the added images": _attempt("the added images", partial(_restore_images, system))}
+    found = _read_catalog(system)
+    outcomes = {}
+    if found.problems:
+        print("The copies that cannot be read may be the newest or the only ones of some claims and added images.")
+        if control.ask("Use the copies that can be read, even if they are older? [y/N] ") in ("y", "yes"):
+            found = replace(found, problems=[], doubtful=[])
+        else:
+            outcomes["the copies that cannot be read"] = False
+    # Each repository gets all images.
+    newest = [repository for repository in found.repositories[-1:] if repository not in found.doubtful]
+    outcomes["the added images"] = _attempt("the added images", partial(_restore_images, *newest))
     wait(partial(_end_restored_rollout, system))
     with masters.connect(system, "nodebake:restore") as api:
         target = generations.record(system).target
         if target and target.is_restored:  # a working site keeps the Nodes of the workers that are off
             nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
         outcomes["a new backup of etcd"] = _attempt("the backups of etcd", partial(_back_up_etcd, system))
-        copies = _last_good_copies(system)
+        copies = [copy for copy in found.last_good_copies() if not found.may_hide_better(copy)]
         retired = [copy.name for copy in copies if copy.repository.is_retired]
         is_trusted = not retired or retired_keys.are_trusted(f"the copies of {', '.join(retired)}")
         for copy in copies:
@@ -156,7 +170,7 @@ def _restore_applications(system: System, progress: Progress, options: Options) 
         raise AgentError(
             f"cannot finish the restore: the cluster runs, but lacks {abbreviate(failed)}",
             "Remove the cause, add the images again, or run `sudo nodebake restore NAMESPACE/CLAIM --copy ID` with"
-            f" another copy. Then run again: {_AGAIN}",
+            f" another copy. Then run again: {options.again}",
         )
 
 
@@ -174,12 +188,10 @@ def _attempt(subject: str, action: Callable[[], str]) -> bool:
     return False
 
 
-def _restore_images(system: System) -> str:
-    """Use only the newest repository, because each repository gets all images."""
+def _restore_images(repository: Repository | None = None) -> str:
     names = []
-    for newest in repository.repositories(system)[-1:]:
-        if not newest.is_retired or retired_keys.are_trusted("the copies of the added images"):
-            names = added_images.restore(share_payloads.wait_for_content_service(), newest)
+    if repository and (not repository.is_retired or retired_keys.are_trusted("the copies of the added images")):
+        names = added_images.restore(share_payloads.wait_for_content_service(), repository)
     return f"added images: restored {abbreviate(names) or 'none'}"
 
 
@@ -205,10 +217,11 @@ def _confirm_target(system: System, options: Options) -> None:
     """Confirm the site's own plan again. That rollout updates objects, and whatever machines still lack."""
     target = cluster_record.synchronize(system).target
     reapply = [paths.NODEBAKE, "update", "reapply", *options.without]
-    remedy = "Read the plan of `sudo nodebake update reapply`, and confirm it"
+    remedy = f"Read the plan of `{shlex.join(['sudo', 'nodebake', *reapply[1:]])}`, and confirm it"
     if target and target.is_restored:
         if not target.is_finished:
-            print(f"The last update or rollback had not finished. {remedy}, or run: sudo nodebake update rollback")
+            rollback = shlex.join(["sudo", "nodebake", "update", "rollback", *options.without])
+            print(f"The last update or rollback had not finished. {remedy}, or run: {rollback}")
         elif behind.installed(system).highest.generation.number > target.confirmed.number:
             print(f"This machine's ISO is newer than the site's last update, so no object changes for now. {remedy}.")
         else:
@@ -223,6 +236,8 @@ def _confirm_target(system: System, options: Options) -> None:
     print("The site is restored. To find volumes that had no copy, run: sudo nodebake status")
 
 
-def _last_good_copies(system: System) -> list[Copy]:
-    copies = repository.copies(system)
-    return list(filter(None, (repository.last_good(copies, name) for name in sorted({copy.name for copy in copies}))))
+def _read_catalog(system: System) -> catalog.Catalog:
+    found = catalog.read(system)
+    for problem in found.problems:
+        log.warning("WARNING: %s", problem)
+    return found

@@ -72,9 +72,13 @@ class Repository:
 
     def copies(self, *ids: str) -> list[Copy]:
         """Return the copies of claims with these IDs, or all, the oldest first."""
-        tagged = ((snapshot, _tags(snapshot)) for snapshot in self.snapshots(*ids))
+        return self.copies_among(self.snapshots(*ids))
+
+    def copies_among(self, snapshots: Iterable[Json]) -> list[Copy]:
+        """Return the copies of claims in a result of snapshots(), the oldest first."""
+        tagged = ((snapshot, _tags(snapshot)) for snapshot in snapshots)
         found = [_copy(self, snapshot, tags) for snapshot, tags in tagged if "claim" in tags]
-        return sorted(found, key=lambda copy: copy.time)
+        return sorted(found, key=lambda copy: (copy.run, copy.time))
 
     @contextmanager
     def dump(self, snapshot: str, path: str) -> Iterator[IO[bytes]]:
@@ -156,6 +160,7 @@ class Copy:
         uid: The UID of the claim, which changes if the claim is created again.
         node: The node of a local volume, or "".
         repository: The repository that has the copy.
+        run: Counts the runs that have written to the repository. It orders the copies, because a clock can be wrong.
     """
 
     id: str
@@ -169,6 +174,7 @@ class Copy:
     uid: str
     node: str
     repository: Repository
+    run: int = 0
 
     @property
     def is_consistent(self) -> bool:
@@ -201,17 +207,6 @@ def of_keys(system: System) -> list[Repository]:
 def names_at_target(system: System) -> set[str]:
     """Return the names of the cluster's repositories. Unlike restic, rclone fails quickly if the target is missing."""
     return {Path(name).parent.name for name in backup_target.find(system, "restic-*/config")}
-
-
-def repositories(system: System) -> list[Repository]:
-    """Return the repositories that exist and that this machine can open, the oldest first."""
-    names = names_at_target(system)
-    return [repository for repository in of_keys(system) if repository.name in names]
-
-
-def copies(system: System) -> list[Copy]:
-    """Return all copies, the oldest first. Those of a retired key count as older, because a thief could forge them."""
-    return [copy for repository in repositories(system) for copy in repository.copies()]
 
 
 def last_good(candidates: Sequence[Copy], name: str) -> Copy | None:
@@ -248,6 +243,7 @@ def _copy(repository: Repository, snapshot: Json, tags: Mapping[str, str]) -> Co
         uid=tags.get("uid", ""),
         node=tags.get("node", ""),
         repository=repository,
+        run=int(tags["run"]) if tags.get("run", "").isdecimal() else 0,
     )
 
 

@@ -118,6 +118,11 @@ def restore_lost(api: Api, copy: Copy) -> str:
     state = inspect(api, claim)
     if not state.is_lost:
         return f"{copy.name}: its data is in place"
+    if copy.uid != claim["metadata"]["uid"]:  # it may have another tenant's data, or a new claim's initial files
+        return (
+            f"{copy.name}: not restored, because the newest copy is of another claim with this name."
+            f" To choose a copy, run: sudo nodebake restore {copy.name}"
+        )
     if not all(pod["metadata"].get("ownerReferences") for pod in state.pods):
         require_stopped(api, state.pods)
     if state.pods:

@@ -77,6 +77,15 @@ def save(system: System, names: Collection[str] | None = None, *, before: int | 
     return outcomes
 
 
+def save_restored(system: System, name: str) -> list[Outcome]:
+    """Copy a claim like save(). If this process is killed, or the target is missing, the next scheduled run does so."""
+    with masters.connect(system, session.USER) as api:
+        for claim in _covered(api):
+            if claim.name == name:
+                survey.record(api, claim, replace(claim.result, attempted=0))
+    return save(system, [name])
+
+
 def save_due(system: System) -> Iterator[Outcome]:
     """Copy the claims whose time has come, and look after the repository once a day. The timer runs this."""
     with session.writing(system) as (api, destination):
@@ -98,6 +107,11 @@ def _is_due(claim: Claim) -> bool:
 
 def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], before: int | None) -> Iterator[Outcome]:
     """Yield an outcome for each claim, or raise RepositoryError if the other claims would fail in the same way."""
+    if not chosen:
+        return
+    tags = {"run": str(max((copy.run for copy in destination.copies()), default=0) + 1)}
+    if before is not None:
+        tags["before"] = str(before)
     damage = Record.read(api).damage
     spent_s: Counter[str] = Counter()
     for claim in chosen:
@@ -111,7 +125,7 @@ def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], befor
             # If this process is killed, the claim stays due, but the next run copies the other claims first.
             attempted = max(claim.result.attempted, time.time() - _INTERVAL_S)
             survey.record(api, claim, replace(claim.result, attempted=attempted))
-            snapshot = _copy(api, destination, claim, limits, before)
+            snapshot = _copy(api, destination, claim, limits, tags)
         except (AgentError, OSError) as error:
             survey.record(api, claim, replace(claim.result, attempted=time.time(), problem=str(error)))
             if isinstance(error, RepositoryError):
@@ -125,13 +139,12 @@ def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], befor
         spent_s[namespace] += round(time.monotonic() - started)
 
 
-def _copy(api: Api, destination: Repository, claim: Claim, limits: Limits, before: int | None) -> str:
+def _copy(api: Api, destination: Repository, claim: Claim, limits: Limits, run_tags: dict[str, str]) -> str:
     """Copy a claim, and return the ID of its snapshot."""
     command = claim.coverage.command
     volume = LocalVolume.of(claim.volume)
     tags = {"claim": claim.name, "uid": claim.manifest["metadata"]["uid"], "node": volume.node if volume else ""}
-    if before is not None:
-        tags["before"] = str(before)
+    tags |= run_tags
     writers = claims.writers(claim.manifest, claim.pods)
 
     def confirm() -> None:

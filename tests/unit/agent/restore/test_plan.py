@@ -46,10 +46,17 @@ def test_a_generation_that_cannot_be_reached_is_refused(index: Index, installed:
 
 
 def test_the_newest_backup_is_the_default() -> None:
-    assert plan.choose_backup(BACKUPS, "") == BACKUPS[1]
-    assert plan.choose_backup(BACKUPS, BACKUPS[0].name) == BACKUPS[0]
+    assert plan.choose_backup(BACKUPS, "", NOON) == BACKUPS[1]
+    assert plan.choose_backup(BACKUPS, BACKUPS[0].name, NOON) == BACKUPS[0]
     with pytest.raises(AgentError, match="has no typo"):
-        plan.choose_backup(BACKUPS, "typo")
+        plan.choose_backup(BACKUPS, "typo", NOON)
+
+
+def test_a_backup_from_the_future_must_be_named() -> None:
+    now = BACKUPS[0].backup.time
+    with pytest.raises(AgentError, match="dated in the future"):
+        plan.choose_backup(BACKUPS, "", now)
+    assert plan.choose_backup(BACKUPS, BACKUPS[1].name, now) == BACKUPS[1]
 
 
 def test_the_plan_names_the_generation_of_a_rollback_and_the_different_times() -> None:

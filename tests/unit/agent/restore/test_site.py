@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import io
+import re
+import shlex
 import zlib
-from contextlib import nullcontext
+from contextlib import nullcontext, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.cli import parser
 from nodebake.agent.etcd import backups, database
 from nodebake.agent.etcd.client import EtcdError
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
+from nodebake.agent.install import cluster_record
 from nodebake.agent.restore import bundles, control_planes, site
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.update.machine import behind
-from nodebake.agent.volumes import restore
+from nodebake.agent.volumes import catalog, restore
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
@@ -39,12 +43,12 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
         monkeypatch.setattr(site, name, getattr(steps, name))
     monkeypatch.setattr(site, "_end_restored_rollout", lambda system: "")
     monkeypatch.setattr(site, "_RETRY_S", 0)
-    monkeypatch.setattr("nodebake.agent.volumes.repository.repositories", lambda system: [steps.repository])
+    steps.catalog = catalog.Catalog([steps.repository], [steps.copy])
+    monkeypatch.setattr(catalog, "read", lambda system: steps.catalog)
     steps.masters.connect.return_value = nullcontext()
     steps.added_images.restore.return_value = []
     steps.repository.is_retired = False
-    steps.repository.copies.return_value = [steps.copy]
-    steps.copy.configure_mock(name="shop/data", repository=steps.repository)
+    steps.copy.configure_mock(name="shop/data", is_empty=False, repository=steps.repository)
     return steps
 
 
@@ -82,6 +86,34 @@ def test_volumes_return_even_if_the_new_backup_of_etcd_fails(steps: Mock, tmp_pa
     with pytest.raises(AgentError, match="lacks a new backup of etcd"):
         site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
     assert steps.restore_lost.called
+
+
+@pytest.mark.parametrize(("is_doubtful", "answer"), [(False, ""), (True, ""), (True, "y")])
+def test_a_copy_that_may_not_be_the_newest_needs_an_answer(
+    steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_doubtful: bool, answer: str
+) -> None:
+    steps.catalog.problems = ["cannot read the other repository"]
+    steps.catalog.doubtful = [steps.repository] if is_doubtful else []
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    with nullcontext() if answer else pytest.raises(AgentError, match="lacks the copies that cannot be read"):
+        site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
+    assert steps.added_images.restore.called == steps.restore_lost.called == (bool(answer) or not is_doubtful)
+
+
+def test_the_remedies_keep_the_options(steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options = site.Options("/mnt/old disk", "c1/etcd.age", ["w1", "w2"], dry_run=False, yes=True)
+    steps.backups.create.side_effect = EtcdError("no space")
+    with pytest.raises(AgentError) as caught:
+        site._restore_applications(System(tmp_path), Progress("backup"), options)
+    again = parser.build().parse_args(shlex.split(caught.value.remedy.partition("again: sudo nodebake")[2]))
+    assert (again.target, again.copy_id, again.absent) == (options.target, options.backup, options.absent)
+
+    target = replace(target_after("2"), is_restored=True, is_finished=False)
+    monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))
+    with redirect_stdout(io.StringIO()) as output:
+        site._confirm_target(System(tmp_path), options)
+    commands = re.findall(r"sudo nodebake (update [^`\n]*)", output.getvalue())
+    assert [parser.build().parse_args(line.split()).absent for line in commands] == [options.absent] * 2
 
 
 def test_a_volume_that_is_not_local_does_not_keep_the_restore_from_finishing(steps: Mock) -> None:
