@@ -147,7 +147,15 @@ def _seeds_and_tests(manifests: Iterable[str], cluster: Cluster) -> tuple[_Files
     seeds = _read([name] if name else [], cluster)
     if name and not _jobs(seeds):
         raise BakeError(f"cannot use seed={name}: it has no Job", remedy="create the data with a Job of batch/v1")
-    return seeds, {path: objects for path, objects in _read(manifests, cluster).items() if path not in seeds}
+    tests = {path: objects for path, objects in _read(manifests, cluster).items() if path not in seeds}
+    files: dict[str, Path] = {}  # by the title of a Job
+    for path, objects in (seeds | tests).items():
+        for title in map(title_of, _jobs({path: objects})):
+            if title in files:  # the second Job would replace the first, and hide its result
+                problem = f"cannot run the {title}: {files[title]} has a Job with this name too"
+                raise BakeError(problem, where=path, remedy="rename one of the Jobs")
+            files[title] = path
+    return seeds, tests
 
 
 def _read(names: Iterable[str], cluster: Cluster) -> _Files:

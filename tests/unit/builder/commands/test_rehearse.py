@@ -77,6 +77,14 @@ def test_a_seed_file_among_the_tests_is_no_test(site: Build, tmp_path: Path) -> 
     assert [list(map(title_of, rehearse._jobs(part))) for part in files] == [["Job default/seed"], ["Job default/test"]]
 
 
+def test_jobs_with_one_name_are_refused_because_only_one_would_run(site: Build, tmp_path: Path) -> None:
+    files = [tmp_path / "first.yaml", tmp_path / "second.yaml"]
+    for file, namespace in zip(files, ("null", "default"), strict=True):
+        file.write_text(f"{{apiVersion: batch/v1, kind: Job, metadata: {{name: check, namespace: {namespace}}}}}")
+    with pytest.raises(BakeError, match=r"Job default/check: .*first\.yaml has a Job with this name"):
+        rehearse._seeds_and_tests(list(map(str, files)), site.cluster)
+
+
 def test_seeds_without_a_job_are_refused(site: Build, tmp_path: Path) -> None:
     (tmp_path / "seed.yaml").write_text("{apiVersion: v1, kind: Pod, metadata: {name: seed}}")
     command_line.options |= {"seed": str(tmp_path / "seed.yaml"), "from": "absent"}
@@ -88,6 +96,11 @@ def test_an_update_that_has_not_reached_the_workloads_is_no_tested_upgrade() -> 
     update = {"nodebake update": Verdict(Status.UNTESTABLE)}
     result = rehearse.describe([], {Step.INSTALL: {}, Step.UPDATE: update}, "", ["data disks"])
     assert "No upgrade was tested" in result.text and not result.document["upgrade_tested"]
+
+
+def test_an_update_that_has_not_reached_the_workloads_repairs_no_failure() -> None:
+    results = {Step.INSTALL: {"Pod a": Verdict(Status.FAILED)}, Step.UPDATE: {ROLLOUT: Verdict(Status.UNTESTABLE)}}
+    assert rehearse.describe([], results, "", ["data disks"]).has_failures
 
 
 def test_the_last_line_names_a_rollout_that_waits_for_an_untestable_workload() -> None:

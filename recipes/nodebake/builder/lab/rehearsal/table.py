@@ -28,6 +28,10 @@ def has_failures(results: Results) -> bool:
     failed = {step: _failures(rows) for step, rows in results.items()}
     if Step.UPDATE not in failed:
         return bool(failed[Step.INSTALL])
+    update = results[Step.UPDATE]
+    is_cut_short = ROLLOUT in update and update[ROLLOUT].status is not Status.READY
+    if is_cut_short and any(title not in update for title, _, _ in failed[Step.INSTALL]):
+        return True
     return bool(failed[Step.UPDATE] or failed.get(Step.ROLLBACK, set()) - failed[Step.INSTALL])
 
 
