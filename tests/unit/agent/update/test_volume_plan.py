@@ -191,21 +191,47 @@ def test_an_update_after_a_rollback_replaces_the_earlier_copies(site: Site, targ
     assert [line for line in advice_of_rollback(site) if "#" in line] == ["# blog/files: copy 2 of today"]
 
 
+def test_an_update_after_a_paused_rollback_keeps_the_earlier_copies(site: Site, target: Target) -> None:
+    """The rollback pauses if the old application refuses the migrated data, which the new copy has too."""
+    site.finish(SECOND)
+    site.run(command.roll_back)
+    control.pause(site.cluster.system)
+    site.finish(THIRD)
+    assert advice_of_rollback(site)[0] == "# shop/db-0: copy 1 of today"
+
+
+def test_copies_that_cannot_be_recorded_need_more_than_yes(
+    site: Site, target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusing = Mock(save=Mock(side_effect=TimeoutError("the webhook does not answer")))
+    monkeypatch.setattr(volume_plan, "Checkpoint", lambda *_: refusing)
+    with pytest.raises(UpdateError, match="a rollback could not name the copies"):
+        site.update(SECOND)
+    assert site.target.build.number == 1
+    monkeypatch.setattr("sys.stdin", io.StringIO("continue\n"))
+    site.update(SECOND)
+    assert site.cluster.rollout.is_running
+
+
 @pytest.mark.parametrize(("head", "waits"), [(REKEYED, False), (SECOND, True)])
 def test_a_revocation_does_not_wait_for_a_copy(
     site: Site, target: Target, head: Head, waits: bool, monkeypatch: pytest.MonkeyPatch, capsys: Output
 ) -> None:
     files = {paths.GENERATION: head.to_json().encode(), paths.FACTS: json.dumps(head.facts).encode()}
     monkeypatch.setattr(site, "_files", lambda _: files)
+    monkeypatch.setattr("sys.stdin", io.StringIO("continue\n"))
     site.update(head)
     assert ("run: kubectl nodebake backup volumes shop/db-0\n" in capsys.readouterr().out) != waits
     assert site.cluster.rollout.is_running and bool(target.saved) == waits
 
 
-def test_a_key_rotation_does_not_wait_for_a_copy(site: Site, target: Target, capsys: Output) -> None:
+def test_a_key_rotation_needs_more_than_yes_only_if_it_skips_a_copy(site: Site, target: Target, capsys: Output) -> None:
     site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
-    site.update(SECOND)
+    with pytest.raises(UpdateError, match="no new copy of shop/db-0"):
+        site.update(SECOND)
     assert "does not wait for copies" in capsys.readouterr().out
+    site.objects.namespaces = set()
+    site.update(SECOND)
     assert site.cluster.rollout.is_running and target.saved == []
 
 

@@ -24,6 +24,7 @@ from ...etcd import backups
 from ...etcd.client import EtcdError
 from ...etcd.member import removal
 from ...host import generations, identity
+from ...host.log import short_reason
 from ...host.system import System
 from ...install import cluster_record
 from ...kube import api_servers
@@ -312,8 +313,10 @@ def _propose(
         if proposal.fast_forward:
             proposal.fast_forward.commit(typed_id)
         if objects.repairs:
-            with suppress(ApiError, TimeoutError):  # the update may have added a webhook that refuses Secrets
+            try:
                 removal_plan.save_repairs(system, target.build, objects.repairs)
+            except (ApiError, TimeoutError) as error:  # the rollback may remove the webhook that refuses Secrets
+                print(f"WARNING: to repair Nodebake's own objects, roll back again afterwards: {short_reason(error)}")
         if target.way_back and not target.is_rollback:
             node_files.save(system, content, target.way_back)
         stored_bundles.keep(content, target, has_peers=_has_peers(system, options))

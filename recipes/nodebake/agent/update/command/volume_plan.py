@@ -6,7 +6,6 @@ and the commands name the workloads and replicas to which the rollback returns.
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
@@ -19,13 +18,11 @@ from nodebake.protocol.types import Json
 from ...controller.checkpoint import Checkpoint, Kind
 from ...etcd import backup_target
 from ...host.identity import identity
-from ...host.log import printable
+from ...host.log import printable, short_reason
 from ...host.system import System
 from ...kube import masters
 from ...volumes import restore, save, survey
 from . import control
-
-log = logging.getLogger(__name__)
 
 _CONTINUE = "continue"
 
@@ -78,25 +75,20 @@ class VolumePlan:
             print(printable(outcome.describe(), 2000))
 
     def conclude(self, current: ClusterTarget, target: ClusterTarget) -> None:
-        """Ask the operator if a copy has failed, and record the copies for a rollback.
+        """Ask the operator if a copy has failed or was skipped, and record the copies for a rollback.
 
         Raises:
             UpdateError: The operator does not go on.
         """
-        if failed := [name for name, outcome in self._outcomes.items() if outcome.problem]:
-            prompt = f"To update without a new copy of these claims, type {_CONTINUE}: "
-            if control.ask(prompt) != _CONTINUE:
-                raise UpdateError(
-                    f"cannot start the update: there is no new copy of {', '.join(failed)}",
-                    f"Nothing was updated. Fix the cause, and run the command again. Or type {_CONTINUE} when it asks:"
-                    " --yes is not enough",
-                )
+        failed = [name for name, outcome in self._outcomes.items() if outcome.problem]
+        if missing := self._names if self._is_urgent else failed:
+            _ask_to_continue(f"there is no new copy of {', '.join(missing)}")
         if target.way_back is None:
             return
         try:
             self._record(current, target.way_back)
         except (AgentError, OSError) as error:  # the update may repair a webhook that refuses Secrets
-            log.warning("cannot record the copies, so a rollback may not name them: %s", error)
+            _ask_to_continue(f"a rollback could not name the copies, for lack of undo records: {short_reason(error)}")
 
     @property
     def _names(self) -> list[str]:
@@ -106,8 +98,9 @@ class VolumePlan:
         """Record each chosen claim, also without a copy: after a failed update, a later copy may have migrated data."""
         with masters.connect(self._system) as api:
             checkpoint = Checkpoint(api, way_back)
-            if current.build.generation == way_back.generation:  # the cluster has run on since an earlier attempt
-                checkpoint.forget_all(Kind.COPY)
+            is_rolling_back = current.is_rollback and not current.is_finished  # it may be waiting for these copies
+            if current.build.generation == way_back.generation and not is_rolling_back:
+                checkpoint.forget_all(Kind.COPY)  # the cluster has run on since an earlier attempt
             for claim in self._chosen:
                 if copy := claim.name in self._outcomes and self._outcomes[claim.name].copy:
                     stop, start = restore.stop_commands(api, list(filter(is_active, claim.pods)))
@@ -117,6 +110,15 @@ class VolumePlan:
                 else:
                     record = {"text": f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}"}
                 checkpoint.save(Kind.COPY, claim.name, record)
+
+
+def _ask_to_continue(problem: str) -> None:
+    if control.ask(f"WARNING: {problem}\nTo update nevertheless, type {_CONTINUE}: ") != _CONTINUE:
+        raise UpdateError(
+            f"cannot start the update: {problem}",
+            f"Nothing was updated. Fix the cause, and run the command again. Or type {_CONTINUE} when it asks:"
+            " --yes is not enough",
+        )
 
 
 def rollback_advice(system: System, build: Build) -> str:
