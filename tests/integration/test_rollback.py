@@ -262,6 +262,34 @@ def test_generated_keys_stay_for_an_older_claim_of_somebody_else(site: Site) -> 
     assert (site.secret("shared", "app"), site.secret("shared", "key")) == keys
 
 
+def test_a_key_that_an_update_has_added_to_a_hook_outlasts_the_rollback(site: Site) -> None:
+    metadata = "{name: app, annotations: {helm.sh/hook: 'pre-install,pre-upgrade'}}"
+    secret = f"apiVersion: v1\nkind: Secret\nmetadata: {metadata}\nstringData:\n  word: {{{{ .Values.word }}}}\n"
+    site.update(site.chart("hooked", secret, charts.CLAIM, values="word: old"))
+    site.update(site.chart("hooked", secret + "  key: a{{ randAlphaNum 20 }}", charts.CLAIM, values="word: new"))
+    key = site.secret("hooked", "app")["key"]
+    site.roll_back()
+    assert site.secret("hooked", "app") == {"word": "old", "key": key}
+
+
+def test_generated_keys_stay_without_a_claim_because_the_data_may_be_elsewhere(site: Site) -> None:
+    extended = charts.SECRET.replace("stringData: {", "stringData: {key: 'a{{ randAlphaNum 20 }}', ")
+    given = charts.SECRET.replace("name: app", "name: given")
+    site.update(site.chart("upgraded-client", charts.SECRET))
+    namespaces = ("upgraded-client", "added-client")
+    site.update(*(site.chart(name, extended, VAULT_KEY, given, values="word: new") for name in namespaces))
+    added_key = site.secret("upgraded-client", "app")["key"]
+    keys = [site.secret(name, "key") for name in namespaces]
+
+    plan = site.roll_back()
+
+    assert [site.secret(name, "key") for name in namespaces] == keys
+    assert site.secret("upgraded-client", "app") == {"word": "none", "key": added_key}
+    assert "kept: the new keys of Secret upgraded-client/app, which may be generated: key" in plan
+    for name in namespaces:
+        assert f"kept: Secret {name}/key: it may have a generated key" in plan and not site.secret(name, "given")
+
+
 def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(site: Site) -> None:
     def hook(name: str, events: str) -> str:
         metadata = f"{{name: {name}, annotations: {{helm.sh/hook: '{events}'}}}}"
@@ -444,7 +472,7 @@ def test_an_immutable_field_is_recreated_or_refused_before_anything_changes(site
 
 def test_an_interrupted_rollback_of_an_uninstalled_release_continues(site: Site) -> None:
     gate = job("gate", "app:1", "helm.sh/hook: pre-rollback")
-    site.update(site.chart("again", VAULT_KEY, gate))
+    site.update(site.chart("again", VAULT_KEY, gate, values="key: given"))
     key = site.secret("again", "key")
     site.update()
     assert not site.secret("again", "key")
@@ -522,10 +550,10 @@ def test_a_moved_release_returns_with_the_ca_that_a_hook_gave_to_its_webhook(sit
     name = "{{ .Release.Namespace }}"
     template = resource("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration", name, webhooks=[webhook])
     path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/here"
-    site.update(site.chart("here", VAULT_KEY, json.dumps(template)))
+    site.update(site.chart("here", VAULT_KEY, json.dumps(template), values="key: first"))
     site.edit(path, {"webhooks": [webhook | {"clientConfig": client | {"caBundle": "Y2E="}}]})
     key = site.secret("here", "key")
-    site.update(site.chart("there", VAULT_KEY, json.dumps(template)))
+    site.update(site.chart("there", VAULT_KEY, json.dumps(template), values="key: second"))
     assert not site.get(path)
     site.roll_back()
     assert site.secret("here", "key") == key and not site.secret("there", "key")

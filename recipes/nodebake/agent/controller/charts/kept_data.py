@@ -33,9 +33,11 @@ def reasons(data: DataObjects, objects: Iterable[Json]) -> dict[str, str]:
     return {name: reason for name, metadata in listed.items() if (reason := data.reason_to_keep(name, metadata))}
 
 
-def kept(api: Api, data: DataObjects, release: StoredRelease) -> dict[str, str]:
+def kept(api: Api, data: DataObjects, release: StoredRelease, operation: Operation) -> dict[str, str]:
     """Return reasons() for a release's objects, with its keys, and the objects that the cluster file has too."""
-    keys = {name: reason for name in release.objects if (reason := release.reason_to_keep_key(name))}
+    # Without a claim, an upgrade may drop a Secret, because the undo record has a copy.
+    candidates = release.objects if operation == "delete" or release.claims else {}
+    keys = {name: reason for name in candidates if (reason := release.reason_to_keep_key(name))}
     moved = dict.fromkeys(release.titles.intersection(object_record.get(api).wanted), "it is in the cluster file")
     return reasons(data, release.objects.values()) | keys | moved
 
@@ -75,7 +77,7 @@ def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
     for item in release.objects.values():
         if operation != "rollback" and (doubt := data.doubt_about(item["kind"], item["metadata"]["namespace"])):
             raise HelmError(doubt)
-    staying = kept(api, data, release)
+    staying = kept(api, data, release, operation)
     if staying and operation == "delete":
         release.mark_as_kept(staying)
     unprotected = release.titles - staying.keys()

@@ -108,16 +108,25 @@ class ReleaseRollback:
             live = get_object(self._api, path, METADATA if holds_data(name) else "application/json")
             if not (live and holds_data(name)):
                 owned = {key: (item["metadata"].get(key) or {}) | values for key, values in ownership.items()}
-                wanted = self._with_saved_values(name, item, live) | {"metadata": item["metadata"] | owned}
+                wanted = self._with_saved_values(name, item) | {"metadata": item["metadata"] | owned}
                 steps.append(Step(name, path, wanted, live, _MANAGER))
         return steps
 
     @cached_property
     def beside_helm(self) -> list[Step]:
         """The Namespaces, the Secrets that are hooks, and the deleted Secrets, which are restored before Helm runs."""
-        existing = {step.title for step in self.manifest if step.live}
-        saved = object_rollback.returning(self._saved_objects)
-        return [Step.back_to(self._client, item, _MANAGER) for name, item in saved.items() if name not in existing]
+        return [Step.back_to(self._client, item, _MANAGER) for item in self._saved_beside_helm]
+
+    @cached_property
+    def added_keys(self) -> dict[str, dict[str, str]]:
+        """Title -> key -> value (base64), for the new keys of the saved Secrets that may be generated."""
+        added = {}
+        for name, saved in self._saved_objects.items():
+            live = get_object(self._api, self._client.path(saved)).get("data", {})
+            new = live.keys() - saved.get("data", {}).keys()
+            if keys := {key: live[key] for key in sorted(new) if not self.stored.is_among_values(live[key])}:
+                added[name] = keys
+        return added
 
     @cached_property
     def added(self) -> dict[str, tuple[Json, str]]:
@@ -150,8 +159,8 @@ class ReleaseRollback:
         namespace = f"/api/v1/namespaces/{self.records.namespace}"
         if not get_object(self._api, namespace, METADATA):
             self._api.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.records.namespace}})
-        for step in self.beside_helm:
-            object_rollback.restore(self._client, self._saved_objects[step.title], consent, _MANAGER)
+        for item in self._saved_beside_helm:
+            object_rollback.restore(self._client, item, consent, _MANAGER)
         version = max((int(metadata["labels"]["version"]) for metadata in self.records.trusted()), default=0) + 1
         result = version + 2
         try:
@@ -172,15 +181,22 @@ class ReleaseRollback:
                 with suppress(AgentError, OSError):  # a superseded record blocks nothing
                     try_call(self._api, "DELETE", self._path(number), tolerated=(HTTPStatus.NOT_FOUND,))
 
-    def _with_saved_values(self, name: str, item: Json, live: Json) -> Json:
+    @cached_property
+    def _saved_beside_helm(self) -> list[Json]:
+        existing = {step.title for step in self.manifest if step.live}
+        return [
+            item | {"data": item.get("data", {}) | self.added_keys[name]} if name in self.added_keys else item
+            for name, item in object_rollback.returning(self._saved_objects).items()
+            if name not in existing
+        ]
+
+    def _with_saved_values(self, name: str, item: Json) -> Json:
         """Return a manifest's object. A Secret gets the values that it really had, and keeps generated keys."""
         saved = self._saved_objects.get(name, {})
         if saved.get("kind") != "Secret":
             return item
         data = {key: value for key, value in saved.get("data", {}).items() if key in keys_of(item)}
-        for key, value in live.get("data", {}).items():
-            if key not in saved.get("data", {}) and self.stored.claims and not self.stored.is_among_values(value):
-                data[key] = value
+        data |= self.added_keys.get(name, {})
         rest = {key: value for key, value in item.items() if key not in ("data", "stringData")}
         return rest | {"data": data} if data else rest
 

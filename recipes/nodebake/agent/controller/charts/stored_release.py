@@ -14,11 +14,12 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Literal
+from urllib.parse import quote
 
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.types import Json
 
-from ...kube.client import MERGE, METADATA, METADATA_LIST, Api
+from ...kube.client import MERGE, METADATA, METADATA_LIST, Api, get_object
 from ..data_objects import EXTENSIONS, RBAC, api_group
 from ..inventory import title
 from ..inventory_configmap import pack, unpack
@@ -139,8 +140,18 @@ class StoredRelease:
         return json.dumps(base64.b64decode(encoded).decode(errors="replace"))[1:-1] in json.dumps(values)
 
     def reason_to_keep_key(self, name: str) -> str:
-        """Return why the release's object with this title has to stay as long as a claim, or ""."""
-        return f"it may have the key to {self.claims[0]}" if name.startswith("Secret ") and self.claims else ""
+        """Return why the release's object with this title may have the key to data, or "".
+
+        Without a claim, the data may still be in another namespace, or outside the cluster.
+        """
+        if not name.startswith("Secret "):
+            return ""
+        if self.claims:
+            return f"it may have the key to {self.claims[0]}"
+        namespace, _, secret = name.removeprefix("Secret ").partition("/")
+        live = get_object(self._records.api, quote(f"/api/v1/namespaces/{namespace}/secrets/{secret}"))
+        is_generated = not all(map(self.is_among_values, live.get("data", {}).values()))
+        return "it may have a generated key" if is_generated and live["type"] == "Opaque" else ""
 
 
 class Revision:

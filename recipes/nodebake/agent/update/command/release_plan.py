@@ -121,7 +121,7 @@ class ReleasePlan:
 
     def _add_uninstallation(self, name: str, stored: StoredRelease) -> None:
         names = ", ".join(map(title, stored.hooks("delete")))
-        for object_name, reason in kept_data.kept(self._api, self._data, stored).items():
+        for object_name, reason in kept_data.kept(self._api, self._data, stored, "delete").items():
             self.lines.append(f"kept: {data_objects.describe_kept(object_name, reason)}")
         self.removals[name] = "", f". Its delete hooks run, and MAY DELETE DATA: {names}" if names else ""
         self._add_leftovers(stored, [*stored.deployed, *stored.untracked()], titles_of(stored.last))

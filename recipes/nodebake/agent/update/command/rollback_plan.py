@@ -97,6 +97,8 @@ class RollbackPlan:
             yield f"Helm would delete data with the hook {data_objects.describe_kept(hook, reason)} --cascade=orphan"
         for step in {step.title: step for step in (*rollback.beside_helm, *rollback.manifest)}.values():
             yield from self._try_step(step)
+        for secret, keys in rollback.added_keys.items():
+            self.lines.append(f"kept: the new keys of {secret}, which may be generated: {abbreviate(keys)}")
         for added, (_, reason) in rollback.added.items():
             if reason:
                 self.lines.append(f"kept: {data_objects.describe_kept(added, reason)}")
