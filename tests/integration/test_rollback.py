@@ -28,7 +28,7 @@ from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.update.command import node_files, removal_plan, volume_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
-from nodebake.agent.update.coordinator import removals, transitions
+from nodebake.agent.update.coordinator import commit, removals, transitions
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
@@ -288,6 +288,31 @@ def test_generated_keys_stay_without_a_claim_because_the_data_may_be_elsewhere(s
     assert "kept: the new keys of Secret upgraded-client/app, which may be generated: key" in plan
     for name in namespaces:
         assert f"kept: Secret {name}/key: it may have a generated key" in plan and not site.secret(name, "given")
+
+
+def test_objects_go_back_only_after_a_running_hook_has_ended(site: Site) -> None:
+    """The object may be the database that the hook is migrating."""
+    database = "/apis/apps/v1/namespaces/default/deployments/database"
+    pods = "/api/v1/namespaces/migrating/pods"
+    metadata = {"name": "migrate", "annotations": {"helm.sh/hook": "pre-upgrade"}}
+    spec = {"containers": [{"name": "app", "image": "app:1"}], "restartPolicy": "Never"}
+    hook = json.dumps(resource("v1", "Pod", "migrate", spec=spec) | {"metadata": metadata})
+    site.update(deployment("database"), site.chart("migrating", charts.SECRET, hook))
+    site.stand.admin.call("POST", "/api/v1/namespaces/migrating/serviceaccounts", {"metadata": {"name": "default"}})
+    upgrade = site.chart("migrating", charts.SECRET, hook, values="word: new")
+    site.update(deployment("database", image="app:2"), upgrade, fails_with="loaded generation")
+    with charts.controller(site.stand, site.folder) as running:
+        running.until_true(lambda: bool(site.get(f"{pods}/migrate")), "the hook has started")
+        container = {"name": "app", "image": "app:1", "imageID": "", "state": {"running": {}}}
+        site.edit(f"{pods}/migrate/status", {"status": {"phase": "Running", "containerStatuses": [container]}})
+        target, plan = site.plan_rollback()
+        rollout = confirm_target(site.stand, site.folder, target, plan)
+        running.until_true(lambda: commit.helm_progress(site.stand.admin, rollout).is_hook_running, "Helm waits")
+        assert "app:2" in str(site.get(database)["spec"])
+        assert "kubectl delete --namespace=migrating pod migrate" in charts.update_waits_for(site.stand)
+        site.stand.remove(f"{pods}/migrate")
+        running.until_true(lambda: not charts.update_waits_for(site.stand), "the rollback is applied")
+    assert "app:1" in str(site.get(database)["spec"])
 
 
 def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(site: Site) -> None:

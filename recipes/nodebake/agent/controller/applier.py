@@ -43,6 +43,8 @@ from ..kube.events import warn
 from . import credential_objects, deployment, inventory_configmap, object_rollback, pending_removals
 from .apply_report import ApplyReport, compare, describe_refusal
 from .apply_round import ApplyRound
+from .charts import hooks
+from .data_objects import describe_kept
 from .deployment import Deployment, Plan
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact
 from .inventory_configmap import InventoryRecord
@@ -233,8 +235,17 @@ class Applier:
         delay = min(map(self._backoff.remaining, refused), default=float("inf"))
         if delay and record.has_deployed(plan.target):
             return delay
+        # An object may be the database that a hook of the update is migrating.
+        obstacles = [describe_kept(hook.title, "this hook is still running") for hook in hooks.running(masters)]
+        obstacle = next(iter(obstacles), "")
+        if record.has_deployed(plan.target):
+            if any(reason in obstacles for reason in record.refused.values()):
+                return _POLL_S
+            obstacle = ""  # a rollback's own hook may need the objects
         postpone = partial(self._postpone, record)
-        object_rollback.run(masters, plan, read_plan, lambda name: not self._backoff.remaining(name), postpone)
+        object_rollback.run(
+            masters, plan, read_plan, lambda name: not self._backoff.remaining(name), postpone, obstacle
+        )
         return 0
 
     def _pending_removals(self, record: InventoryRecord) -> list[str]:

@@ -125,6 +125,7 @@ def run(
     read_plan: Callable[[], Plan],
     is_due: Callable[[str], bool],
     on_refusal: Callable[[str, Json, Exception], str],
+    obstacle: str = "",
 ) -> None:
     """Restore the objects, and then make the checkpoint's inventory the deployed one. This can be repeated.
 
@@ -133,6 +134,7 @@ def run(
         read_plan: Returns the present plan. The function stops if that is another plan.
         is_due: Gets a title. Returns False while a refused object has to wait.
         on_refusal: Gets the title, the object and the error. Returns the reason for the record.
+        obstacle: Why all objects have to wait, or "". The record then lists them as refused for this reason.
     """
     checkpoint = Checkpoint(api, plan.target.build)
     base = checkpoint.base()
@@ -146,7 +148,7 @@ def run(
     client = ServerSideApply(api)
     restored = {}
     refused = {}
-    waiting = {name for name in returning(records) if not is_due(name)}
+    waiting = {name for name in returning(records) if obstacle or not is_due(name)}
     due = {name: saved for name, saved in returning(records).items() if name not in waiting}
     object_record.modify(api, partial(_without_revisions, titles=due))
     for name, saved in due.items():
@@ -177,7 +179,7 @@ def run(
             return
         # Nodebake's identity objects may depend on the deployed inventory, and a restored object may have an old CA.
         applied = record.applied and record.has_deployed(plan.target) and not restored
-        remaining = {name: reason for name, reason in record.refused.items() if name in waiting} | refused
+        remaining = {name: obstacle or record.refused.get(name, "") for name in waiting} | refused
         result = replace(record, deployed=base.inventory, sequence=plan.target.sequence)
         if inventory_configmap.put(api, replace(result, applied=applied, refused=remaining)):
             return
