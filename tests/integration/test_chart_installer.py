@@ -547,7 +547,7 @@ def test_an_editor_of_release_records_does_not_gain_the_rights_of_helm(
         helm.install(release)
     helm.uninstall(release.title)
     assert_no_harm(stand, operation)
-    assert stand.admin.call("GET", secrets)["items"] == []
+    assert [item["metadata"]["name"] for item in stand.admin.call("GET", secrets)["items"]] == ["app"], "only the key"
 
 
 def test_only_administrators_write_the_records_of_a_managed_release(stand: Stand, helm: Helm) -> None:
