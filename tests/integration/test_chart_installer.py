@@ -25,7 +25,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import definitions, inventory_configmap, object_record
+from nodebake.agent.controller import definitions, inventory, inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.helm import Helm
 from nodebake.agent.controller.charts.records import HelmError, ReleaseRecords
@@ -43,7 +43,6 @@ from nodebake.agent.update.coordinator import commit, removals, scheduler, trans
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource, rule
-from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol import kubeyaml, paths
 from nodebake.protocol.consent import LOSS
 from nodebake.protocol.errors import AgentError, UpdateError
@@ -136,8 +135,8 @@ def remaining(stand: Stand, folder: Path, node: str = "control-1") -> list[str] 
     """Return what a controller reports to `nodebake status` about this artifact, or None if it has not looked yet."""
     file = stand.folder / f"runtime-{node}/charts.json"
     report = json.loads(file.read_text()) if file.exists() else {}
-    digest = sha256_of(folder / "inventory.json")
-    return list(report["warnings"]) if report.get("artifact") == digest else None
+    build_id = inventory.parse((folder / "inventory.json").read_bytes()).build_id
+    return list(report["warnings"]) if report.get("deployed") == build_id else None
 
 
 def converge(stand: Stand, *charts: HelmChart) -> Path:

@@ -24,7 +24,7 @@ class ApplyReport:
         state: Summary in one line.
         problems: Reasons why the machine is not healthy.
         warnings: Other messages that need attention.
-        deployed: Like `artifact`, for the inventory whose objects and Helm releases the cluster follows.
+        deployed: Inventory.build_id of the objects and Helm releases that the cluster follows.
     """
 
     artifact: str
@@ -65,7 +65,7 @@ def compare(inventory: Inventory, record: InventoryRecord, plan: Plan) -> ApplyR
             f"the objects and Helm releases of generation {record.generation} wait for a confirmed plan. Run"
             f" `sudo nodebake update BUNDLE`, or once all control planes have that generation: {REAPPLY}"
         )
-    return ApplyReport(inventory.digest, state, warnings=tuple(warnings), deployed=deployed.digest)
+    return ApplyReport(inventory.digest, state, warnings=tuple(warnings), deployed=deployed.build_id)
 
 
 def describe_refusal(title: str, reason: str) -> str:

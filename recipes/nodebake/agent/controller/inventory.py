@@ -80,6 +80,11 @@ class Inventory:
         """Return the SHA-256 of the document, hexadecimal. It identifies the artifact's objects too."""
         return hashlib.sha256(self.document).hexdigest()
 
+    @property
+    def build_id(self) -> str:
+        """Return a text that the inventories of one build share, also those of the rounds of a key rotation."""
+        return self.lineage.generation.digest or str(self.generation)
+
     def is_of(self, build: Build) -> bool:
         """Return whether this inventory belongs to a build. The rounds of a key rotation share their ID."""
         own = self.lineage.generation

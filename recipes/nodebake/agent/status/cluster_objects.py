@@ -55,7 +55,7 @@ def read_report(system: System) -> ObjectsReport:
         warnings = [str(line) for line in report["warnings"]]
         charts = json.loads(system.text(paths.CHARTS_STATUS) or "{}")
         releases = []
-        if charts.get("artifact") == report["deployed"]:
+        if charts.get("deployed") == report["deployed"]:
             warnings += map(str, charts["warnings"])
             releases = [Release(**entry) for entry in charts["releases"]]
         return ObjectsReport(str(report["state"]), problems, warnings, releases)

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import deployment, inventory
+from nodebake.agent.controller import apply_report, deployment, inventory
 from nodebake.agent.controller.apply_round import ApplyRound
+from nodebake.agent.controller.charts.installer import ChartInstaller
+from nodebake.agent.controller.charts.ledger import Ledger, Outcome
 from nodebake.agent.controller.inventory import DesiredState, Inventory
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
 from nodebake.agent.kube.backoff import KeyedBackoff
+from nodebake.agent.status.cluster_objects import read_report
 from nodebake.agent.update.command import object_changes
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.model.resources import ADDON_LABEL, resource
 from nodebake.builder.render import monitoring, objects
-from nodebake.protocol import parts
+from nodebake.protocol import parts, paths
 from nodebake.protocol.consent import RESTORE_STEP
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.record import ClusterRecord
@@ -82,6 +87,24 @@ def test_each_round_of_a_key_rotation_applies_the_objects_again() -> None:
     plan = deployment.Plan(UPDATE, is_running=True)
     assert not ApplyRound(record, plan, local, KeyedBackoff()).delay
     assert ApplyRound(replace(record, applied=True), plan, local, KeyedBackoff()).delay
+
+
+def test_status_shows_the_helm_releases_after_a_key_rotation(tmp_path: Path) -> None:
+    """The record keeps the inventory of the first round, and the machine has that of the last."""
+    system = System(tmp_path)
+    last_round = inventory_of(4, "b")
+    target = FIRST.moved_to(Build(last_round.lineage.generation), 50)
+    record = InventoryRecord(last_round, deployed=NEW, sequence=target.sequence)
+    report = apply_report.compare(last_round, record, deployment.Plan(target, is_running=False))
+    write_atomic(system.path(paths.INVENTORY), last_round.document.decode())
+    write_atomic(system.path(paths.CONTROLLER_STATUS), json.dumps(asdict(report)))
+    charts = ChartInstaller(Mock(runtime=system.path(paths.CHARTS_STATUS).parent), tmp_path, Mock(), Mock())
+    charts._ledger = Ledger(releases={"shop/db": Outcome(error="cannot uninstall shop/db")})
+    charts._report(deployment.Deployment(target, last_round, tmp_path), [], ["shop/db"])
+    assert read_report(system).warnings == ["cannot uninstall shop/db"]
+
+    charts._report(deployment.Deployment(FIRST, OLD, None), [], ["shop/db"])
+    assert read_report(system).warnings == []
 
 
 @pytest.mark.parametrize("exists", [False, True])

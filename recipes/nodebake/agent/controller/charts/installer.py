@@ -384,5 +384,9 @@ class ChartInstaller:
             elif not self._revisions[title]:
                 warnings.append(f"the Helm release {title} is gone. It returns when its entry in helmCharts changes")
         warnings += [error for title in removed if (error := self._ledger.releases[title].error)]
-        report = {"artifact": deployment.inventory.digest, "warnings": warnings, "releases": versions}
+        report = {
+            "deployed": deployment.inventory.build_id,
+            "warnings": warnings,
+            "releases": versions,
+        }
         write_atomic(self._config.runtime / "charts.json", json.dumps(report), mode=0o600)
