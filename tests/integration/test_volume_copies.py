@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -27,6 +28,8 @@ import pytest
 from nodebake.agent.cli import copies as commands
 from nodebake.agent.cli import restore as restore_command
 from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd.retention import Backup
+from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, Api
@@ -44,6 +47,7 @@ from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from tests.lab.outside import Host
 from tests.support import backup_programs, s3, samples
+from tests.support.generations import target_after
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 from tests.support.runbook import RUNBOOK
@@ -282,6 +286,31 @@ def test_the_commands_print_each_outcome_and_fail_with_any(
     *_, heading, first, second, verdict = capsys.readouterr().out.splitlines()
     assert heading == "copies of shop/files" and verdict.endswith("is intact.")
     assert [line.split()[0] for line in (first, second)] == [copy.id for copy in catalog.read(disk_site.system).copies]
+
+
+def test_claims_and_then_etcd_are_saved_once_after_an_update(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    system = disk_site.system
+    written = {Backup(0, datetime.now(UTC), 1, is_before_update=True): Path()}
+    copies_before_etcd = []
+
+    def create(environment: object) -> None:
+        copies_before_etcd.append(len(disk_site.repository.copies()))
+        written[Backup(1, datetime.now(UTC), 1, is_before_update=False)] = Path()
+
+    monkeypatch.setattr(commands, "_save_images", lambda _: None)
+    monkeypatch.setattr(backups, "written_here", lambda _: written)
+    monkeypatch.setattr(backups, "create", create)
+    disk_site.claim("shop/files")
+    save.save(system, before=2)
+    running = replace(target_after("2"), is_finished=False)
+    generations.remember_target(system, running)
+    commands._save_due(system)
+    assert len(disk_site.repository.copies()) == 1 and copies_before_etcd == []
+
+    generations.remember_target(system, replace(running, is_finished=True))
+    for _ in range(2):
+        commands._save_due(system)
+        assert [copy.before for copy in disk_site.repository.copies()] == [2, None] and copies_before_etcd == [2]
 
 
 def test_retention_keeps_the_data_of_an_emptied_claim(disk_site: Site) -> None:

@@ -87,6 +87,11 @@ class ClusterTarget:
         return self.build.number < self.confirmed.number
 
     @property
+    def completed_plan(self) -> int:
+        """`sequence` if the cluster has carried out this plan, otherwise 0. Earlier backups are then outdated."""
+        return self.sequence if self.is_finished and not self.is_restored else 0
+
+    @property
     def last_finished(self) -> Build | None:
         """The last build that has finished and is not withdrawn."""
         return self.build if self.is_finished or self.is_proven else self.previous

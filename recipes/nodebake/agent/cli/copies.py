@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
@@ -12,7 +13,7 @@ from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
 
 from ..etcd import backup_target, backups
-from ..host import identity
+from ..host import generations, identity
 from ..host.system import System
 from ..kube.client import ApiError
 from ..restore import bundles
@@ -55,15 +56,24 @@ def _save_due(system: System) -> ExitCode:
     """Fail only if the API server has not recorded the problem for status. systemd then tries again soon."""
     from ..volumes import save
 
+    plan = generations.completed_plan(system)
     try:
         for outcome in save.save_due(system):
             log.log(logging.WARNING if outcome.problem else logging.INFO, "%s", outcome.describe())
+        _back_up_etcd_after(system, plan)
         _save_images(system)
     except ApiError:
         raise
     except AgentError as error:
         log.warning("%s", error)
     return ExitCode.OK
+
+
+def _back_up_etcd_after(system: System, plan: int) -> None:
+    """Back up etcd once after a plan. The claims go first, so that a restore never skips a migration of their data."""
+    newest = max(backups.written_here(system), default=None)
+    if 0 < plan <= time.time() and (newest is None or newest.precedes(plan)):
+        log.info("etcd is backed up in %s", backups.create(identity.environment(system)))
 
 
 def _save_images(system: System) -> None:

@@ -45,6 +45,13 @@ class Backup:
         occasion = "-before-update" if self.is_before_update else ""
         return f"etcd-{self.period:06}-{self.time:{_TIME}}-{self.cluster_id:x}{occasion}.db.gz.age"
 
+    def precedes(self, sequence: int) -> bool:
+        """Return whether the backup lacks the last plan, given its ClusterTarget.sequence.
+
+        The sequence is the time at which the plan was shown. So the plan's own backup has a later time.
+        """
+        return self.is_before_update or self.time.timestamp() < sequence
+
 
 def parse_name(name: str) -> Backup | None:
     """Return the backup with this file name, or None if Nodebake does not write such a name."""

@@ -72,6 +72,12 @@ def record(system: System) -> ClusterRecord:
     return ClusterRecord.parse(system.read(paths.CLUSTER_RECORD, MAX_BYTES))
 
 
+def completed_plan(system: System) -> int:
+    """Return ClusterTarget.completed_plan from this machine's copy of the record, or 0."""
+    target = record(system).target
+    return target.completed_plan if target else 0
+
+
 def remember(system: System, received: ClusterRecord) -> None:
     """Merge a record into this machine's copy. The received record wins a contradiction. Raise OSError."""
     stored = record(system)

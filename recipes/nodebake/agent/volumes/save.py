@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
 
+from ..host import generations
 from ..host.system import System
 from ..kube import masters
 from ..kube.client import Api
@@ -89,7 +90,9 @@ def save_restored(system: System, name: str) -> list[Outcome]:
 def save_due(system: System) -> Iterator[Outcome]:
     """Copy the claims whose time has come, and look after the repository once a day. The timer runs this."""
     with session.writing(system) as (api, destination):
-        due = sorted(filter(_is_due, _covered(api)), key=lambda claim: claim.result.attempted)
+        plan = generations.completed_plan(system)
+        due = [claim for claim in _covered(api) if _is_due(claim.result, plan)]
+        due.sort(key=lambda claim: claim.result.attempted)
         try:
             yield from _save_each(api, destination, due, None)
         finally:
@@ -100,8 +103,10 @@ def _covered(api: Api) -> list[Claim]:
     return [claim for claim in survey.read(api, True) if claim.is_covered]
 
 
-def _is_due(claim: Claim) -> bool:
-    result = claim.result
+def _is_due(result: Result, plan: int) -> bool:
+    """An update outdates all copies: it may have migrated the data, or retired the key of their repository."""
+    if result.plan < plan and not result.problem:
+        return True
     return abs(time.time() - result.attempted) > (_RETRY_S if result.problem else _INTERVAL_S)
 
 
@@ -117,6 +122,7 @@ def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], befor
     for claim in chosen:
         namespace = claim.manifest["metadata"]["namespace"]
         started = time.monotonic()
+        plan = generations.completed_plan(destination.system)
         try:
             limits = Limits.of(api.call("GET", f"/api/v1/namespaces/{namespace}"))
             if spent_s[namespace] > _NAMESPACE_SHARE * limits.seconds:
@@ -134,7 +140,8 @@ def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], befor
         else:
             [copy] = destination.copies(snapshot)
             last_good = claim.result.last_good if copy.is_empty and claim.result.last_good else copy.describe()
-            survey.record(api, claim, Result(time.time(), "", copy.time.timestamp(), copy.is_consistent, last_good))
+            result = Result(time.time(), "", copy.time.timestamp(), copy.is_consistent, last_good, plan)
+            survey.record(api, claim, result)
             yield Outcome(claim.name, copy, damage, claim.result.last_good)  # a new copy shares the data of older ones
         spent_s[namespace] += round(time.monotonic() - started)
 

@@ -69,6 +69,7 @@ class Result:
         copied: The time of the last copy.
         is_consistent: Whether that copy is consistent.
         last_good: The description of the last good copy, or "".
+        plan: ClusterTarget.completed_plan at the beginning of the last copy.
     """
 
     attempted: float = 0
@@ -76,6 +77,7 @@ class Result:
     copied: float = 0
     is_consistent: bool = True
     last_good: str = ""
+    plan: int = 0
 
 
 @dataclass(frozen=True)
