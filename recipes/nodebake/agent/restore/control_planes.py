@@ -34,6 +34,10 @@ from .progress import Progress, wait
 
 log = logging.getLogger(__name__)
 
+_OLD_KEYS = (
+    "WARNING: this backup is older than a key rotation, so its Secrets keep the old encryption key, and its tokens are"
+    f" invalid. After the restore, replace the keys once more: {paths.RUNBOOK}/rotate-cluster-keys.md"
+)
 _ATTEMPTS = 3  # a recovery stops if members change their state, as they do just after their update
 _WITHOUT = "To go on without a machine, interrupt this command, and add: --without NAME"
 
@@ -160,6 +164,8 @@ def _verify(system: System, file: Path, index: Index) -> None:
         raise AgentError(f"cannot restore {file.name}: it is from another installation of the cluster", remedy)
     if reason := behind.reason(behind.installed(system), finished):  # no API server would start
         raise AgentError(f"cannot restore {file.name}, which is newer than the saved bundles: {reason}", remedy)
+    if index.record.finished and (finished.keys.number if finished else 0) < index.record.finished.keys.number:
+        log.warning("%s", _OLD_KEYS)
 
 
 def _unready_members(system: System, index: Index, progress: Progress, absent: Collection[str]) -> str:

@@ -7,8 +7,10 @@ from datetime import datetime, timedelta
 
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.target import ClusterTarget
 
 from ..etcd import backup_target
+from ..etcd.retention import Backup
 from ..host.log import printable
 from ..volumes.repository import Copy
 from .bundles import REMEDY, Index
@@ -66,13 +68,14 @@ def describe(
         copies: The copy for each claim, or None if this machine cannot read the repository yet.
         ended: The IDs of the etcd clusters that the machines have bootstrapped.
     """
+    target = index.record.target
     yield "Plan to restore the site"
     yield from (f"  {line}" for line in _generation(index))
     if backup is None:
         yield "  etcd: has the site's data, and stays as it is"
     else:
         yield f"  etcd: the backup of {backup.backup.time:%Y-%m-%d %H:%M} UTC, {backup.name}"
-        if index.record.target and index.record.target.sequence > backup.backup.time.timestamp():
+        if target and backup.backup.precedes(target.sequence):
             yield "    It is older than the last update or rollback, whose objects and hooks are applied again."
     for cluster in ended:
         yield f"  ENDS the etcd cluster {cluster}, which the machines have started since their installation"
@@ -84,9 +87,22 @@ def describe(
     for copy in copies or ():
         distance = f", {_distance(copy.time, backup.backup.time)} etcd's backup" if backup else ""
         yield f"    {printable(copy.name, 400)}: {copy.describe()}{distance}"
+        if target and backup and _misses_hooks(copy, backup.backup, target):
+            yield (
+                f"      WARNING: etcd's backup has generation {copy.before} already, so its hooks do not run again."
+                " If they have migrated this data, repeat that by hand, or choose the backup of etcd from before that"
+                " update with --copy."
+            )
     if not all(copy.is_consistent for copy in copies or ()):
         yield "    A pod could write during a copy that is not consistent. A database in it may be corrupt."
     yield from _DIFFERENT_TIMES
+
+
+def _misses_hooks(copy: Copy, backup: Backup, target: ClusterTarget) -> bool:
+    """Return whether a copy is from before an update that the backup of etcd includes."""
+    if copy.before is None or copy.before > target.build.number or copy.time >= backup.time:
+        return False
+    return copy.before < target.build.number or not backup.precedes(target.sequence)
 
 
 def _generation(index: Index) -> Iterator[str]:

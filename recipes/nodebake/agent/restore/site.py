@@ -10,14 +10,16 @@ import os
 import shlex
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
 from nodebake.protocol import paths
+from nodebake.protocol.claims import is_active
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.workloads import is_serving
 
 from ..etcd import backup_target, backups
 from ..host import generations, identity
@@ -27,7 +29,7 @@ from ..install import cluster_record, share_payloads
 from ..kube import masters
 from ..update.command import control
 from ..update.machine import behind
-from ..volumes import added_images, catalog
+from ..volumes import added_images, catalog, survey
 from ..volumes.repository import Repository
 from ..volumes.restore import restore_lost
 from . import bundles, control_planes, nodes, plan, retired_keys, typed_target
@@ -36,7 +38,7 @@ from .progress import Progress, wait
 
 log = logging.getLogger(__name__)
 
-_SETTLE_S = 300  # for machines that have just joined to finish their installation
+_SETTLE_S = 300  # for restored applications to start, and for new machines to finish their installation
 _RETRY_S = 15
 
 
@@ -172,6 +174,23 @@ def _restore_applications(system: System, progress: Progress, options: Options) 
             "Remove the cause, add the images again, or run `sudo nodebake restore NAMESPACE/CLAIM --copy ID` with"
             f" another copy. Then run again: {options.again}",
         )
+    if target and target.is_restored:
+        _wait_for_applications(system, outcomes.keys())
+
+
+def _wait_for_applications(system: System, names: Collection[str]) -> None:
+    """Give the pods of these claims time to start, because the hooks of the site's last update may need a database."""
+    deadline = time.monotonic() + _SETTLE_S
+
+    def obstacle() -> str:
+        if time.monotonic() > deadline:
+            return ""
+        with masters.connect(system, "nodebake:restore") as api:
+            restored = [claim for claim in survey.read(api, True) if claim.name in names]
+        waiting = [claim.name for claim in restored if not all(map(is_serving, filter(is_active, claim.pods)))]
+        return f"up to {_SETTLE_S // 60} minutes until the pods of {abbreviate(waiting)} are ready" if waiting else ""
+
+    wait(obstacle)
 
 
 def _attempt(subject: str, action: Callable[[], str]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -78,6 +79,27 @@ def test_the_plan_names_the_generation_of_a_rollback_and_the_different_times() -
         assert expected in text
     unfinished = "\n".join(plan.describe(INDEX, BACKUPS[1], None, []))
     assert "had not finished" in unfinished and "older than" not in unfinished and "had not finished" not in text
+
+
+@pytest.mark.parametrize(
+    ("is_before_update", "before", "expected"),
+    [
+        (True, NEWEST.generation.number, ["hooks are applied again"]),
+        (False, NEWEST.generation.number, ["hooks do not run again"]),
+        (False, None, []),
+        (False, NEWEST.generation.number + 1, []),
+        (True, NEWEST.generation.number - 1, ["hooks are applied again", "hooks do not run again"]),
+    ],
+)
+def test_the_plan_says_whether_the_hooks_of_an_update_run_again(
+    is_before_update: bool, before: int | None, expected: list[str]
+) -> None:
+    """An update takes its copies, and then its backup of etcd, after the time of its plan."""
+    backup = backup_target.Copy("c1", Backup(0, NOON, 0xAB, is_before_update), 1)
+    time = NOON - timedelta(seconds=30)
+    copy = Copy("ab12", "shop/data", time, 1, Kind.APPLICATION, "", False, before, "", "w1", Mock(is_retired=False))
+    text = "\n".join(plan.describe(INDEX, backup, [copy], []))
+    assert re.findall("hooks [a-z ]+ again", text) == expected
 
 
 def test_a_member_with_the_sites_own_data_is_never_ended(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,10 +19,10 @@ from nodebake.agent.etcd.client import EtcdError
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_record
-from nodebake.agent.restore import bundles, control_planes, site
+from nodebake.agent.restore import bundles, control_planes, progress, site
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.update.machine import behind
-from nodebake.agent.volumes import catalog, restore
+from nodebake.agent.volumes import catalog, restore, survey
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
@@ -41,6 +41,8 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
     steps = Mock()
     for name in ("added_images", "backups", "control_planes", "masters", "nodes", "restore_lost", "share_payloads"):
         monkeypatch.setattr(site, name, getattr(steps, name))
+    monkeypatch.setattr(survey, "read", steps.claims)
+    steps.claims.return_value = []
     monkeypatch.setattr(site, "_end_restored_rollout", lambda system: "")
     monkeypatch.setattr(site, "_RETRY_S", 0)
     steps.catalog = catalog.Catalog([steps.repository], [steps.copy])
@@ -79,6 +81,23 @@ def test_workers_are_admitted_only_after_a_restore_of_etcd(steps: Mock, tmp_path
     generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=is_restored)))
     site._restore_applications(system, Progress("backup"), OPTIONS)
     assert steps.nodes.bring_back.called == is_restored
+
+
+@pytest.mark.parametrize(("patience_s", "checks"), [(300, 2), (-1, 0)])
+def test_the_hooks_wait_for_the_pods_of_restored_claims(
+    steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience_s: int, checks: int
+) -> None:
+    def claim(name: str, ready: str) -> survey.Claim:
+        pod = {"metadata": {}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}
+        return survey.Claim(name, {}, {}, [pod, {"metadata": {}, "status": {"phase": "Succeeded"}}], Mock())
+
+    monkeypatch.setattr(progress, "_POLL_S", 0)
+    monkeypatch.setattr(site, "_SETTLE_S", patience_s)
+    steps.claims.side_effect = [[claim("shop/data", ready), claim("shop/lost", "False")] for ready in ("False", "True")]
+    system = System(tmp_path)
+    generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=True)))
+    site._restore_applications(system, Progress("backup"), OPTIONS)
+    assert steps.claims.call_count == checks
 
 
 def test_volumes_return_even_if_the_new_backup_of_etcd_fails(steps: Mock, tmp_path: Path) -> None:
@@ -142,7 +161,12 @@ def test_images_and_volumes_with_a_retired_key_need_an_answer(
     ],
 )
 def test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation(
-    monkeypatch: pytest.MonkeyPatch, installed: Head, has_current_key: bool, answer: str, problem: str
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    installed: Head,
+    has_current_key: bool,
+    answer: str,
+    problem: str,
 ) -> None:
     record = ClusterRecord(finished=Finished(NEWEST.generation, Keys(), {}))
     values = {b"/nodebake/record": zlib.compress(record.to_json().encode())}
@@ -150,7 +174,12 @@ def test_a_backup_of_etcd_needs_a_trusted_key_and_its_generation(
     monkeypatch.setattr(database, "installation", lambda snapshot: INDEX.installation)
     monkeypatch.setattr(backups, "opened", nullcontext)
     monkeypatch.setattr(backups, "has_current_key", lambda file: has_current_key)
-    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n" * 2))
     install(monkeypatch, installed)
     with pytest.raises(AgentError, match=problem) if problem else nullcontext():
         control_planes._verify(Mock(), Path("backup"), INDEX)
+    if not problem:
+        assert "key rotation" not in caplog.text
+        rotated = ClusterRecord(finished=Finished(NEWEST.generation, Keys(["first"]), {}))
+        control_planes._verify(Mock(), Path("backup"), replace(INDEX, record=rotated))
+        assert "replace the keys once more" in caplog.text
