@@ -285,7 +285,7 @@ def test_status_shows_every_role(make: Callable[[], Cluster], tmp_path: Path, pa
         baked = bake(tmp_path / role, cluster, node, parts)
         text = nodebake_at(baked.root, "status", fails=1)
         headline = f"{node.name}: {role} of cluster {cluster.name}, amd64 (Nodebake {NODEBAKE_VERSION})"
-        assert text.startswith(f"{headline}\n  built 2026-11-01 12:00 UTC, ")
+        assert text.startswith(f"{headline}\n  own keys from 2026-11-01 12:00 UTC, ")
         assert "install by 2027-01-30 12:00 UTC" in text
         output = json.loads(nodebake_at(baked.root, "status", "--json", fails=1))
         assert output["machine"]["role"] == role

@@ -65,9 +65,8 @@ def read_node_files(store: Store, manifest: UpdateRound, machine: MachineEntry, 
             return decrypt(node_files, key)
     raise RequestError(
         HTTPStatus.INTERNAL_SERVER_ERROR,
-        "cannot decrypt the worker's node files: this control plane has not prepared the update that brings their key,"
-        " or its copy of the bundle is damaged",
-        "The machine retries automatically",
+        "this control plane has not prepared the update that brings the key of the worker's node files yet",
+        "The machine retries automatically. If this lasts, the control plane's copy of the bundle is damaged",
     )
 
 

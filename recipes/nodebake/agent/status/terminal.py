@@ -147,7 +147,7 @@ def _headline(machine: Machine) -> str:
 def _artifact_details(machine: Machine) -> str:
     parts = []
     if machine.generated:
-        parts.append(f"built {_format_time(machine.generated)}")
+        parts.append(f"own keys from {_format_time(machine.generated)}")
     if machine.generation is not None:
         parts.append(f"generation {machine.generation}")
     if machine.install_by:
