@@ -193,7 +193,8 @@ def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[Fil
 
 def agent_modules() -> list[Path]:
     """Return the paths of the agent's modules, sorted. They include the kubectl plug-in, whose pod the agent uses."""
-    return sorted([*PACKAGE.glob("*.py"), *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/*.py")])
+    at_the_top = [PACKAGE / "__init__.py", PACKAGE / "kubectl_plugin.py"]  # a wheel also has dodo.py there
+    return sorted([*at_the_top, *AGENT.rglob("*.py"), *PACKAGE.glob("protocol/*.py")])
 
 
 def node_files(
