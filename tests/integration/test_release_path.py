@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -10,11 +9,11 @@ from nodebake.builder.sources import definitions
 from nodebake.builder.sources.components import COMPONENTS, load_components
 from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.hashing import sha256_of
-from tests.conftest import ROOT, Project, copy_project
+from tests.conftest import ROOT, copy_project
 from tests.support import upstream
 from tests.support.charts import job, package
 from tests.support.doit_runs import BuildHost
-from tests.support.release_hosts import CDNS, ReleaseHosts, release_hosts
+from tests.support.release_hosts import CDNS, ReleaseHosts, forget_components, release_hosts
 from tests.support.servers import status
 from tests.support.sources import new_run
 
@@ -43,23 +42,6 @@ def publish_all(hosts: ReleaseHosts, binaries: Path, folder: Path) -> dict[str, 
     return {name: sha256_of(path) for name, path in programs.items()}
 
 
-def forget_components(project: Project, digests: set[str]) -> None:
-    """Give the project a lock file and a cache without the programs. Debian's packages and packed layers stay."""
-    project.remember("ha")
-    lock = project.lock("ha")
-    debian = {section: lock.section(section) for section in ("debian", "os", "packages", "runtime")}
-    project.forget("ha")
-    project.lock("ha").update(debian)
-    cache = project.root / "build/downloads"
-    shared = cache.resolve()
-    cache.unlink()
-    shutil.copytree(shared, cache, ignore=shutil.ignore_patterns("sha256", "temp", "builds", "partial", "locks", ".*"))
-    (cache / "sha256").mkdir()
-    for file in (shared / "sha256").iterdir():
-        if file.name not in digests:
-            (cache / "sha256" / file.name).symlink_to(file)
-
-
 def without_go(folder: Path) -> dict[str, str]:
     """Return a PATH with the system's programs except Go, and a GOROOT that breaks a Go beside Python."""
     folder.mkdir()
@@ -77,7 +59,7 @@ def test_releases_become_a_verified_iso_without_go(binaries: Path, module_path: 
     with release_hosts(module_path / "hosts") as hosts:
         published = publish_all(hosts, binaries, module_path)
         hosts.pin(project.root / COMPONENTS.relative_to(ROOT))
-        forget_components(project, set(published.values()))
+        forget_components(project, "ha", set(published.values()))
         environment = hosts.environment | without_go(module_path / "bin")
 
         hosts.faults["dl.k8s.io"] = status(503)

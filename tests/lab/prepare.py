@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.lab import applications, benchmark, notes, nvidia, openscap, rootfs
+from tests.lab import applications, benchmark, dynamic_binaries, notes, nvidia, openscap, rootfs
 from tests.lab.kubernetes_versions import CURRENT, NEWEST, OLD, OLDEST, bake_at
 from tests.lab.scenario import Baker, Debian12, Debian13, Debian14
 from tests.support import upstream
@@ -59,6 +59,7 @@ _CACHES: dict[str, Callable[[Path], object]] = {
     "addons": lambda folder: Baker(folder)("addons"),
     "helm": _helm,
     "kubernetes-versions": _kubernetes_versions,
+    "dynamic-binaries": lambda _: dynamic_binaries.obtain(),
 }
 
 

@@ -8,6 +8,7 @@ request-handling.md of registry.k8s.io, and the token authentication of the dist
 from __future__ import annotations
 
 import gzip
+import hashlib
 import io
 import json
 import shutil
@@ -31,7 +32,7 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.golang import find_go
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.protocol.image_names import parse, server_of
-from tests.support.image_archives import config_of
+from tests.conftest import Project
 from tests.support.servers import Answer, Request, answering, body, status
 
 Content = bytes | Path  # in the bytes of a program, "{arch}" becomes the architecture
@@ -172,9 +173,16 @@ class ReleaseHosts:
         return digest
 
     def add_image(
-        self, reference: str, files: Mapping[str, Content], architectures: Collection[str] = ARCHITECTURES
+        self,
+        reference: str,
+        files: Mapping[str, Content],
+        architectures: Collection[str] = ARCHITECTURES,
+        **settings: object,
     ) -> str:
-        """Serve an image that has these files for `architectures` only. Return its index's SHA-256."""
+        """Serve an image that has these files for `architectures` only. Return its index's SHA-256.
+
+        settings: fields of the image's configuration, such as Entrypoint
+        """
         name = parse(reference)
         repository = f"https://{server_of(name.registry)}/v2/{name.repository}"
 
@@ -192,7 +200,9 @@ class ReleaseHosts:
                 self._archive(files if arch in architectures else {}, arch),
             ]
             layers = [upload("blobs", "layer.v1.tar+gzip", archive) for archive in archives]
-            config = upload("blobs", "config.v1+json", json.dumps(config_of(arch, len(layers))).encode())
+            rootfs = {"type": "layers", "diff_ids": [_diff_id(archive) for archive in archives]}
+            fields = {**platform, "config": settings, "rootfs": rootfs}
+            config = upload("blobs", "config.v1+json", json.dumps(fields).encode())
             manifest = _document("manifest.v1+json", config=config, layers=layers)
             manifests.append(upload("manifests", "manifest.v1+json", manifest) | {"platform": platform})
         index = _document("index.v1+json", manifests=manifests)
@@ -266,6 +276,7 @@ class ReleaseHosts:
                 data = content.read_bytes() if isinstance(content, Path) else content
                 entry = tarfile.TarInfo(name)
                 entry.size = len(data)
+                entry.mode = 0o755
                 tar.addfile(entry, io.BytesIO(data))
         return path
 
@@ -298,8 +309,30 @@ def release_hosts(folder: Path) -> Iterator[ReleaseHosts]:
         yield hosts
 
 
+def forget_components(project: Project, cluster: str, digests: set[str]) -> None:
+    """Give the project a lock file and a cache without the programs. Debian's packages and packed layers stay."""
+    project.remember(cluster)
+    lock = project.lock(cluster)
+    debian = {section: lock.section(section) for section in ("debian", "os", "packages", "runtime")}
+    project.forget(cluster)
+    project.lock(cluster).update(debian)
+    cache = project.root / "build/downloads"
+    shared = cache.resolve()
+    cache.unlink()
+    shutil.copytree(shared, cache, ignore=shutil.ignore_patterns("sha256", "temp", "builds", "partial", "locks", ".*"))
+    (cache / "sha256").mkdir()
+    for file in (shared / "sha256").iterdir():
+        if file.name not in digests:
+            (cache / "sha256" / file.name).symlink_to(file)
+
+
 def _for_arch(content: Content, arch: str) -> Content:
     return content if isinstance(content, Path) else content.replace(b"{arch}", arch.encode())
+
+
+def _diff_id(layer: Path) -> str:
+    with gzip.open(layer) as stream:
+        return f"sha256:{hashlib.file_digest(stream, 'sha256').hexdigest()}"
 
 
 def _document(media_type: str, **fields: object) -> bytes:
