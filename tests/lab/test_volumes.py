@@ -71,7 +71,7 @@ def try_the_copy(operator: Operator) -> None:
     assert operator.lab.kubectl("logs", "reader").stdout == "saved\n"
     operator.lab.kubectl("delete", "pod/reader", "pvc/trial")
     run(operator, "kubectl nodebake restore default/disk --output copy.tar")
-    assert run(operator, "tar -xOf copy.tar ./file") == "saved\n"
+    assert run(operator, "tar -xOf copy.tar ./file") == "changed\n", "the way back has copied the claim again"
 
 
 def inherit_the_volumes(operator: Operator) -> None:
@@ -112,6 +112,6 @@ def lose_the_worker(operator: Operator) -> None:
     for arguments in ("default/provisioned", "default/disk", "default/directory --empty"):
         run(operator, f"kubectl nodebake restore {arguments} --yes")
     run(operator, "kubectl uncordon worker-1; kubectl taint node worker-1 repair-; kubectl delete pods -l app=files")
-    assert in_pod(operator, "busybox grep '' /data/*/file") == "/data/disk/file:saved\n/data/provisioned/file:saved\n"
+    assert in_pod(operator, "busybox grep '' /data/*/file") == "/data/disk/file:changed\n/data/provisioned/file:saved\n"
     wait_healthy(worker)
     lab.wait(lambda: not checks.items(lab, "jobs", "--all-namespaces"), 60, "all Jobs are deleted")
