@@ -65,7 +65,8 @@ def _restore_claim(
     if (empty or is_earlier) and (other_name or output):
         raise UsageError("--as and --output need a copy from the backup target", "Remove the option")
     local_content_service()
-    from ..kube import masters  # needs `cryptography`, which only control planes have
+    from ..kube import masters  # these modules need `cryptography`, which only control planes have
+    from ..volumes import save
 
     system = System()
     name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
@@ -100,6 +101,8 @@ def _restore_claim(
     print(f"The claim {name} is {'empty' if empty else 'restored'}.", *report, sep="\n")
     if needs_copy:
         _copy_again(system, name)
+    elif isinstance(source, Copy):  # a scheduled run, as after a rollback, may have copied the replaced data meanwhile
+        save.make_due(system, name)
     print("Its pods can start.")
 
 

@@ -80,11 +80,16 @@ def save(system: System, names: Collection[str] | None = None, *, before: int | 
 
 def save_restored(system: System, name: str) -> list[Outcome]:
     """Copy a claim like save(). If this process is killed, or the target is missing, the next scheduled run does so."""
+    make_due(system, name)
+    return save(system, [name])
+
+
+def make_due(system: System, name: str) -> None:
+    """Let the next scheduled run copy the claim NAMESPACE/CLAIM."""
     with masters.connect(system, session.USER) as api:
         for claim in _covered(api):
             if claim.name == name:
                 survey.record(api, claim, replace(claim.result, attempted=0))
-    return save(system, [name])
 
 
 def save_due(system: System) -> Iterator[Outcome]:

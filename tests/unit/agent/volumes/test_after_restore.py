@@ -1,0 +1,31 @@
+"""A restore must not leave the replaced data as a claim's newest copy."""
+
+from __future__ import annotations
+
+import time
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from nodebake.agent.cli import restore as command
+from nodebake.agent.kube import masters
+from nodebake.agent.volumes import catalog, save, survey
+from nodebake.agent.volumes.repository import Copy
+from nodebake.agent.volumes.survey import Result
+
+
+def test_a_claim_that_was_copied_during_its_restore_is_due_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    copy = Mock(Copy, id="1", uid="uid", is_empty=False, repository=None)
+    claim = Mock(result=Result(attempted=time.time(), plan=7))
+    copy.name = claim.name = "shop/db"
+    for name in ("System", "local_content_service", "get_object", "volumes", "_plan"):
+        monkeypatch.setattr(command, name, MagicMock())
+    monkeypatch.setattr(masters, "connect", MagicMock())
+    monkeypatch.setattr(catalog, "read", lambda _: catalog.Catalog(copies=[copy]))
+    monkeypatch.setattr(survey, "read", lambda *_: [claim])
+    monkeypatch.setattr(survey, "record", lambda _, claim, result: setattr(claim, "result", result))
+    assert not save._is_due(claim.result, 7)
+
+    command.restore("shop/db", "", (), copy.id, "", None, empty=False, dry_run=False, yes=True)
+
+    assert save._is_due(claim.result, 7)
