@@ -70,7 +70,11 @@ def _save_due(system: System) -> ExitCode:
 
 
 def _back_up_etcd_after(system: System, plan: int) -> None:
-    """Back up etcd once after a plan. The claims go first, so that a restore never skips a migration of their data."""
+    """Back up etcd once after a plan.
+
+    The claims go first: with a newer etcd than its data, a restored site would skip the plan's migrations.
+    If a claim's copy has failed, the plan of a site's restore warns about that.
+    """
     newest = max(backups.written_here(system), default=None)
     if 0 < plan <= time.time() and (newest is None or newest.precedes(plan)):
         log.info("etcd is backed up in %s", backups.create(identity.environment(system)))
