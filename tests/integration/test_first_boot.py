@@ -163,16 +163,28 @@ def test_another_key_is_refused_if_the_fingerprint_is_known(
     assert done.returncode == FORGED and f"signed with the key {fingerprint_of(key)}, not" in done.stderr
 
 
-def test_a_newer_format_names_the_version_that_it_needs(
-    tarballs: Tarballs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("header", "code", "message"),
+    [
+        ((2, "7.1.0"), ExitCode.UNKNOWN_FORMAT, "needs Nodebake 7.1.0"),
+        ((1, "0.1.0"), ExitCode.REFUSED_GENERATION, "Nodebake 0.3 has built it"),
+    ],
+)
+def test_an_artifact_of_another_version_names_that_version(
+    tarballs: Tarballs,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    header: tuple[int, str],
+    code: ExitCode,
+    message: str,
 ) -> None:
     old = node.read(tarballs.full, tarballs.secrets)
-    monkeypatch.setattr(manifest, "FORMAT", 2)
-    monkeypatch.setattr(manifest, "FORMAT_SINCE", "7.1.0")
+    monkeypatch.setattr(manifest, "FORMAT", header[0])
+    monkeypatch.setattr(manifest, "FORMAT_SINCE", header[1])
     out = io.BytesIO()
     archive.write(out, store.sign_manifest(tarballs.secrets, old.manifest), [])
     done = check(tmp_path, out.getvalue())
-    assert done.returncode == ExitCode.UNKNOWN_FORMAT and "needs Nodebake 7.1.0" in done.stderr, done.stderr
+    assert done.returncode == code and message in done.stderr, done.stderr
 
 
 def test_a_manifest_of_another_kind_is_refused(tarballs: Tarballs, tmp_path: Path) -> None:

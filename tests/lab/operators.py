@@ -59,14 +59,14 @@ class Operator:
                 if step.text.startswith("[Update the cluster]"):
                     remaining.append((procedure, steps[index + 1 :]))
                     break
-                outputs.append(self._do(procedure, step))
+                outputs.append(self.do(procedure, step))
         if remaining:
             outputs.append(self.update())
         for procedure, steps in remaining:
-            outputs += [self._do(procedure, step) for step in steps]
+            outputs += [self.do(procedure, step) for step in steps]
         return "".join(outputs)
 
-    def _do(self, procedure: Procedure, step: runbook.Step) -> str:
+    def do(self, procedure: Procedure, step: runbook.Step) -> str:
         """Do one step, and return its output. Assert that the commands print what the page promises."""
         if not step.commands:
             if action := procedure.by_hand[step.number]:

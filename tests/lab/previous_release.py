@@ -18,13 +18,8 @@ COMMIT = "73d1bf070c7ef466cb30f8ba346d67936b2a35f4"
 VERSION = "0.3.0"
 
 _SOURCES = ("dodo.py", "overlays", "pyproject.toml", "recipes/docs", "recipes/nodebake")
-# These come from the working tree. Older components would have to be compiled, and a container cannot update its
-# operating system.
+# These come from the working tree, because older components would have to be compiled.
 _COMPONENTS = (
-    "overlays/initrd",
-    "overlays/os",
-    "overlays/os.yaml",
-    "recipes/nodebake/builder/artifacts/operating_system/boot_mirror.py",
     "recipes/nodebake/builder/sources/components.yaml",
     "recipes/nodebake/builder/sources/go-licenses.yaml",
     "recipes/nodebake/builder/sources/modules",

@@ -130,6 +130,11 @@ class Head:
             return head
 
 
+def for_0_3(generation: Generation) -> Generation:
+    """Return a generation from which nothing descends. Its ID is a message, which a machine with 0.3 prints."""
+    return Generation(generation.number, "Nodebake 0.4 refuses ISOs of 0.3: install a new ISO")
+
+
 def combine(copies: Iterable[Head | None]) -> Head | None:
     """Merge copies of the cluster's head. If two copies have forked, the first copy wins."""
     head = None

@@ -31,6 +31,8 @@ from .exit_codes import ExitCode
 FILE_NAME = "manifest"
 FORMAT = 1
 FORMAT_SINCE = "0.3.0"
+UPDATE_FORMAT = 2  # of the kind update, whose software has moved to blobs/
+UPDATE_FORMAT_SINCE = "0.4.0"
 MAX_BYTES = 16 << 20
 COPY_AGAIN = "Copy the file from the build host again. To check a copy there: doit verify FILE"
 
@@ -87,7 +89,8 @@ class Manifest(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the text without key and signature, or raise ValueError if a value has a line break."""
-        lines = [f"# nodebake {FORMAT} {self.kind}", f"# needs {FORMAT_SINCE}", f"# cluster {self.cluster}"]
+        number, since = _format_of(self.kind)
+        lines = [f"# nodebake {number} {self.kind}", f"# needs {since}", f"# cluster {self.cluster}"]
         lines += [f"# {name} {value}" for name, value in self.fields.items()]
         for part in self.parts:
             lines += [f"# size {part.size}", f"{part.digest}  {part.name}"]
@@ -137,7 +140,10 @@ def verify(
         raise _refusal(ExitCode.BAD_SIGNATURE, reason, remedy)
     if not is_valid(public_key, base64.b64decode(tail[3]), signed[: tail.start(2)]):
         raise _refusal(ExitCode.BAD_SIGNATURE, "its signature is not valid", COPY_AGAIN)
-    if int(head[1]) != FORMAT:
+    if is_from_0_3(signed):
+        remedy = "Build the file again with Nodebake 0.4. To update a cluster, run on the build host: doit update"
+        raise _refusal(ExitCode.REFUSED_GENERATION, "Nodebake 0.3 has built it, and 0.4 cannot use it", remedy)
+    if int(head[1]) != _format_of(head[2].decode())[0]:
         version = head[3].decode()
         raise _refusal(
             ExitCode.UNKNOWN_FORMAT,
@@ -148,6 +154,12 @@ def verify(
         reason = f"its kind is {head[2].decode()}, not {kind}"
         raise _refusal(ExitCode.CORRUPT_ARTIFACT, reason, "Use the file that the build host wrote for this purpose")
     return parse(signed)
+
+
+def is_from_0_3(content: bytes) -> bool:
+    """Return whether Nodebake 0.3 or an earlier version has written a manifest. Only those claim to need 0.1.0."""
+    head = _HEAD.match(content)
+    return head is not None and head[3] == b"0.1.0"
 
 
 def claimed_key(signed: bytes) -> bytes:
@@ -163,6 +175,10 @@ def claimed_key(signed: bytes) -> bytes:
 def fingerprint_of(public_key: bytes) -> str:
     """Return the SHA-256 (hex) of the DER form of a key in PEM. That of its signing key is a cluster's ID."""
     return hashlib.sha256(base64.b64decode(_on_one_line(public_key))).hexdigest()
+
+
+def _format_of(kind: str) -> tuple[int, str]:
+    return (UPDATE_FORMAT, UPDATE_FORMAT_SINCE) if kind == ManifestKind.UPDATE else (FORMAT, FORMAT_SINCE)
 
 
 def _envelope(signed: bytes) -> tuple[re.Match[bytes], re.Match[bytes]]:

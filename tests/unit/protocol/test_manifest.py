@@ -5,6 +5,7 @@ from itertools import permutations
 import pytest
 
 from nodebake.builder.credentials import pki, store
+from nodebake.protocol import manifest
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import Manifest, ManifestKind, Part, claimed_key, parse, verify
@@ -47,6 +48,14 @@ def test_only_a_correctly_signed_newer_format_names_a_version() -> None:
     assert refusal(content).exit_code is ExitCode.UNKNOWN_FORMAT
     assert "needs Nodebake 7.0.0" in refusal(content).problem
     assert refusal(content.replace(b"7.0.0", b"8.0.0")).exit_code is ExitCode.BAD_SIGNATURE
+
+
+@pytest.mark.parametrize("kind", list(ManifestKind))
+def test_media_of_0_3_are_refused(kind: ManifestKind, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as old:
+        old.setattr(manifest, "_format_of", lambda _: (1, "0.1.0"))
+        content = signed(kind, [], signer())
+    assert "Nodebake 0.3 has built it" in refusal(content, kind).problem
 
 
 def test_a_value_cannot_add_a_line() -> None:

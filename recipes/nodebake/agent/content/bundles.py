@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from threading import Lock
 
-from nodebake.protocol import facts, rotation
+from nodebake.protocol import descent, facts, rotation
+from nodebake.protocol.generation import Lineage
 from nodebake.protocol.record import ClusterRecord
 
 from ..host import generations
@@ -46,6 +47,8 @@ def send_generation(request: Request) -> None:
     head = _record().newest
     if head is None:
         text = ""
+    elif "format" not in request.query:  # first boot from an ISO of Nodebake 0.3 stops at this answer
+        text = Lineage(descent.for_0_3(head.generation)).to_json()
     elif request.peer.access == AccessLevel.CONTROL_PLANE:
         text = head.advance(generations.highest(System())).to_json()
     else:

@@ -48,7 +48,7 @@ def parse_entries(text: bytes) -> dict[str, Entry]:
 
 def bundles_for_catch_up(entries: Mapping[str, Entry]) -> dict[str, str]:
     """Return name of the entry -> digest of the manifest."""
-    return {name: entries[name].top for name in BUNDLES if name in entries}
+    return {name: entries[name].top for name in BUNDLES if name in entries and entries[name].top}
 
 
 class Index:

@@ -207,7 +207,7 @@ def _ask(node_files: System, host: str) -> Head | None:
     certificate = filter(node_files.exists, (paths.CONTENT_CERTIFICATE, paths.CONTENT_KEY))
     try:
         context = client_context(*map(node_files.path, certificate), authority=node_files.path(paths.CONTENT_CA))
-        return Head.parse(Client(host, context, _TIMEOUT_S).send("GET", "/update/generation"))
+        return Head.parse(Client(host, context, _TIMEOUT_S).send("GET", "/update/generation?format=2"))
     except OSError as error:
         log.debug("cannot ask the control plane %s for the cluster's generation: %s", host, error)
         return None

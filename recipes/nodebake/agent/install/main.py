@@ -35,6 +35,7 @@ from . import (
     layers,
     machine_settings,
     media,
+    move_from_0_3,
     network,
     operator_units,
     preflight,
@@ -109,6 +110,9 @@ def activate(system: System, artifact: Artifact, reason: Reason) -> None:
     write_files.check_disk_space(system, artifact)
     _change_network(system, artifact, reason)  # before the commit, so that a failure leaves the machine as it was
     files.write_atomic(system.path(paths.FIRST_BOOT_COPY), artifact.files()[paths.FIRST_BOOT].read_text())
+    if move_from_0_3.is_needed(system):
+        move_from_0_3.convert(system, artifact)
+        may_return = False
     if reason == Reason.APPLY:
         generations.hold(system)
     _finish(system, generation_store.commit(system, artifact, reason, may_return=may_return))
@@ -149,6 +153,7 @@ def _roll_back(system: System, folder: Path | None, *, force: bool) -> None:
     newest = generation_store.newest(system)
     previous = Artifact.read(system, folder) if folder else generation_store.previous(newest)
     if newest is None or previous is None:
+        move_from_0_3.check_rollback(system, 0)
         raise InstallError(
             ExitCode.NO_MEDIA,
             "cannot roll back: this machine has no previous payload (Kubernetes software)",
@@ -324,11 +329,14 @@ def _start_units(system: System, units: list[str], impact: Impact) -> None:
 def _clean_up(system: System, artifact: Artifact) -> None:
     cleanup.disable_cloud_init(system)  # before the seed is removed, because cloud-init must not start without a seed
     cleanup.remove_tarball_copies(system, artifact.media)
+    move_from_0_3.clean_up(system)
     generation_store.set_link(paths.HEALTHY_ARTIFACT, artifact)
     generation_store.collect(system)
 
 
 def _run_preflight_checks(system: System, artifact: Artifact, reason: Reason) -> None:
+    if move_from_0_3.is_needed(system):
+        move_from_0_3.check(system, artifact)
     is_new = system.exists(paths.ETCD_DATA_OWNER) is False
     preflight.check(system, artifact, is_new=is_new, is_update=reason == Reason.UPDATE)
     if reason != Reason.INSTALL:

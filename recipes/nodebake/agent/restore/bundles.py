@@ -191,7 +191,7 @@ def _selection(system: System) -> tuple[str, str]:
 
 def _describe(system: System, content: Client, installation: str) -> Index:
     stored = parse_entries(content.send("GET", "/entries"))
-    entries = {name: stored[name] for name in _ENTRIES if name in stored}
+    entries = {name: stored[name] for name in _ENTRIES if name in stored and stored[name].top}
     generation = 0
     if FINISHED in entries:
         generation = update_round.parse(content.send("GET", f"/blobs/{entries[FINISHED].top}")).generation.number

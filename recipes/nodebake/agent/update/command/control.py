@@ -19,6 +19,7 @@ from ...controller.charts import hooks
 from ...host import generations
 from ...host.log import abbreviate
 from ...host.system import System
+from ...install import move_from_0_3
 from ...kube import masters
 from ...kube.client import ApiError
 from ..coordinator import drain, transitions
@@ -109,6 +110,7 @@ def ask(prompt: str) -> str:
 @contextmanager
 def connect(system: System) -> Iterator[RolloutConfigMap]:
     """Yield the rollout's ConfigMap, after a first read."""
+    move_from_0_3.require_finished(system)
     with tempfile.TemporaryDirectory(dir=system.path("/run")) as folder:
         config_map = RolloutConfigMap(system, Path(folder))
         try:

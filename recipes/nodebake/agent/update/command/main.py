@@ -26,7 +26,7 @@ from ...etcd.member import removal
 from ...host import generations, identity
 from ...host.log import short_reason
 from ...host.system import System
-from ...install import cluster_record
+from ...install import cluster_record, move_from_0_3
 from ...kube import api_servers
 from ...kube.client import ApiError
 from .. import progress
@@ -138,6 +138,7 @@ def roll_back(system: System, content: Client, options: Options) -> bool:
     """Make the previous target the target again. A key rotation stops after the round that has begun."""
     with control.connect(system) as config_map:
         current = _current_target(system, config_map)
+        move_from_0_3.check_rollback(system, current.way_back.number if current.way_back else 0)
         if current.way_back is None:
             raise UpdateError(
                 f"cannot roll back: the cluster knows no other target than generation {current.build.number}",

@@ -63,7 +63,7 @@ def describe(target: ClusterTarget, reason: str, *, has_records: bool) -> list[s
     if target.is_rollback:
         return []
     if target.way_back is None:
-        return ["no rollback is possible, because the cluster has had no other target"]
+        return ["no rollback is possible, because the cluster has no earlier target to return to"]
     if not (reason or has_records):
         reason = "only on the machines: etcd has no undo records for its objects and Helm releases"
     return [f"a rollback would return to generation {target.way_back.number}{f', but {reason}' if reason else ''}"]

@@ -23,7 +23,15 @@ from ...helpers import cluster_guard
 from ...host import files, generations
 from ...host.identity import Machine, identity
 from ...host.system import System, run
-from ...install import accounts, cluster_record, generation_store, removed_logins, rollback, version_check
+from ...install import (
+    accounts,
+    cluster_record,
+    generation_store,
+    move_from_0_3,
+    removed_logins,
+    rollback,
+    version_check,
+)
 from ...install.artifact import Reason
 from ...install.entry import activate
 from ...kube import api_servers
@@ -207,7 +215,7 @@ class CatchUp:
             return
         self._report("")
         new_machine.finish(self._system)
-        record_installation(self._system, record)
+        move_from_0_3.finish(self._system, record_installation(self._system, record).finished)
 
     def _become_new(self) -> None:
         """Undo the bootstrap of an empty cluster. A new machine catches up even if etcd no longer answers."""
