@@ -48,9 +48,9 @@ _FINISHED_KEY = "/nodebake/finished"
 
 
 def is_needed(system: System) -> bool:
-    """Return whether Nodebake 0.3 has installed the machine's newest generation."""
-    installed = generation_store.newest(system)
-    return installed is not None and manifest.is_from_0_3((installed.folder / manifest.FILE_NAME).read_bytes())
+    """Return whether Nodebake 0.3 has installed the machine's newest generation, or its last healthy one."""
+    installed = (generation_store.newest(system), generation_store.linked(system, paths.HEALTHY_ARTIFACT))
+    return any(manifest.is_from_0_3((one.folder / manifest.FILE_NAME).read_bytes()) for one in filter(None, installed))
 
 
 def check(system: System, artifact: Artifact) -> None:
@@ -60,9 +60,18 @@ def check(system: System, artifact: Artifact) -> None:
         raise InstallError(
             ExitCode.UNSAFE_VERSION,
             "cannot move this machine from Nodebake 0.3: an update has not finished",
-            "let that update finish, or abort it on a control plane: sudo nodebake update abort",
+            "let that update finish. To see it, run on a control plane: sudo nodebake update",
         )
-    if is_control_plane and system.exists(paths.INSTALLED) and _key_round(system) != _key_round(artifact.node_files):
+    if is_control_plane and _is_last_update_withdrawn(system):
+        raise InstallError(
+            ExitCode.UNSAFE_VERSION,
+            "cannot move this machine from Nodebake 0.3: the last update was rolled back or aborted, and the move"
+            " would repeat its changes with no way back",
+            "return to Nodebake 0.3 and to the site as it was before the build with 0.4. Revert or correct those"
+            " changes in the cluster file, and finish one update",
+        )
+    has_keys = system.exists(paths.INSTALLED) and system.exists(paths.KEY_STATE)
+    if has_keys and _key_round(system) != _key_round(artifact.node_files):
         raise InstallError(
             ExitCode.UNSAFE_VERSION,
             "cannot move this machine from Nodebake 0.3: the artifact has the keys of an unfinished key rotation",
@@ -152,6 +161,14 @@ def _has_unfinished_rollout(system: System) -> bool:
         return False
     rollout = Rollout.parse(json.loads(text))
     return rollout.is_active or rollout.state == RolloutState.PAUSED
+
+
+def _is_last_update_withdrawn(system: System) -> bool:
+    target = ClusterTarget.parse(system.read(_TARGET))
+    if target is None:
+        return False
+    # A control plane that has moved shares an unfinished target too, but without a bundle.
+    return target.is_rollback or (bool(target.build.bundle) and target.last_finished != target.build)
 
 
 def _key_round(node_files: System) -> int:

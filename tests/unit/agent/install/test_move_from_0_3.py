@@ -157,8 +157,38 @@ def test_a_control_plane_moves_only_after_the_last_rollout_has_ended(old: Machin
         move_from_0_3.check(old.system, new)
 
 
-def test_a_control_plane_skips_no_round_of_a_key_rotation(old: Machine) -> None:
+@pytest.mark.parametrize(
+    ("plans", "is_refused"), [("", False), ("2 3", False), ("2 3 3?", False), ("2 3?", True), ("2 3 2", True)]
+)
+def test_the_move_repeats_no_withdrawn_update(old: Machine, plans: str, is_refused: bool) -> None:
     new = as_control_plane(old)
+    old.write(OLD_TARGET, target_after(plans).to_json())
+    with pytest.raises(InstallError, match="rolled back or aborted") if is_refused else nullcontext():
+        move_from_0_3.check(old.system, new)
+
+
+def test_the_target_from_a_moved_control_plane_does_not_stop_the_next_one(old: Machine) -> None:
+    old.install(artifact(old, "d", MOVED))
+    shared = generations.record(old.system).target
+    assert shared and not shared.is_finished
+    old.write(OLD_TARGET, shared.to_json())
+    move_from_0_3.check(old.system, as_control_plane(old))
+
+
+def test_a_move_that_is_repeated_right_after_its_commit_has_no_way_back(
+    old: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch, suppress(Killed):
+        patch.setattr(main, "_finish", Mock(side_effect=Killed))
+        old.install(artifact(old, "d", MOVED))
+    assert old.install(artifact(old, "d", MOVED)) == 0
+    assert generation_store.earlier(old.system) == []
+
+
+@pytest.mark.parametrize("role", ["control-plane", "etcd"])
+def test_no_machine_skips_a_round_of_a_key_rotation(old: Machine, role: str) -> None:
+    new = as_control_plane(old)
+    old.write(paths.NODE_JSON, json.dumps({"role": role}))
     old.write(paths.KEY_STATE, json.dumps(Keys(["id"], ["ca"], RotationStep.TRUST)._asdict()))
     with pytest.raises(InstallError, match="unfinished key rotation"):
         move_from_0_3.check(old.system, new)
