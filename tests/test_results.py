@@ -76,6 +76,9 @@ def test_only_passes_of_committed_code_are_recorded(tmp_path: Path) -> None:
 
     run_pytest(tmp_path, "-k", "not deselected")
     run_pytest(tmp_path, "-k", "fails")  # keeps the earlier pass, and accepts that the table has changed
+    subprocess.run([*git, "add", "results.md"], check=True)
+    subprocess.run([*git, "commit", "--quiet", "--no-gpg-sign", "--message=Add results"], check=True)
+    run_pytest(tmp_path, "-k", "passes")  # still names the commit of the code
 
     commits = {test.partition("::")[2]: row.commit for test, row in results.read(tmp_path / "results.md").items()}
     assert commits == {

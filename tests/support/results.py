@@ -60,9 +60,10 @@ class Recorder:
         self._rows = read(table)
         self._seconds: defaultdict[str, float] = defaultdict(float)
         self._outcomes: defaultdict[str, set[str]] = defaultdict(set)
-        if changes := self._git("status", "--short", "--", ":/", f":(exclude){table.name}"):
+        tested = ("--", ":/", f":(exclude){table.name}")
+        if changes := self._git("status", "--short", *tested):
             raise pytest.UsageError(f"cannot record results: commit these changes first:\n{changes}")
-        self._commit = self._git("rev-parse", "--short=7", "HEAD")
+        self._commit = self._git("log", "--max-count=1", "--format=%H", *tested)[:7]
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
