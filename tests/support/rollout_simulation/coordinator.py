@@ -88,7 +88,7 @@ def _pending(cluster: Cluster, rollout: Rollout, reports: Mapping[str, MachineRe
     is_verifying = rollout.state == RolloutState.VERIFYING and rollout.provisional_generation
     if rollout.target is None or not (is_verifying or rollout.restores_objects):
         return ""
-    if not cluster.etcd.record.has_deployed(rollout.target):
+    if not (rollout.target.keeps_objects or cluster.etcd.record.has_deployed(rollout.target)):
         return "an object is not applied"
     edition = cluster.media.editions.get(rollout.manifest)
     if is_verifying and edition and edition.manifest.keys.step != RotationStep.RETIRE:

@@ -68,6 +68,7 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(589683498889, id="a new control plane returns to the files of its ISO"),
         pytest.param(867473497292, id="a control plane is ahead of all plans, but runs broken software"),
         pytest.param(324865395154, id="old ISOs after a restore between two rounds"),
+        pytest.param(492151545703, id="no control plane has the objects of a target without a bundle"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:
