@@ -43,7 +43,7 @@ def _end(cluster: Cluster) -> None:
     if target.way_back and (is_broken or cluster.random.random() < 0.4):
         is_reached = _reach(cluster, cluster.media.of(target.way_back), commands.roll_back)
     else:
-        is_reached = cluster.random.random() < 0.5 and _reach(cluster, cluster.ledger.wanted, commands.reapply)
+        is_reached = cluster.random.random() < 0.5 and _reach(cluster, cluster.ledger.wanted, _reapply)
     if not is_reached or cluster.random.random() < 0.2:
         _update_to_newest(cluster)
 
@@ -111,6 +111,15 @@ def _reach(cluster: Cluster, build: Edition, command: Callable[[Cluster], Plan])
             may_stay = machine in lacking and machine.role == "control-plane"
             assert _has_software(cluster, machine) or may_stay, f"no way leads {machine.name} to the target"
     return True
+
+
+def _reapply(cluster: Cluster) -> Plan:
+    try:
+        return commands.reapply(cluster)
+    except AgentError as error:
+        if "nodebake update BUNDLE" not in error.remedy:
+            raise
+        return commands.update(cluster, cluster.ledger.wanted)
 
 
 def _update_to_newest(cluster: Cluster) -> None:

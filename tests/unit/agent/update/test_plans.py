@@ -444,6 +444,27 @@ def test_reapply_ignores_a_declined_generation_that_was_rolled_back_by_hand(site
     assert site.target.build == first
 
 
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_reapply_does_not_finish_an_update_without_its_objects(
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_finished: bool
+) -> None:
+    site.update(REKEYED)
+    if is_finished:
+        site.finish()
+    else:
+        control.abort(cluster.system)
+    before = site.target
+    monkeypatch.setattr("nodebake.agent.update.command.node_files.find", lambda *_: None)
+    monkeypatch.setattr("nodebake.agent.update.command.node_files.facts", lambda *_: None)
+    if is_finished:
+        site.run(command.reapply)
+        assert site.target.keeps_objects
+    else:
+        with pytest.raises(UpdateError, match=r"lacks its objects.*nodebake update BUNDLE"):
+            site.run(command.reapply)
+        assert site.target == before
+
+
 def test_a_rollback_names_the_extra_packages_that_it_removes() -> None:
     withdrawn: Facts = {Topic.PACKAGES: {"amd64/snmpd": "5.9"}, REQUESTED: {"snmpd": ""}}
     lines = plan.describe_target(target_after("2 1"), withdrawn, {})

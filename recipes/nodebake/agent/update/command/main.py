@@ -236,6 +236,7 @@ def _from_store(
         confirmed=stored_bundles.available(system, content, target.confirmed),
         keeps_objects=not has_objects,
     )
+    preflight.check_objects(target)
     if target.confirmed.bundle:
         all_rounds = stored_bundles.rounds(system, content, target.confirmed.bundle)
         rounds = remaining_rounds(system, all_rounds, config_map.confirmed)

@@ -11,6 +11,7 @@ from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout
 from nodebake.protocol.rotation import RotationStep
+from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound
 
@@ -52,6 +53,16 @@ def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_ke
     if expiring:
         warnings.append(f"the certificate {expiring[0].path} {expiring[0].warning}")
     return warnings
+
+
+def check_objects(target: ClusterTarget) -> None:
+    """Raise UpdateError if a plan would finish an update without ever applying that update's objects."""
+    if target.keeps_objects and not target.is_proven:
+        raise UpdateError(
+            f"cannot continue the update to generation {target.build.number}: this control plane lacks its objects and"
+            " charts, and finds no stored bundle with them",
+            "Start the update again with: sudo nodebake update BUNDLE. To undo it, run: sudo nodebake update rollback",
+        )
 
 
 def check_absent(system: System, rounds: Sequence[UpdateRound], offer: Rollout) -> None:
