@@ -42,12 +42,24 @@ def count_pods(workload: Json) -> PodCount:
     if status.get("observedGeneration", 0) < workload["metadata"]["generation"]:
         return PodCount(0, max(wanted, 1))
     available = status.get("numberAvailable" if kind == "DaemonSet" else "availableReplicas", 0)
-    updated = status.get("updatedNumberScheduled" if kind == "DaemonSet" else "updatedReplicas", 0)
-    existing = status.get("currentNumberScheduled" if kind == "DaemonSet" else "replicas", 0)
-    strategy = spec.get("updateStrategy", {})
+    return PodCount(min(max(available - _count_outdated(workload), 0), wanted), wanted)
+
+
+def is_replacing_pods(workload: Json) -> bool:
+    """Return whether a workload's controller still has to start new pods, or to delete old ones."""
+    count = count_pods(workload)
+    return bool(count.missing or (count.wanted and _count_outdated(workload)))
+
+
+def _count_outdated(workload: Json) -> int:
+    """Count the pods of an earlier template that the controller is going to replace."""
+    status = workload["status"]
+    is_daemon_set = workload["kind"] == "DaemonSet"
+    updated = status.get("updatedNumberScheduled" if is_daemon_set else "updatedReplicas", 0)
+    existing = status.get("currentNumberScheduled" if is_daemon_set else "replicas", 0)
+    strategy = workload["spec"].get("updateStrategy", {})
     kept = existing if strategy.get("type") == "OnDelete" else strategy.get("rollingUpdate", {}).get("partition", 0)
-    outdated = max(existing - kept - updated, 0)
-    return PodCount(min(max(available - outdated, 0), wanted), wanted)
+    return int(max(existing - kept - updated, 0))
 
 
 def owns(workload: Json, pod: Json) -> bool:

@@ -207,3 +207,20 @@ def test_a_pod_that_a_late_machine_has_started_is_evicted_once(created: str, is_
     warnings = image_digests.replace_pods(api, {TAG: [NEW]}, 5, since=100)
     assert [call.args[0] for call in api.call.call_args_list] == (["GET", "POST"] if is_evicted else ["GET"])
     assert bool(warnings) != is_evicted
+
+
+@pytest.mark.parametrize(
+    ("replicas", "is_gone", "is_reported"),
+    [
+        pytest.param(2, False, False, id="the new pod is ready, and the old pod is next"),
+        pytest.param(1, True, False, id="the old pod has ended between two requests"),
+        pytest.param(1, False, True, id="the old pod stays"),
+    ],
+)
+def test_a_pod_that_is_being_replaced_causes_no_warning(replicas: int, is_gone: bool, is_reported: bool) -> None:
+    old = pod("web", f"sha256:{OLD}", "Deployment")
+    status = {"observedGeneration": 1, "replicas": replicas, "updatedReplicas": 1, "availableReplicas": replicas}
+    spec = {"replicas": 1, "template": {"metadata": {"annotations": {"nodebake.local/restarted": "5"}}}}
+    api = Mock(items=Mock(side_effect=[[old], [] if is_gone else [old]]))
+    api.call.return_value = {"kind": "Deployment", "metadata": {"generation": 1}, "spec": spec, "status": status}
+    assert bool(image_digests.replace_pods(api, {TAG: [NEW]}, 5, since=100)) == is_reported

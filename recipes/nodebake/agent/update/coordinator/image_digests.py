@@ -99,13 +99,19 @@ def replace_pods(api: Api, images: Mapping[str, Sequence[str]], sequence: int, s
         is_restarted = metadata.get("annotations", {}).get(_RESTARTED) == str(sequence)
         return is_restarted or workloads.seconds(metadata["creationTimestamp"]) >= int(since)
 
-    remaining = []
+    remaining = set()
     for owner, pods in outdated_pods(api, images, images.keys(), is_new).items():
         with suppress(ApiError):  # no tenant's webhook may stop an update
             if owner.is_restartable and _restart(api, owner, pods, str(sequence), since):
                 continue
-        remaining.append(f"{owner} (runs other content under the tag {pods[0].image})")
-    return remaining
+        remaining.add(owner)
+    # A workload's status is newer than the first list, so its last old pod may be gone by now.
+    outdated = outdated_pods(api, images, images.keys(), is_new) if remaining else {}
+    return [
+        f"{owner} (runs other content under the tag {pods[0].image})"
+        for owner, pods in outdated.items()
+        if owner in remaining
+    ]
 
 
 def _restart(api: Api, owner: Owner, pods: Sequence[OutdatedPod], stamp: str, since: float) -> bool:
@@ -115,7 +121,7 @@ def _restart(api: Api, owner: Owner, pods: Sequence[OutdatedPod], stamp: str, si
     if workload["spec"]["template"]["metadata"].get("annotations", {}).get(_RESTARTED) != stamp:
         patch = {"spec": {"template": {"metadata": {"annotations": {_RESTARTED: stamp}}}}}
         workload = api.call("PATCH", path, patch, kind=MERGE, query={"fieldManager": "nodebake-restart"})
-    is_replacing = bool(workloads.count_pods(workload).missing)
+    is_replacing = workloads.is_replacing_pods(workload)
     for metadata, _, _ in pods:
         is_restarted = metadata.get("annotations", {}).get(_RESTARTED) == stamp
         if is_restarted and workloads.seconds(metadata["creationTimestamp"]) < since:
