@@ -83,6 +83,17 @@ def site(tmp_path: Path, binaries: Path) -> Site:
     return Site(tmp_path, binaries)
 
 
+def test_a_place_stays_readable_if_a_random_name_resembles_its_path(site: Site) -> None:
+    encoded = site.folder.name[::-1]  # the chart's own text is no secret
+    name = f'{{{{ "{encoded}" | splitList "" | reverse | join "" }}}}'
+    rest = only_if('lookup "v1" "Namespace" "" "default"', f"data: {{name: {name} }}")
+    site.chart("app", item("ConfigMap", "a", rest), values="unknown: 1")
+
+    [warning] = site.check().warnings
+
+    assert warning.text.startswith(f"{site.folder}/app:1:1: unknown has no effect")
+
+
 def test_only_values_without_any_effect_are_warnings(site: Site) -> None:
     template = item("ConfigMap", "{{ .Release.Name }}", SETTINGS)
     site.chart("good", template, values=EFFECTIVE, files=FILES)

@@ -96,6 +96,7 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
     applied, _ = operator_objects.read(cluster.extra_objects)
     own = _own_objects(cluster, materials, applied)
     redactor = Redactor()
+    redactor.allow(" ".join(map(str, _operators_files(cluster))))
     notes = materials.notes
     with redactor.errors(), host.cache.temporary_folder() as folder, ExitStack() as stack:
         for name, file in materials.programs.items():
@@ -132,6 +133,12 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         warnings=list(map(redactor.warning, examination.warnings)),
         crds={title: operator_objects.contents(items) for title, items in crds.items()},
     )
+
+
+def _operators_files(cluster: Cluster) -> list[Path]:
+    """Return the files that messages name as places. A random name in a release may resemble a part of their paths."""
+    of_charts = [file for chart in cluster.helm_charts for file in (chart.where.file, *chart.values_files)]
+    return [*of_charts, *(manifest.path for manifest in cluster.extra_objects)]
 
 
 def _own_objects(cluster: Cluster, materials: Materials, applied: Sequence[Manifest]) -> list[Manifest]:
