@@ -89,6 +89,9 @@ def _reach(cluster: Cluster, build: Edition, command: Callable[[Cluster], Plan])
     if cluster.ledger.wanted.number > 1 and not cluster.etcd.target.build.bundle:
         cluster.note("target without a bundle")
         _carry_out(cluster, partial(commands.update, bundle=cluster.ledger.wanted))
+    if _waits_for_planes_that_are_ahead(cluster):
+        cluster.note("all control planes are ahead")
+        return False
     lacking = [machine for machine in cluster.machines.values() if _lacks_files(cluster, machine)]
     assert cluster.ledger.wanted.number == 1 or not lacking, "a machine needs an ISO although the cluster has a bundle"
     replaced = [machine for machine in lacking if machine.disk.software.is_broken or machine.role != "control-plane"]
@@ -152,6 +155,14 @@ def _check_finished(cluster: Cluster) -> None:
     assert rollout
     assert rollout.state == RolloutState.FINISHED, f"no way leads to the target: {rollout.message}"
     assert cluster.etcd.objects is cluster.ledger.wanted, "no way leads to the target's objects"
+
+
+def _waits_for_planes_that_are_ahead(cluster: Cluster) -> bool:
+    """Return whether the-update-went-wrong.md asks for a later bundle, because no control plane has the objects."""
+    rollout = cluster.etcd.rollout
+    assert rollout
+    is_waiting = rollout.state == RolloutState.PAUSED and "an object is not applied" in rollout.message
+    return is_waiting and all(follower.status(cluster, plane).position == Position.AHEAD for plane in cluster.planes)
 
 
 def _lacks_files(cluster: Cluster, machine: Machine) -> bool:
