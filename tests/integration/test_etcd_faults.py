@@ -35,6 +35,7 @@ from tests.support.seeds import SEED
 
 PLANES = ("control-1", "control-2", "control-3")
 FAULTS = 50
+PATIENCE_S = 120  # members that can settle a split by themselves have to do so sooner
 CLONE_NEWNET = 0x40000000
 Fault = Callable[[Members, str], AbstractContextManager[dict[str, int] | None]]
 
@@ -191,9 +192,11 @@ OVERLAPPING: tuple[Fault, ...] = (
 ALONE: tuple[Fault, ...] = (snapshot, power_cut_everywhere)
 
 
-def asks_for_an_operator(members: Members, name: str) -> bool:
+def asks_for_an_operator(members: Members, name: str, waited_s: float) -> bool:
     record = data.read_record(members.machines[name].path(paths.ETCD_MEMBER_DATA))
-    return bool(record.conflict) or "although all etcd machines answer" in members.problem(name)
+    problem = members.problem(name)
+    has_lasting_rival = "To choose one cluster" in problem and waited_s > PATIENCE_S
+    return bool(record.conflict) or "although all etcd machines answer" in problem or has_lasting_rival
 
 
 def keep_the_largest_side(members: Members, listing: str) -> subprocess.CompletedProcess[str]:
@@ -224,10 +227,11 @@ def follow_the_recommendation(members: Members, name: str) -> dict[str, int]:
 def wait_for_one_cluster(members: Members) -> list[tuple[str, int]]:
     """Act as an operator who only types what the machines ask for. Return the losses that this operator confirms."""
     losses: list[tuple[str, int]] = []
+    started = time.monotonic()
 
     def is_healthy() -> bool:
         for name in PLANES:
-            if asks_for_an_operator(members, name):
+            if asks_for_an_operator(members, name, time.monotonic() - started):
                 losses.extend(follow_the_recommendation(members, name).items())
                 return False
         if not all(map(members.is_ready, PLANES)) or any(map(members.problem, PLANES)):
