@@ -134,7 +134,10 @@ class Machine:
         """Replace the node files, and keep the same earlier files as generation_store.commit()."""
         disk = self.disk
         assert credentials.number >= disk.credentials.number, f"credentials go back on {self.name}"
-        assert credentials.manifest.keys.number >= disk.credentials.manifest.keys.number, f"keys go back on {self.name}"
+        # An ISO can have the keys of a round that has not finished. A new worker then starts like the other workers.
+        if not (disk.is_new and self.role == "worker"):
+            keys = credentials.manifest.keys
+            assert keys.number >= disk.credentials.manifest.keys.number, f"keys go back on {self.name}"
         if not disk.is_new and software.settings != disk.software.settings:
             disk = replace(disk, previous=disk.software)
         builds = (disk.target.build, disk.target.previous) if disk.target else (disk.software.as_build,)

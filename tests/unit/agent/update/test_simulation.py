@@ -71,6 +71,7 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(492151545703, id="no control plane has the objects of a target without a bundle"),
         pytest.param(869608209239, id="an unfinished update loses its bundle before any control plane has it"),
         pytest.param(877538957064, id="all control planes are ahead, with different generations"),
+        pytest.param(329719603123, id="a new worker has the keys of a round that has not finished"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:
