@@ -178,7 +178,8 @@ def _propose(cluster: Cluster, target: ClusterTarget, absent: Sequence[str], max
     target = replace(target, build=_available(cluster, target.build), confirmed=_available(cluster, target.confirmed))
     has_objects = target.is_rollback or target.build.bundle or plane.disk.credentials.inventory.is_of(target.build)
     target = replace(target, keeps_objects=not has_objects)
-    preflight.check_objects(target)
+    if target.keeps_objects:
+        preflight.check_objects(target, cluster.etcd.record)
     confirmed = cluster.media.of(target.confirmed)
     rounds = {_MACHINE_LIST: confirmed.manifest}
     if target.confirmed.bundle:

@@ -444,9 +444,10 @@ def test_reapply_ignores_a_declined_generation_that_was_rolled_back_by_hand(site
     assert site.target.build == first
 
 
+@pytest.mark.parametrize("is_deployed", [False, True])
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_reapply_does_not_finish_an_update_without_its_objects(
-    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_finished: bool
+    site: Site, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_finished: bool, is_deployed: bool
 ) -> None:
     site.update(REKEYED)
     if is_finished:
@@ -456,11 +457,13 @@ def test_reapply_does_not_finish_an_update_without_its_objects(
     before = site.target
     monkeypatch.setattr("nodebake.agent.update.command.node_files.find", lambda *_: None)
     monkeypatch.setattr("nodebake.agent.update.command.node_files.facts", lambda *_: None)
-    if is_finished:
+    record = Mock(deployed=Mock(is_of=lambda build: is_deployed and build.generation == REKEYED.generation))
+    monkeypatch.setattr("nodebake.agent.update.command.main.inventory_configmap", Mock(get=lambda _: record))
+    if is_finished and is_deployed:
         site.run(command.reapply)
         assert site.target.keeps_objects
     else:
-        with pytest.raises(UpdateError, match=r"lacks its objects.*nodebake update BUNDLE"):
+        with pytest.raises(UpdateError, match=r"still have to be applied.*nodebake update BUNDLE"):
             site.run(command.reapply)
         assert site.target == before
 

@@ -72,6 +72,7 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(869608209239, id="an unfinished update loses its bundle before any control plane has it"),
         pytest.param(877538957064, id="all control planes are ahead, with different generations"),
         pytest.param(329719603123, id="a new worker has the keys of a round that has not finished"),
+        pytest.param(877816025196, id="a restore brings older objects, and no control plane has the target's"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:

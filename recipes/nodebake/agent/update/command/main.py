@@ -20,6 +20,7 @@ from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client
+from ...controller import inventory_configmap
 from ...etcd import backups
 from ...etcd.client import EtcdError
 from ...etcd.member import removal
@@ -236,7 +237,8 @@ def _from_store(
         confirmed=stored_bundles.available(system, content, target.confirmed),
         keeps_objects=not has_objects,
     )
-    preflight.check_objects(target)
+    if target.keeps_objects and not target.is_rollback:
+        preflight.check_objects(target, inventory_configmap.get(config_map.api))
     if target.confirmed.bundle:
         all_rounds = stored_bundles.rounds(system, content, target.confirmed.bundle)
         rounds = remaining_rounds(system, all_rounds, config_map.confirmed)

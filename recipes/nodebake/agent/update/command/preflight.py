@@ -15,6 +15,7 @@ from nodebake.protocol.target import ClusterTarget
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound
 
+from ...controller.inventory_configmap import InventoryRecord
 from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.as_node import is_ready
@@ -55,13 +56,16 @@ def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_ke
     return warnings
 
 
-def check_objects(target: ClusterTarget) -> None:
-    """Raise UpdateError if a plan would finish an update without ever applying that update's objects."""
-    if target.keeps_objects and not target.is_proven:
+def check_objects(target: ClusterTarget, record: InventoryRecord | None) -> None:
+    """Raise UpdateError if an update that keeps the objects would finish with those of another generation.
+
+    The cluster has the target's objects only if that update has finished once, and no older backup was restored since.
+    """
+    if not (target.is_proven and record and record.deployed and record.deployed.is_of(target.build)):
         raise UpdateError(
-            f"cannot continue the update to generation {target.build.number}: this control plane lacks its objects and"
-            " charts, and finds no stored bundle with them",
-            "Start the update again with: sudo nodebake update BUNDLE. To undo it, run: sudo nodebake update rollback",
+            f"cannot repeat the update to generation {target.build.number}: its objects and charts still have to be"
+            " applied, but this control plane has neither their files nor a stored bundle with them",
+            "Bring the bundle of this generation or of a later one, and run: sudo nodebake update BUNDLE",
         )
 
 
