@@ -44,7 +44,7 @@ def reconcile(cluster: Cluster, machine: Machine) -> None:
             rollout.assignments.get(machine.name),
             rollout.batch_goes_back,
         )
-    inputs = order, machine.disk, machine.is_healthy, etcd.target, etcd.finished, cluster.etcd_id
+    inputs = order, machine.disk, machine.touched_at, machine.is_healthy, etcd.target, etcd.finished, cluster.etcd_id
     if not cluster.is_news(machine.name, inputs) and machine.report.phase != Phase.PREPARING:
         return
     if not machine.remaining_ticks:
