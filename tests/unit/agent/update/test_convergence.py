@@ -103,6 +103,18 @@ def test_a_minor_version_that_has_stored_data_is_not_rolled_back(
     assert decide(local, ROLLBACK, BOTH).verdict == verdict
 
 
+@pytest.mark.parametrize("upgrade", [{"kubernetes": "v1.38.0"}, {"etcd": "v3.7.0"}])
+@pytest.mark.parametrize(("kept", "verdict"), [(1, Verdict.RUN), (2, Verdict.REFUSE)])
+def test_only_the_targets_own_files_show_that_a_rollback_is_impossible(
+    upgrade: dict[str, str], kept: int, verdict: Verdict
+) -> None:
+    """A control plane from the first ISO keeps that ISO's files when it catches up across a minor upgrade."""
+    local = machine(3, software=Software("3", 3, VERSIONS | upgrade), kept=[software(kept)])
+    decision = decide(local, replace(ROLLBACK, build=ROLLBACK.build._replace(bundle="")), Bundles(bundle(3)))
+    assert decision.verdict == verdict
+    assert ("nodebake update BUNDLE" in decision.reason) == (verdict == Verdict.RUN)
+
+
 def test_a_machine_whose_first_slot_is_overwritten_stays_ahead() -> None:
     last = Activation(new_generation=3, previous_os_version="second", way_back_os_version="first")
     local = machine(3, kept=[software(1)], last=last, os_version="third")

@@ -73,6 +73,8 @@ def run(seeds: Iterable[int]) -> set[str]:
         pytest.param(877538957064, id="all control planes are ahead, with different generations"),
         pytest.param(329719603123, id="a new worker has the keys of a round that has not finished"),
         pytest.param(877816025196, id="a restore brings older objects, and no control plane has the target's"),
+        pytest.param(6300001763, id="a control plane keeps the files of an ISO from before a minor upgrade"),
+        pytest.param(6300004370, id="a machine is reinstalled twice from the same ISO"),
     ],
 )
 def test_the_invariants_hold_in_rare_histories(seed: int) -> None:

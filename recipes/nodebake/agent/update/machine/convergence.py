@@ -187,14 +187,18 @@ def _compare_software(local: LocalState, target: ClusterTarget, bundles: Bundles
     if not is_ahead:
         reason = f"it has not installed generation {number} yet"
         return Decision(Verdict.INSTALL, position, reason, step._replace(credentials=credentials))
-    old = step.software.components
-    if versions.is_irreversible(local.role, old, local.software.components, is_emulating=local.is_emulating):
+    if _has_outgrown(local, step.software):
         reason = (
             "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data."
             f" To restore the backup from before the update, follow {paths.RUNBOOK}/the-update-went-wrong.md"
         )
         return Decision(Verdict.REFUSE, position, reason)
     return Decision(Verdict.INSTALL, position, "it runs a withdrawn update", step._replace(goes_back=True))
+
+
+def _has_outgrown(local: LocalState, old: Software) -> bool:
+    new = local.software.components
+    return versions.is_irreversible(local.role, old.components, new, is_emulating=local.is_emulating)
 
 
 def _from_bundle(local: LocalState, manifest: UpdateRound) -> Step:
@@ -207,6 +211,8 @@ def _from_disk(local: LocalState, target: ClusterTarget) -> Step | None:
     """Return the machine's own files and slot from the time of a target without a bundle, if it still has them."""
     number = target.build.number
     earlier = sorted(local.kept, key=lambda kept: kept.number, reverse=True) if target.is_rollback else []
+    # Files from before the target, such as an old ISO's, do not show that the target is out of reach.
+    earlier = [kept for kept in earlier if kept.number == number or not _has_outgrown(local, kept)]
     software = next((candidate for candidate in (local.software, *earlier) if candidate.number <= number), None)
     if software is None:
         return None
