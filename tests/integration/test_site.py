@@ -97,6 +97,8 @@ def installation(warm_cache: None, module_path: Path) -> Installation:
     installation = Installation(checkout, wheel, folder / "venv", folder / "home of an operator")
     unfinished = shutil.ignore_patterns("builds", "locks", "partial", "temp")
     shutil.copytree(DOWNLOADS, installation.cache, copy_function=os.symlink, ignore=unfinished)
+    for runtime in json.loads(REMEMBERED.read_text())["runtime"].values():  # so that the builds have something to add
+        (installation.cache / "sha256" / runtime["sha256"]).unlink(missing_ok=True)
     return installation
 
 
