@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import resource
 import shutil
 import subprocess
 import time
@@ -140,7 +141,9 @@ def _hash(path: Path) -> str:
 
 def _processor_time() -> float:
     """Return the processor time of this process and of the programs that it ran, in seconds."""
-    return sum(os.times()[:4])
+    # os.times() counts in steps of 10 ms, so short work would take no time.
+    usages = (resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
 def _write_all(copies: Mapping[Path, Path]) -> None:
