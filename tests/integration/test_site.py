@@ -68,9 +68,12 @@ class Installation:
 
 
 def modification_times(folder: Path) -> dict[Path, int]:
-    """Return the times of all files below a folder, except Python's compiled modules."""
+    """Return the times of all files below a folder, except Python's compiled modules.
+
+    A link has its own time: the cache links to the tests' common cache, in which parallel tests replace files.
+    """
     files = [path for path in folder.rglob("*") if path.is_file() and path.suffix != ".pyc"]
-    return {path: path.stat().st_mtime_ns for path in files}
+    return {path: path.lstat().st_mtime_ns for path in files}
 
 
 def artifacts(build: Path) -> dict[str, str]:
