@@ -19,8 +19,8 @@ from ..update.command.control import ask
 from ..volumes import catalog, repository, tree
 from ..volumes import restore as volumes
 from ..volumes.directory import EXISTING
-from ..volumes.on_node import REPLACED
 from ..volumes.repository import Copy
+from ..volumes.swap import REPLACED
 from .requirements import local_content_service
 from .update import exit_on_signals
 

@@ -127,7 +127,7 @@ class Directory:
         new_since = None if checked.exists() else self._system.text(paths.VOLUMES_WATCHED)
         checked.touch()
         if self.is_inherited:
-            self._hide()
+            self.hide()
             return
         if self.is_mount and self._mark() == _HELD:
             self.hold()
@@ -173,11 +173,20 @@ class Directory:
 
     def hold(self) -> None:
         """Keep further pods from mounting the volume, also after a reboot. Pods that have mounted it keep it."""
-        self._new_since.unlink(missing_ok=True)
-        self._hide()  # first, because the disk may be read-only
+        self.hide()  # first, because the disk may be read-only
         if self.is_mount:
             self._set_mark(self.path, _HELD)
+        self._new_since.unlink(missing_ok=True)  # until the mark is set, only this file says that a new disk is lost
         self._take_over()  # adopt() must not release the remains of an interrupted restore
+
+    def hide(self) -> None:
+        """Keep further pods from mounting the volume, but leave it inherited. hold() is for all other volumes."""
+        if self.is_mount:
+            run_checked("mount", "--make-unbindable", str(self.path))
+        elif self.path.is_dir():
+            self.create_work()
+            self.path.rename(self.content)
+            files.fsync(self.path.parent)
 
     def release(self, bound_at: int) -> None:
         """Let pods mount the volume."""
@@ -200,14 +209,6 @@ class Directory:
     def entries(self, directory: Path) -> list[Path]:
         """Return the entries of a directory that are the application's data."""
         return [entry for entry in directory.iterdir() if entry != self.work.parent] if directory.is_dir() else []
-
-    def _hide(self) -> None:
-        if self.is_mount:
-            run_checked("mount", "--make-unbindable", str(self.path))
-        elif self.path.is_dir():
-            self.create_work()
-            self.path.rename(self.content)
-            files.fsync(self.path.parent)
 
     def _take_over(self) -> None:
         if self.is_declared and not self._known.exists():

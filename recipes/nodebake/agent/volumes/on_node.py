@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import json
 import logging
-import os
-import stat
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from urllib.parse import quote, unquote
 
 from nodebake.protocol.errors import AgentError
 
-from ..host import files
 from ..host.log import abbreviate, printable
 from ..host.system import System, run_checked
-from . import tree
+from . import swap, tree
 from .directory import EXISTING, RESERVED, BusyError, Directory, declared, pods_with, without_links
 
 log = logging.getLogger(__name__)
 
-REPLACED = "replaced-"  # followed by a time, and by "+DIRECTORY" if only that directory was replaced
+_NEW = "new"  # in Directory.work: the data of a copy, until it moves into the volume
 _UNMOUNT_S = 120
 
 
@@ -44,12 +40,20 @@ def inspect(name: str, path: str, bound_at: int) -> None:
     """Print the facts for a restore's plan."""
     directory = _adopted(path, bound_at)
     existing = next(place for place in (directory.path, *directory.path.parents) if place.exists())
+    is_lost = directory.is_lost(bound_at)
+    replaced = {entry.name for entry in directory.work.glob(f"{swap.REPLACED}*")}
+    usable_bytes = tree.usable_bytes(existing)
+    if is_lost and (unfinished := swap.Swap.read(directory)):
+        replaced |= {unfinished.source, unfinished.aside} - {_NEW}  # to repeat the command, or to go back
+    elif is_lost:
+        with suppress(AgentError):  # the next restore deletes the remains of a transfer, if there are any
+            usable_bytes += tree.used_bytes(without_links(directory.work / _NEW))
     facts = {
-        "is_lost": directory.is_lost(bound_at),
+        "is_lost": is_lost,
         "is_inherited": directory.is_inherited,
         "pods": pods_with(name),
-        "usable_bytes": tree.usable_bytes(existing),
-        "replaced": sorted(entry.name for entry in directory.work.glob(f"{REPLACED}*"))[-20:],
+        "usable_bytes": usable_bytes,
+        "replaced": sorted(replaced)[-20:],
     }
     print(json.dumps(facts))
 
@@ -92,23 +96,20 @@ def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: st
     directory = Directory(System(), path)
     left_out = []
 
-    def create(new: Path) -> Path:
-        if earlier:
-            source = without_links(directory.work / earlier)
-            source.stat()  # raises before anything has moved
-            return source
+    def create(new: Path) -> None:
         if end_mark:
             left_out.extend(tree.unpack(sys.stdin.buffer, end_mark.encode(), new))
         elif not new.exists():
             _create_top(directory, new)
-        return new
 
     with directory.locked():
         if earlier != EXISTING:
-            replaced = _replace(directory, name, bound_at, unquote(earlier.partition("+")[2]) or subdirectory, create)
+            replaced = _replace(
+                directory, name, bound_at, swap.subdirectory_of(earlier) or subdirectory, earlier, create
+            )
         elif directory.is_inherited:
             directory.release(bound_at)
-            replaced = ""
+            replaced = []
         else:
             raise AgentError(f"the volume {name} has no data of an earlier installation")
     print(json.dumps({"replaced": replaced, "left_out": abbreviate(list(map(printable, left_out)))}))
@@ -123,28 +124,39 @@ def _adopted(path: str, bound_at: int) -> Directory:
     return directory
 
 
-def _replace(directory: Directory, name: str, bound_at: int, subdirectory: str, create: Callable[[Path], Path]) -> str:
-    """Put new data in place while the volume is held. Return the path of the old data, or "" if there was none."""
-    if subdirectory.startswith("/") or ".." in subdirectory.split("/"):
-        raise AgentError(f"the directory {subdirectory} is not inside the volume")
+def _replace(
+    directory: Directory, name: str, bound_at: int, subdirectory: str, earlier: str, create: Callable[[Path], None]
+) -> list[str]:
+    """Put new data in place while the volume is held. Return the paths of the data that was set aside, in order."""
     was_lost = directory.is_lost(bound_at)
-    directory.hold()
+    if directory.is_inherited:
+        directory.hide()  # after a failed transfer, the data must still return to its claim
+    else:
+        directory.hold()
     try:
         _wait_until_unmounted(name)  # from here on, no pod can change what has been checked
-        target = without_links(directory.content / subdirectory)
-        source = _prepare(directory, target, create)
+        unfinished = swap.Swap.read(directory) if was_lost else None
+        replaced = unfinished.finish(directory) if unfinished else []
+        if unfinished and unfinished.source == earlier:
+            _release(directory, bound_at)
+            return replaced
+        swap.forget(directory)
+        _prepare(directory, swap.target(directory, subdirectory), earlier, create)
     except BaseException:
         if not was_lost:
             directory.release(bound_at)
         raise
+    directory.hold()
     if not directory.content.exists():
         _create_top(directory, directory.content)
-    replaced = _set_aside(directory, target, subdirectory)
-    target.parent.mkdir(parents=True, exist_ok=True)
-    _move(directory, source, target)
-    run_checked("sync", "--file-system", str(directory.work))
-    directory.release(bound_at)
+    replaced += swap.Swap.begin(directory, earlier or _NEW, subdirectory).finish(directory)
+    _release(directory, bound_at)
     return replaced
+
+
+def _release(directory: Directory, bound_at: int) -> None:
+    directory.release(bound_at)
+    swap.forget(directory)
 
 
 def _wait_until_unmounted(name: str) -> None:
@@ -155,65 +167,26 @@ def _wait_until_unmounted(name: str) -> None:
         time.sleep(0.5)
 
 
-def _prepare(directory: Directory, target: Path, create: Callable[[Path], Path]) -> Path:
-    """Return a complete directory with the new data."""
+def _prepare(directory: Directory, target: Path, earlier: str, create: Callable[[Path], None]) -> None:
+    """Check that the replaced data `earlier` exists, or else create a complete directory with the new data."""
     directory.create_work()
-    new = directory.work / "new"
+    new = directory.work / _NEW
     remove = ("rm", "--recursive", "--force", "--one-file-system", str(new))
     run_checked(*remove)
+    if earlier:
+        without_links(directory.work / earlier).stat()
+        return
     try:
         if directory.entries(target):  # for an archive without an entry for its top
             new.mkdir()
-            _copy_permissions(target, new)
-        source = create(new)
+            swap.copy_permissions(target, new)
+        create(new)
     except BaseException:
         run_checked(*remove)
         raise
-    if source != new:
-        run_checked(*remove)
-    return source
-
-
-def _set_aside(directory: Directory, target: Path, subdirectory: str) -> str:
-    """Move the old data away. A mount point needs many steps, which the next run continues after an interruption."""
-    moving = without_links(directory.work / "moving")
-    if directory.entries(target) or target.is_file():
-        if target == directory.path:
-            moving.mkdir(exist_ok=True)
-            _move(directory, target, moving)
-        else:
-            moving = target
-    elif target != directory.path or not moving.exists():
-        return ""
-    suffix = f"+{quote(subdirectory, safe='')}" if subdirectory else ""
-    while (aside := directory.work / f"{REPLACED}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{suffix}").exists():
-        time.sleep(1)
-    return str(moving.rename(aside))
-
-
-def _move(directory: Directory, source: Path, destination: Path) -> None:
-    """Rename a directory. If either one is the mount point, move the entries instead."""
-    if directory.path not in (source, destination):
-        source.rename(destination)
-        return
-    _copy_permissions(source, destination)
-    for entry in directory.entries(source):
-        if entry.name == RESERVED:  # in a copy from another volume
-            entry.rename(destination / f"{RESERVED}.restored")
-        else:
-            entry.rename(destination / entry.name)
-    if source != directory.path:
-        source.rmdir()
-    files.fsync(destination)
 
 
 def _create_top(directory: Directory, path: Path) -> None:
     """Create the top of an empty volume, with the mode that it had originally."""
     path.mkdir()
     path.chmod(0o755 if directory.is_declared else 0o777)
-
-
-def _copy_permissions(source: Path, destination: Path) -> None:
-    status = source.stat()
-    os.chown(destination, status.st_uid, status.st_gid)
-    destination.chmod(stat.S_IMODE(status.st_mode))

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
+from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -97,10 +98,11 @@ def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
     lines = []
     if result["left_out"]:
         lines.append(f"These special files or attributes were left out: {printable(result['left_out'], 1200)}")
-    if replaced := printable(result["replaced"], 1000):
-        name = "{namespace}/{name}".format(**claim["metadata"])
+    name = "{namespace}/{name}".format(**claim["metadata"])
+    for path in result["replaced"]:
+        replaced = printable(path, 1000)
         lines.append(f"The replaced data is on {volume.node} in {replaced}")
-        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {replaced.rpartition('/')[2]}")
+        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {shlex.quote(Path(replaced).name)}")
         lines.append(f"  To delete it, run on {volume.node}: sudo rm -r {shlex.quote(replaced)}")
     return lines
 

@@ -44,6 +44,11 @@ def usable_bytes(directory: Path) -> int:
     return max(0, disk.f_bavail * disk.f_frsize - min(_RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 20))
 
 
+def used_bytes(directory: Path) -> int:
+    """Return the space that deleting a directory would free."""
+    return int(run_checked("du", "--summarize", "--one-file-system", "--block-size=1", str(directory)).split()[0])
+
+
 def unpack(stream: IO[bytes], end_mark: bytes, destination: Path) -> list[str]:
     """Unpack an archive with owners, modes, times and attributes. No other process may write to the destination.
 

@@ -7,11 +7,13 @@ import io
 import itertools
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -82,6 +84,10 @@ class Volume:
         watcher = watch.Watcher(self.system, "worker-1", lambda: None)
         return watcher._problem("shop/db", LocalVolume("pv", "worker-1", PATH, bound_at, is_declared), bound_at)
 
+    def inspect(self) -> Any:
+        on_node.inspect("pv", PATH, LONG_AGO)
+        return json.loads(self.capfd.readouterr().out)
+
     def replace(
         self, files: dict[str, str] | None, subdirectory: str = "", earlier: str = "", end: bytes = b"e"
     ) -> Any:
@@ -140,7 +146,7 @@ def test_an_earlier_claim_waits_until_the_operator_accepts_an_empty_volume(volum
     with pytest.raises(AgentError, match="is gone"):
         on_node.pack("pv", PATH, LONG_AGO, idle=False)
 
-    assert volume.replace(None)["replaced"] == ""
+    assert volume.replace(None)["replaced"] == []
     volume.reboot()
     assert volume.seen_by_a_pod() == {}
     assert not volume.directory.is_lost(LONG_AGO)
@@ -257,7 +263,7 @@ def test_a_second_persistent_volume_may_share_the_directory(inherited: Volume) -
 
 
 def test_a_restore_sets_inherited_data_aside(inherited: Volume) -> None:
-    assert read(Path(inherited.replace(NEW)["replaced"])) == OLD
+    assert read(Path(inherited.replace(NEW)["replaced"][0])) == OLD
     assert inherited.seen_by_a_pod() == NEW
 
 
@@ -276,7 +282,7 @@ def test_after_a_restore_of_etcd_the_data_of_a_later_claim_is_held(volume: Volum
     volume.fill(OLD)
     volume.directory.review(LONG_AGO, now=LONG_AGO + 7200)
     assert volume.seen_by_a_pod() is None
-    assert read(Path(volume.replace(NEW)["replaced"])) == OLD
+    assert read(Path(volume.replace(NEW)["replaced"][0])) == OLD
     assert not volume.directory.is_lost(LONG_AGO)
 
 
@@ -286,11 +292,11 @@ def test_after_a_restore_of_etcd_the_data_of_a_later_claim_is_held(volume: Volum
 def test_replaced_data_can_return(volume: Volume, subdirectory: str, expected: dict[str, str]) -> None:
     volume.fill(OLD)
     os.chown(volume.system.path(PATH) / subdirectory, 70, 70)
-    replaced = Path(volume.replace(NEW, subdirectory)["replaced"])
+    replaced = Path(volume.replace(NEW, subdirectory)["replaced"][0])
     assert volume.seen_by_a_pod() == expected
     assert (volume.system.path(PATH) / subdirectory).stat().st_uid == 70
 
-    assert read(Path(volume.replace(None, earlier=replaced.name)["replaced"])) == NEW
+    assert read(Path(volume.replace(None, earlier=replaced.name)["replaced"][0])) == NEW
     assert volume.seen_by_a_pod() == OLD
 
 
@@ -320,8 +326,7 @@ def test_a_mounted_volume_and_a_second_restore_are_refused(volume: Volume) -> No
     with volume.directory.locked(), pytest.raises(BusyError):
         volume.replace(NEW)
     assert volume.mount()
-    on_node.inspect("pv", PATH, LONG_AGO)
-    assert json.loads(volume.capfd.readouterr().out)["pods"] == ["uid-1"]
+    assert volume.inspect()["pods"] == ["uid-1"]
     with pytest.raises(AgentError, match="still has the volume mounted"):
         volume.replace(NEW)
     assert read(volume.in_pod) == read(volume.directory.path) == OLD
@@ -360,31 +365,121 @@ def test_a_copy_cannot_fill_the_disk(volume: Volume) -> None:
     assert volume.seen_by_a_pod() == OLD
 
 
-@pytest.mark.slow
-def test_a_kill_at_any_step_loses_nothing_and_shows_no_mixture(volume: Volume) -> None:
-    rename = os.rename
-    for fatal_step in itertools.count():
-        volume.replace(OLD)
-        subprocess.run(["rm", "-rf", *volume.directory.work.glob("replaced-*")], check=True)
-        steps = itertools.count()
+def killed(volume: Volume, fatal_step: int, files: dict[str, str] | None, earlier: str = "") -> bool:
+    """Kill a restore before one of its changes to a directory. Return False if it makes fewer changes."""
+    steps = itertools.count()
 
-        def rename_or_die(*names: Path, steps: Iterator[int] = steps, fatal_step: int = fatal_step) -> None:
+    def or_die(change: Callable[..., None]) -> Callable[..., None]:
+        def call(*arguments: object) -> None:
             if next(steps) == fatal_step:
                 os._exit(9)
-            rename(*names)
+            change(*arguments)
 
-        if not (child := os.fork()):
-            try:
-                volume.monkeypatch.setattr(os, "rename", rename_or_die)
-                volume.replace(NEW)
-            finally:
-                os._exit(0)
-        if not os.waitpid(child, 0)[1]:
+        return call
+
+    if not (child := os.fork()):
+        try:
+            for name in ("rename", "rmdir", "symlink", "setxattr"):
+                volume.monkeypatch.setattr(os, name, or_die(getattr(os, name)))
+            volume.replace(files, earlier=earlier)
+        finally:
+            os._exit(0)
+    return bool(os.waitpid(child, 0)[1])
+
+
+def test_a_kill_does_not_release_a_lost_volume(volume: Volume) -> None:
+    volume.reboot()
+    assert killed(volume, 0, NEW)
+    assert volume.directory.is_lost(LONG_AGO)
+    assert volume.seen_by_a_pod() is None
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+def test_the_remains_of_a_transfer_count_as_free_space(volume: Volume) -> None:
+    volume.fill(OLD)
+    before = volume.inspect()["usable_bytes"]
+    assert killed(volume, 2, {"large": "x" * 600_000})
+    assert shutil.disk_usage(volume.directory.path).used > 600_000
+    assert volume.inspect()["usable_bytes"] == before
+
+
+def test_a_failed_restore_leaves_inherited_data_to_its_claim(inherited: Volume) -> None:
+    with pytest.raises(AgentError, match="has not finished"):
+        inherited.replace(NEW, end=b"")
+    assert "--copy existing" in inherited.problem(LONG_AGO + 3600)
+    assert inherited.seen_by_a_pod() is None
+    assert not inherited.problem(LONG_AGO)
+    assert inherited.seen_by_a_pod() == OLD
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+@pytest.mark.parametrize("record", ["../../db/replaced-1", "new/replaced-1+..%2Foutside", "link/replaced-1"])
+def test_a_tenant_cannot_forge_a_swap_that_leaves_its_volume(volume: Volume, record: str) -> None:
+    volume.fill({**OLD, "../outside/file": "host", "lost+found/nodebake/new/file": "tenant"})
+    outside = volume.system.path("/srv/outside")
+    (volume.directory.work / "link").symlink_to(outside)
+    (volume.directory.work / "swap").symlink_to(record)
+    volume.directory.hold()
+    with suppress(AgentError):
+        volume.replace(NEW)
+    assert read(outside) == {"file": "host"}
+    assert OLD in map(read, [volume.directory.path, *volume.directory.work.glob("replaced-*")])
+
+
+@pytest.mark.parametrize("volume", ["mount point"], indirect=True)
+@pytest.mark.parametrize("is_link", [True, False])
+def test_a_tenant_cannot_block_a_restore_or_add_to_its_report(volume: Volume, is_link: bool) -> None:
+    volume.fill({**OLD, "lost+found/nodebake/replaced-1;id/file": "tenant"})
+    if is_link:
+        (volume.directory.work / "swap").symlink_to("x/replaced-1;id")
+    else:
+        (volume.directory.work / "swap").mkdir()
+    volume.directory.hold()
+    assert [read(Path(path)) for path in volume.replace(NEW)["replaced"]] == [OLD]
+
+
+def test_a_directory_below_a_file_is_refused_before_anything_moves(volume: Volume) -> None:
+    volume.fill(OLD)
+    with pytest.raises(AgentError, match="config in the volume is not a directory"):
+        volume.replace(NEW, "config/below")
+    assert volume.seen_by_a_pod() == OLD
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("next_restore", ["the same", "one directory", "the old data"])
+@pytest.mark.parametrize("source", ["a copy", "replaced data"])
+def test_a_kill_at_any_step_loses_nothing_and_shows_no_mixture(volume: Volume, source: str, next_restore: str) -> None:
+    seconds = itertools.count()
+    volume.monkeypatch.setattr(time, "strftime", lambda *_: str(next(seconds)))  # otherwise each new name takes 1 s
+    for fatal_step in itertools.count():
+        volume.replace(NEW)
+        subprocess.run(["rm", "-rf", *volume.directory.work.glob("replaced-*")], check=True)
+        earlier = Path(volume.replace(OLD)["replaced"][0]).name
+        names_before = {earlier}
+        files = None
+        if source == "a copy":
+            files = NEW
+            earlier = ""
+        if not killed(volume, fatal_step, files, earlier):
             break
         volume.reboot()
         volume.directory.review(LONG_AGO, now=time.time())
         assert volume.seen_by_a_pod() in (OLD, None)
-        volume.replace(NEW)
-        assert volume.seen_by_a_pod() == NEW
-        assert OLD in map(read, volume.directory.work.glob("replaced-*"))
-    assert fatal_step >= 4
+        assert earlier in ("", *volume.inspect()["replaced"])
+        if next_restore == "the same":
+            assert read(Path(volume.replace(files, earlier=earlier)["replaced"][0])) == OLD
+            assert volume.seen_by_a_pod() == NEW
+        elif next_restore == "the old data":
+            if set(volume.inspect()["replaced"]) == names_before:  # the swap has not begun
+                volume.replace(NEW)
+            [name] = set(volume.inspect()["replaced"]) - names_before
+            volume.replace(None, earlier=name)
+            assert volume.seen_by_a_pod() == OLD
+        else:
+            volume.replace({"today": "log"}, "logs")
+            assert volume.seen_by_a_pod() in [{**data, "logs/today": "log"} for data in (OLD, NEW)]
+            volume.system.path(f"{PATH}/logs/today").unlink()
+        kept = [read(directory) for directory in (volume.directory.path, *volume.directory.work.glob("replaced-*"))]
+        assert OLD in kept and NEW in kept
+        assert all(data in (OLD, NEW) for data in kept)
+    assert fatal_step >= 5
