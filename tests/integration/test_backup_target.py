@@ -139,6 +139,34 @@ def test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster(
     assert machine.copies() == {max(machine.local())}
 
 
+def test_an_interrupted_start_over_keeps_the_earlier_backups_together(
+    rclone: str, network: Host, server: s3.Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "password").write_text(s3.PASSWORD)
+    target = BackupTarget(None, server.url, "us-east-1", s3.USER, tmp_path / "password")
+    machine = Machine(tmp_path / "machine", target, *network.command("env", f"SSL_CERT_FILE={server.ca}", rclone))
+    newest = machine.back_up(3)
+    machine.upload()
+    before = backup_target.find(machine.system, "**")
+    run = backup_target.rclone
+
+    def move_one_file(system: System, action: str, *arguments: str) -> str:
+        if arguments[0] != "move":
+            return run(system, action, *arguments)
+        run(system, action, "move", f"--include={newest.name}", *arguments[-2:])
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(backup_target, "rclone", move_one_file)
+        backup_target.set_aside(machine.system, machine.clock)
+    machine.fail_to_upload("start-over` has not finished")
+    name = backup_target.set_aside(machine.system, machine.clock + timedelta(hours=1))
+    after = run(machine.system, "list", "lsf", "--recursive", "--files-only", "target:").split()
+    assert sorted(after) == sorted(path.replace("ha", name, 1) for path in before)
+    assert run(machine.system, "read from", "cat", f"target:{name}/installation") == "first\n"
+    machine.upload()
+
+
 def test_a_path_must_be_mounted_and_a_full_disk_deletes_nothing(rclone: str, tmp_path: Path) -> None:
     mount = tmp_path / "mount"
     mount.mkdir()

@@ -34,6 +34,7 @@ _REMEDY = f"Read {paths.RUNBOOK}/set-up-a-backup-target.md"
 _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--timeout=2m")
 _TRANSFER_S = 4 * 3600
 _INSTALLATION = "installation"  # has the UID of the namespace kube-system
+_MOVING = "moving to "  # replaces that UID while set_aside() works, followed by the directory's new name
 
 
 @dataclass(frozen=True)
@@ -119,12 +120,16 @@ def require_own(system: System, installation: str) -> None:
     Machines that are installed again from their ISOs bootstrap an empty cluster with the same name and keys. Only the
     UID of kube-system differs, and a restore brings the earlier UID back.
     """
-    marker = f"target:{identity(system).cluster}/{_INSTALLATION}"
+    cluster = identity(system).cluster
     if not find(system, _INSTALLATION):
-        with tempfile.NamedTemporaryFile("w", buffering=1) as file:
-            file.write(f"{installation}\n")
-            rclone(system, "write to", "copyto", file.name, marker)
-    if rclone(system, "read from", "cat", marker).strip() != installation:
+        _write_owner(system, cluster, installation)
+    owner = _owner(system)
+    if owner.startswith(_MOVING):
+        raise AgentError(
+            "cannot write to the backup target: `nodebake backup start-over` has not finished",
+            "If that command was interrupted, run it again on a control plane: sudo nodebake backup start-over",
+        )
+    if owner != installation:
         raise AgentError(
             "cannot write to the backup target: it has the backups of an earlier installation, from which the site can"
             " be restored with `sudo nodebake restore site`",
@@ -133,14 +138,34 @@ def require_own(system: System, installation: str) -> None:
 
 
 def set_aside(system: System, now: datetime) -> str:
-    """Rename the cluster's directory at the target, and return its new name."""
+    """Rename the cluster's directory at the target, and return its new name.
+
+    S3 moves one object at a time. Meanwhile no machine may write, and a repetition continues with the same name.
+    """
     cluster = identity(system).cluster
     name = f"{cluster}.{now:%Y%m%d-%H%M%S}"
-    if find(system, "**"):
-        # S3 moves one object at a time. The guard moves last, so that it still holds after an interruption.
-        for selection in ("--exclude", "--include"):
-            rclone(system, "rename at", "move", f"{selection}=/{_INSTALLATION}", f"target:{cluster}", f"target:{name}")
+    if not find(system, "**"):
+        return name
+    owner = _owner(system) if find(system, _INSTALLATION) else ""
+    if interrupted := re.fullmatch(rf"{_MOVING}({re.escape(cluster)}\.[0-9-]+)", owner):
+        name = interrupted[1]
+    else:
+        if owner:
+            _write_owner(system, name, owner)
+        _write_owner(system, cluster, f"{_MOVING}{name}")
+    rclone(system, "rename at", "move", f"--exclude=/{_INSTALLATION}", f"target:{cluster}", f"target:{name}")
+    rclone(system, "delete from", "deletefile", f"target:{cluster}/{_INSTALLATION}")
     return name
+
+
+def _owner(system: System) -> str:
+    return rclone(system, "read from", "cat", f"target:{identity(system).cluster}/{_INSTALLATION}").strip()
+
+
+def _write_owner(system: System, directory: str, owner: str) -> None:
+    with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+        file.write(f"{owner}\n")
+        rclone(system, "write to", "copyto", file.name, f"target:{directory}/{_INSTALLATION}")
 
 
 def find(system: System, pattern: str) -> list[str]:
