@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import io
+import json
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command import way_back
 from nodebake.agent.update.machine import assessment
 from nodebake.agent.update.machine.activation import Activation
 from nodebake.agent.update.machine.convergence import LocalState, Software, Step
+from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import Topic
 from nodebake.protocol.rollout import MachineReport, Phase
@@ -82,6 +85,21 @@ def test_yes_does_not_give_up_the_last_good_generation(
     assert cause in capsys.readouterr().out and site.target.build.number == 2
     site.update(NEWEST)
     assert site.target.build.number == 3
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "etcd", "moment"),
+    [
+        ("v1.35.1", "v1.36.1", "v3.6.2", "once a control plane runs the new version"),  # nothing emulates 1.35
+        ("v1.36.1", "v1.37.1", "v3.7.0", "once a member runs the new version"),
+        ("v1.37.1", "v1.38.1", "v3.6.2", "once it has finished"),
+    ],
+)
+def test_the_plan_names_the_earliest_point_of_no_return(old: str, new: str, etcd: str, moment: str) -> None:
+    current = ClusterTarget.first(build(1)._replace(kubernetes=old))
+    target = current.moved_to(build(2)._replace(kubernetes=new), 0)
+    files = {paths.FACTS: json.dumps({Topic.PROGRAMS: {"etcd": etcd}}).encode()}
+    assert way_back.obstacle(target, files, {}, lambda _: {Topic.PROGRAMS: {"etcd": "v3.6.1"}}).endswith(moment)
 
 
 @pytest.mark.parametrize(("is_stable", "is_overwritten"), [(True, False), (False, True)])

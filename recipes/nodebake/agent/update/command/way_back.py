@@ -49,10 +49,13 @@ def obstacle(
     """Return why a plan ends its own way back, or "". `files` are the target's node files, if they are known."""
     if target.way_back is None or target.is_rollback:
         return ""
-    if versions.minor(target.way_back.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
-        return "a minor upgrade of Kubernetes cannot be rolled back once it has finished"
+    # The earliest point of no return comes first: a new Kubernetes can bring a new etcd.
     if files and _has_other_etcd(facts_of(target.way_back), json.loads(files[paths.FACTS])):
         return "a minor upgrade of etcd cannot be rolled back once a member runs the new version"
+    if versions.minor(target.way_back.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
+        if versions.version_to_emulate(target.way_back.kubernetes, target.build.kubernetes):
+            return "a minor upgrade of Kubernetes cannot be rolled back once it has finished"
+        return "this minor upgrade of Kubernetes cannot be rolled back once a control plane runs the new version"
     if names := [name for name, report in reports.items() if report.overwrites_way_back]:
         return f"the update overwrites the slot with that generation's operating system on {abbreviate(names)}"
     return ""
