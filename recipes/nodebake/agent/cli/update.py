@@ -36,6 +36,8 @@ def update(
         return ExitCode.OK
     if dry_run and argument in ("pause", "resume", "abort"):
         raise UsageError(f"`nodebake update {argument}` has no dry run", "Remove --dry-run")
+    if absent and argument in ("pause", "resume", "abort"):
+        raise UsageError(f"`nodebake update {argument}` has no --without", "Start the update again with that option")
     if force and argument != "resume":
         raise UsageError("only `nodebake update resume` accepts --force", "Remove --force")
     if (accepted_losses or accepted_workloads) and argument in ("pause", "resume", "abort", "rollback"):

@@ -94,6 +94,16 @@ def test_the_plan_gets_the_accepted_losses_and_stops_before_any_offer(
     assert main(["update", "rollback", *options]) == ExitCode.USAGE
 
 
+@pytest.mark.parametrize("action", ["pause", "resume", "abort"])
+def test_a_running_plan_cannot_leave_out_a_machine(
+    action: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in ("signal", "configure"):
+        monkeypatch.setattr(f"nodebake.agent.cli.main.{name}", Mock())
+    assert main(["update", action, "--without", "control-3"]) == ExitCode.USAGE
+    assert "has no --without" in caplog.text
+
+
 def test_a_machine_that_refuses_prevents_the_start(site: Site, cluster: Cluster) -> None:
     cluster.reports["worker-1"] = MachineReport(phase=Phase.REFUSED, reason="the disk is full")
     with pytest.raises(UpdateError, match="worker-1 has refused the bundle: the disk is full"):
