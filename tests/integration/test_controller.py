@@ -849,7 +849,7 @@ def test_expired_and_deleted_tokens_are_useless(plane: Stand) -> None:
     }
     for name in ("worker-1", "worker-2"):
         plane.admin.call("POST", bootstrap_tokens.SECRETS, secrets[f"bootstrap-token-{plane.secrets.tokens[name].id}"])
-        eventually(lambda name=name: plane.can_ask(f"of-{name}", name), "the token is known")  # type: ignore[misc]
+        eventually(lambda name=name: plane.can_ask(f"of-{name}", name), "the token is known")
     plane.register("worker-1")
     plane.remove(f"{bootstrap_tokens.SECRETS}/bootstrap-token-{plane.secrets.tokens['worker-1'].id}")
     with plane.daemon(plane.artifact(1)) as running:
@@ -1128,9 +1128,9 @@ def test_deleting_a_node_allows_its_reinstallation(plane: Stand) -> None:
         assert plane.secret("worker-2") is not None, "that of one that is not is kept"
         for name in ("worker-1", "worker-2"):
             plane.remove(f"{NODES}/{name}")
-            eventually(lambda name=name: is_fresh(plane.secret(name)), f"{name} has a fresh token")  # type: ignore[misc]
+            eventually(lambda name=name: is_fresh(plane.secret(name)), f"{name} has a fresh token")
             new = key()
-            eventually(lambda name=name, new=new: plane.can_ask(f"{name}-again", name, signed_with=new), "it is known")  # type: ignore[misc]
+            eventually(lambda name=name, new=new: plane.can_ask(f"{name}-again", name, signed_with=new), "it is known")
             assert plane.outcome(f"{name}-again")[0] == "Approved"
         after = plane.secret("worker-2")
         assert before is not None and after is not None and before["metadata"]["uid"] != after["metadata"]["uid"]
@@ -1484,7 +1484,7 @@ def test_controllers_recover_from_repeated_kills(plane: Stand) -> None:
     for name in machines:
         plane.admin.call("POST", bootstrap_tokens.SECRETS, secrets[f"bootstrap-token-{plane.secrets.tokens[name].id}"])
     for name in machines:
-        eventually(lambda name=name: plane.can_ask(name, name), "the token is known")  # type: ignore[misc]
+        eventually(lambda name=name: plane.can_ask(name, name), "the token is known")
     for kill in range(8):
         with plane.daemon(artifact, node=f"control-{kill % 2 + 1}") as running:
             time.sleep(0.6 + chance.random() * 1.6)

@@ -118,7 +118,7 @@ def test_a_machine_cannot_store_large_objects(stand: Stand) -> None:
 
     node = stand.as_machine("GET", NODE, None, None, "worker-1")
     images = [{"names": [f"registry.example/{name}/{'x' * 200}"], "sizeBytes": 1} for name in range(50)]
-    node = send("PUT", f"{NODE}/status", {**node, "status": {"images": images}})()  # type: ignore[assignment]
+    node = send("PUT", f"{NODE}/status", {**node, "status": {"images": images}})()
     images = [{"names": [LARGE], "sizeBytes": 1} for _ in range(8)]
     limit = "the limit for machines is 131072"
     assert limit in refused(send("PUT", f"{NODE}/status", {**node, "status": {"images": images}}))

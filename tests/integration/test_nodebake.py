@@ -602,7 +602,7 @@ def test_the_state_of_the_node_is_read_with_its_own_certificate(plane: Baked, mo
     trust.load_verify_locations(plane.root / CLIENT)
     says: dict[str, Any] = {}
 
-    class Api(answering(200)):  # type: ignore[misc]
+    class Api(answering(200)):
         def do_GET(self) -> None:
             self.send_response(200 if self.path == f"/api/v1/nodes/{node}" else 404)
             self.end_headers()

@@ -288,7 +288,7 @@ class Stand:
     ) -> None:
         needed = "client auth" if signer == CLIENT else "server auth"
         spec = {"request": base64.b64encode(pem).decode(), "signerName": signer}
-        spec |= {"usages": list(usages or ("digital signature", needed))}  # type: ignore[dict-item]
+        spec |= {"usages": list(usages or ("digital signature", needed))}
         body = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest"}
         self.as_machine("POST", csr_approver.CSRS, {**body, "metadata": {"name": name}, "spec": spec}, token, node)
 

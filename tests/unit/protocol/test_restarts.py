@@ -97,7 +97,7 @@ def machines(site: Site) -> list[Files]:
 
 
 def with_node(name: str, **changes: object) -> dict[str, object]:
-    return {"nodes": tuple(node._replace(**changes) if node.name == name else node for node in CLUSTER.nodes)}  # type: ignore[arg-type]
+    return {"nodes": tuple(node._replace(**changes) if node.name == name else node for node in CLUSTER.nodes)}
 
 
 # Change of the cluster -> its effect on control-1 and on worker-1
@@ -144,7 +144,7 @@ CHANGES = {
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_change_restarts_only_the_units_that_it_concerns(site: Site, plane: Files, worker: Files, name: str) -> None:
     changes, on_plane, on_worker = CHANGES[name]
-    cluster = replace(CLUSTER, **changes)  # type: ignore[arg-type]
+    cluster = replace(CLUSTER, **changes)
     for before, machine, expected in ((plane, "control-1", on_plane), (worker, "worker-1", on_worker)):
         after = site.files(cluster, machine)
         assert restarts.impact(before, after).describe() == expected
@@ -155,7 +155,7 @@ def test_a_change_restarts_only_the_units_that_it_concerns(site: Site, plane: Fi
 @pytest.mark.parametrize(("path", "restarts_all"), [("/etc/hosts", False), ("/etc/systemd/system.conf.d/a.conf", True)])
 def test_a_file_of_the_operator_needs_a_canary(site: Site, worker: Files, path: str, restarts_all: bool) -> None:
     settings = MachineSettings(files=(OperatorFile(path, b"text"),))
-    with_file = site.files(replace(CLUSTER, **with_node("worker-1", system=settings)), "worker-1")  # type: ignore[arg-type]
+    with_file = site.files(replace(CLUSTER, **with_node("worker-1", system=settings)), "worker-1")
     for before, after in pairwise((worker, with_file, changed(with_file, path), worker)):
         impact = restarts.impact(before, after)
         assert not impact.is_empty and impact.host_files == (path,)

@@ -122,7 +122,7 @@ def test_a_file_of_a_release_has_its_download_url(tmp_path: Path, version: str |
     document = parsed(sbom.payload("arm64", [file], {}, [], []).as_json("ha/x"))
     [entry] = document["components"]
     url = PackageURL.from_string(entry["purl"])
-    digests = [] if version else [component.release.sha256["arm64"][""]]  # type: ignore[index]
+    digests = [] if version else [component.release.sha256["arm64"][""]]
     folder = f"https://github.com/containernetworking/plugins/releases/download/{component.version}"
     download_url = f"{folder}/cni-plugins-linux-arm64-{component.version}.tgz"
     assert (url.type, url.name, url.version, url.subpath) == ("generic", component.name, component.version, "bridge")
