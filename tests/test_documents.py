@@ -13,7 +13,7 @@ from nodebake.builder.commands import table
 from nodebake.builder.sources.components import load_components
 from nodebake.protocol.exit_codes import FIRST_BOOT_REASONS, ExitCode
 from nodebake.protocol.versions import NODEBAKE_VERSION
-from tests.lab import previous_release
+from tests.lab.previous_release import PREVIOUS
 from tests.support import command_reference
 from tests.support.runbook import DOCS, REFERENCE, RUNBOOK, steps
 
@@ -191,4 +191,4 @@ def test_the_changelog_the_readme_and_the_previous_release_follow_the_version() 
     assert (current if released else f"{current}.dev0") == NODEBAKE_VERSION
     link = f"[Version {current if released else previous}](.github/CHANGELOG.md)"
     assert f"{link}{'' if released else ' and unreleased changes'}, with" in (ROOT / "README.md").read_text()
-    assert previous == previous_release.VERSION
+    assert previous == PREVIOUS.version

@@ -13,7 +13,7 @@ from nodebake.protocol import restarts
 from tests.bench import images, measure
 from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
-from tests.lab import previous_release
+from tests.lab.previous_release import PREVIOUS
 from tests.support import cluster_files
 from tests.support.doit_runs import BuildHost, last_bundle, size_with_blobs
 from tests.support.software_changes import AGENT_MODULE, add_line, installed_files, release_patch, write_image
@@ -62,7 +62,7 @@ def one_changed_value(folder: Path) -> str:
     """Time a plain `doit update`, with the working tree and with the previous release in turns. Return the medians."""
     current, previous = (BuildHost(copy_project(folder / name), "ha") for name in ("current", "previous"))
     runs: dict[BuildHost, list[measure.Run]] = {current: [], previous: []}
-    with previous_release.installed(previous.project):
+    with PREVIOUS.installed(previous.project):
         for host in runs:
             host.project.remember(host.name)
             host.doit("node:worker-1")
@@ -77,7 +77,7 @@ def one_changed_value(folder: Path) -> str:
     new, old = (median(run.seconds for run in results) for results in runs.values())
     new_processor, old_processor = (median(run.processor for run in results) for results in runs.values())
     return (
-        f"One changed value: {new:.1f} s against {old:.1f} s with {previous_release.VERSION} ({new / old:.2f}x), "
+        f"One changed value: {new:.1f} s against {old:.1f} s with {PREVIOUS.version} ({new / old:.2f}x), "
         f"processor {new_processor:.1f} s against {old_processor:.1f} s. "
         f"{LIMIT}x: {'met' if new / old <= LIMIT else '**missed**'}"
     )

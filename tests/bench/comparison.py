@@ -1,4 +1,4 @@
-"""Measure the working tree and the previous release in alternating rounds. Both use the same cached components."""
+"""Measure the working tree and the previous release in alternating rounds. Both use the same cache of components."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.lab import previous_release
 
 RESULTS = ROOT / "build" / "bench"
 CURRENT = "working tree"
-PREVIOUS = previous_release.VERSION
+PREVIOUS = previous_release.PREVIOUS.version
 TOTAL = "total"
 LIMIT = 1.05  # of the previous release's time
 
@@ -32,7 +32,7 @@ def projects(gigabytes: int) -> Iterator[dict[str, Project]]:
         sys.exit(f"cannot run the benchmark: {RESULTS} needs {gigabytes} GB of free disk")
     with tempfile.TemporaryDirectory(prefix="project-", dir=RESULTS) as folder:
         previous = copy_project(Path(folder, "previous"))
-        with previous_release.installed(previous):
+        with previous_release.PREVIOUS.installed(previous):
             yield {CURRENT: copy_project(Path(folder, "current")), PREVIOUS: previous}
 
 

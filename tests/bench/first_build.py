@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.bench import measure
 from tests.bench.comparison import LIMIT
 from tests.conftest import ROOT, copy_project
-from tests.lab import previous_release
+from tests.lab.previous_release import PREVIOUS
 
 COMMANDS = f"{sys.executable} -m venv .venv && .venv/bin/pip install -q -e . && .venv/bin/doit source=modules"
 
@@ -18,8 +18,8 @@ COMMANDS = f"{sys.executable} -m venv .venv && .venv/bin/pip install -q -e . && 
 def main(host: str) -> None:
     print(host)
     with tempfile.TemporaryDirectory() as folder:
-        previous_release.extract(Path(folder, "clone"))
-        previous = first_build(previous_release.VERSION, Path(folder, "clone"))
+        PREVIOUS.extract(Path(folder, "clone"))
+        previous = first_build(PREVIOUS.version, Path(folder, "clone"))
     with tempfile.TemporaryDirectory() as folder:
         current = working_tree(Path(folder))
     print(

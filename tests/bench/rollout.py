@@ -48,7 +48,7 @@ from nodebake.protocol.update_round import MachineEntry, UpdateRound
 from tests.bench import flood, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
-from tests.lab import previous_release
+from tests.lab.previous_release import PREVIOUS
 from tests.support import content, plane
 from tests.support.layout import Running
 from tests.support.machine_reports import report_body
@@ -138,10 +138,10 @@ def compare(folder: Path, programs: Path, machines: int, activation_s: float) ->
         flood.tell(f"{name}: {details}")
         return [Goal(**row) for row in rows], details
 
-    previous_release.extract(folder / "source")
+    PREVIOUS.extract(folder / "source")
     goals, facts = run_round("current", ROOT)
     previous_goals, previous_facts = run_round("previous", folder / "source")
-    release = f"release {previous_release.VERSION}"
+    release = f"release {PREVIOUS.version}"
     ratio = replace(goals[0], reference=previous_goals[0].measured, limit=1.05, against=release)
     return [ratio, *goals], facts | {f"{release}, {name}": value for name, value in previous_facts.items()}
 

@@ -16,11 +16,12 @@ from tests.bench import table
 from tests.bench.comparison import LIMIT, RESULTS
 from tests.bench.measure import Goal, sync_pending
 from tests.conftest import Project
-from tests.lab import checks, previous_release
+from tests.lab import checks
 from tests.lab.lab import Lab
+from tests.lab.previous_release import PREVIOUS
 from tests.lab.scenario import BOOT, Baker, install, switched_on, wait_healthy
 from tests.lab.updates import WHOLE, carry, invocations, restarted_since
-from tests.support.doit_runs import size_with_blobs
+from tests.support.doit_runs import last_bundle, size_with_blobs
 
 CLUSTER = "ha"
 MAX_BYTES = 2_000_000
@@ -36,11 +37,11 @@ def main(build_host: str, rounds: int = 3) -> None:
         current = Baker(Path(folder, "current"))
         build_site(current)
         previous = Baker(Path(folder, "previous"))
-        with previous_release.installed(previous.project):
+        with PREVIOUS.installed(previous.project):
             build_site(previous)
         restarted: set[tuple[str, str]] = set()
         pairs = [(run_round(current, restarted), run_round(previous, set())) for _ in range(rounds)]
-    release = f"release {previous_release.VERSION}"
+    release = f"release {PREVIOUS.version}"
     goals = [
         Goal(name, median(new[name] for new, _ in pairs), median(old[name] for _, old in pairs), LIMIT, release)
         for name in pairs[0][0]
@@ -64,7 +65,7 @@ def build_site(bake: Baker) -> None:
     for name, lines in (("object", [OBJECTS]), ("worker", [OBJECTS, NEW_WORKER])):
         bake.write(CLUSTER, *lines)
         bake.run(CLUSTER, "update")
-        bundle = max([*build.glob("updates/*.tar"), *build.glob("update-*.tar")])  # the previous release has the latter
+        bundle = last_bundle(build)
         assert size_with_blobs(bundle) == bundle.stat().st_size < MAX_BYTES
         shutil.copyfile(bundle, root / f"{CLUSTER}-update-{name}.tar")
     bake.write(CLUSTER, OBJECTS)

@@ -17,7 +17,7 @@ from nodebake.builder.site import history, site_version
 from nodebake.protocol import descent, facts
 from nodebake.protocol.facts import Topic
 from nodebake.protocol.rotation import KINDS
-from tests.lab import previous_release
+from tests.lab.previous_release import PREVIOUS
 from tests.support.build_host import FILE, Host
 
 pytestmark = pytest.mark.slow
@@ -58,7 +58,7 @@ main.encrypt(host.create_build(host.root / "ha.yaml", key=Key(folder / "identity
 def previous(module_path: Path) -> Path:
     """A directory with the sites `plain` and `encrypted`, and the summary that the previous release has written."""
     source = module_path / "source"
-    previous_release.extract(source)
+    PREVIOUS.extract(source)
     (module_path / "plain").mkdir()
     (module_path / "plain/ha.yaml").write_text(WITH_WORKER)
     (module_path / "identity").touch(mode=0o600)
@@ -77,7 +77,7 @@ def secrets_in(store: Path) -> dict[Path, bytes]:
 def test_a_site_keeps_its_keys_its_cluster_id_and_its_generation_ids(previous: Path, site: str, tmp_path: Path) -> None:
     summary = json.loads((previous / "summary.json").read_text())
     running = descent.Head.parse(summary["head"])
-    assert running and facts.built_with(running.facts) == previous_release.VERSION
+    assert running and facts.built_with(running.facts) == PREVIOUS.version
     host = Host(shutil.copytree(previous / site, tmp_path / site, ignore=shutil.ignore_patterns("build")))
     file = host.file("ha.yaml", f"{WITH_WORKER}kubelet: {{maxPods: 90}}\n")
     key = encryption.Key(previous / "identity")

@@ -17,11 +17,12 @@ from nodebake.protocol import paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.versions import NODEBAKE_VERSION
-from tests.lab import bank, checks, previous_release, workload
+from tests.lab import bank, checks, workload
 from tests.lab.lab import Lab
 from tests.lab.lost_site import UPLOAD
 from tests.lab.machine import Machine
 from tests.lab.operators import Operator, Procedure
+from tests.lab.previous_release import RELEASES
 from tests.lab.releases import CHARTS, Release, helm_charts
 from tests.lab.scenario import BOOT, Baker, etcdctl, install, run_steps, status, switched_on, wait_console, wait_healthy
 from tests.lab.updates import carry, copy_tarball, on_workstation
@@ -30,6 +31,7 @@ from tests.support.charts import publish_helm
 from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
+OLD = RELEASES["0.3.0"]
 CLUSTER = "lifecycle"
 PAGE = "../how-to/move-from-0.3"
 WORKER = "worker-1"
@@ -76,7 +78,7 @@ def test_a_cluster_moves_from_0_3_and_keeps_its_data(bake: Baker, tmp_path: Path
     assert [step.number for step in runbook.steps(PAGE) if step.commands] == [1, 2, 4, 6, 8, 9, 10, 11]
     publish_helm(bake.project, tmp_path / "mirror")
     with ExitStack() as old_version:
-        old_version.enter_context(previous_release.installed(bake.project))
+        old_version.enter_context(OLD.installed(bake.project))
         build_with_0_3(bake, tmp_path)
         with switched_on(bake, CLUSTER) as lab:
             run_steps(
@@ -138,7 +140,7 @@ def install_with_0_3(site: Site) -> None:
         lab.machine(node.name).run("mount", "-o", "X-mount.mkdir", site.disk, BACKUPS)
     lab.wait(lambda: web(site.bake, "").answer(lab) == "installed", BOOT, "the release is installed")
     on_workstation(lab, f"kubectl nodebake update {site.old_media}/update-2.tar --yes --canary=1")
-    assert set(versions(lab).values()) == {previous_release.VERSION}
+    assert set(versions(lab).values()) == {OLD.version}
 
 
 def create_data(site: Site) -> None:
@@ -179,7 +181,7 @@ def move_the_first_control_plane(site: Site) -> None:
     result = site.plane.run("nodebake update reapply --yes", check=False, timeout=BOOT)
 
     assert result.returncode and "not all control planes have moved" in result.stderr, result.stdout + result.stderr
-    assert set(versions(lab).values()) == {previous_release.VERSION, NODEBAKE_VERSION}
+    assert set(versions(lab).values()) == {OLD.version, NODEBAKE_VERSION}
     lab.machine("control-2").run("systemctl restart kube-apiserver", timeout=BOOT)  # it reads the records of 0.3
     for machine in lab.machines.values():
         wait_healthy(machine)
