@@ -9,11 +9,13 @@ from collections.abc import Sequence
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..etcd.backups import OVERDUE
 from ..host.log import abbreviate
 from ..host.system import System
 from ..kube import masters
+from ..kube.client import Api
 from ..volumes import survey
 from ..volumes.repository import REMEDY
 from ..volumes.survey import Claim, Record
@@ -28,7 +30,7 @@ def read(system: System) -> tuple[Record, list[Claim]] | None:
     has_target = bool(system.exists(paths.BACKUP_TARGET))
     try:
         with masters.connect(system, "nodebake:status") as api:
-            return Record.read(api) if has_target else Record(), survey.read(api, has_target)
+            return _record(api) if has_target else Record(), survey.read(api, has_target)
     except (AgentError, OSError, ValueError) as error:
         log.debug("cannot read the claims: %s", error)
         return None
@@ -48,6 +50,13 @@ def state(system: System) -> tuple[str, list[str]]:
     if live := [claim.name for claim in copied if not claim.result.is_consistent]:
         line += f"; not consistent: {abbreviate(live)}"
     return line, warnings
+
+
+def _record(api: Api) -> Record:
+    try:
+        return Record.read(api)
+    except UnreadableRecord as error:  # no claim is copied until the record is repaired
+        return Record(problem=str(error))
 
 
 def _unprotected(claims: Sequence[Claim]) -> list[str]:

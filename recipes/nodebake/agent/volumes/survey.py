@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 
 from nodebake.protocol import claims
 from nodebake.protocol.claims import Coverage, Method
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 
-from ..host.identity import parse_object
 from ..kube.client import MERGE, Api, ApiError, get_object
-from ..kube.resources import CONFIG_MAPS
+from ..kube.resources import CONFIG_MAPS, NAMESPACE
 from .directory import LocalVolume
 
 RECORD_NAME = "nodebake-backup"
@@ -49,9 +49,8 @@ class Record:
 
     @classmethod
     def parse(cls, config_map: Json) -> Record:
-        """Return the record in a ConfigMap, which may be {}. Each value is JSON."""
-        data = config_map.get("data", {})
-        return cls(**{entry.name: json.loads(data[entry.name]) for entry in fields(cls) if entry.name in data})
+        """Return the record in a ConfigMap, which may be {}, or raise UnreadableRecord."""
+        return _RECORD.parse_values(config_map.get("data", {}))
 
     @classmethod
     def read(cls, api: Api) -> Record:
@@ -80,6 +79,14 @@ class Result:
     plan: int = 0
 
 
+_RECORD = Reader(
+    Record,
+    f"the ConfigMap {RECORD_NAME}",
+    f"Make sure that the backup target is attached, and run: kubectl -n {NAMESPACE} delete configmap {RECORD_NAME}",
+)
+_RESULTS = Reader(dict[str, Result], f"the volume's annotation {RESULT}", "The next copy replaces the annotation")
+
+
 @dataclass(frozen=True)
 class Claim:
     """A bound claim, NAMESPACE/NAME, with its PersistentVolume and the pods that use the claim."""
@@ -97,9 +104,15 @@ class Claim:
 
     @property
     def result(self) -> Result:
-        """The result of the last attempt. A volume that has changed its claim has none."""
-        stored = parse_object(claims.annotations_of(self.volume).get(RESULT)).get(self.manifest["metadata"]["uid"], {})
-        return Result(**{entry.name: stored[entry.name] for entry in fields(Result) if entry.name in stored})
+        """The result of the last attempt. A volume that has changed its claim has none.
+
+        An unreadable result counts as a failed attempt, so status reports it and the claim is copied again.
+        """
+        try:
+            results = _RESULTS.parse(claims.annotations_of(self.volume).get(RESULT, "{}"))
+        except UnreadableRecord as error:
+            return Result(problem=str(error))
+        return results.get(self.manifest["metadata"]["uid"], Result())
 
     @property
     def last_time(self) -> float:
