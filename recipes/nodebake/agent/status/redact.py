@@ -6,6 +6,7 @@ import base64
 import json
 import re
 from collections.abc import Iterable
+from functools import cache
 
 from ..host.system import System
 
@@ -15,6 +16,8 @@ _PEM = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:-----END [A-Z0-9 ]*PRI
 # The end of a key whose beginning was cut off.
 _PEM_END = re.compile(r"\A(?:(?!-----BEGIN ).)*?-----END [A-Z0-9 ]*PRIVATE KEY-----", re.DOTALL)
 _BOOTSTRAP_TOKEN = re.compile(r"(?<![a-z0-9])[a-z0-9]{6}\.[a-z0-9]{16}(?![a-z0-9])")
+_AGE_KEY = re.compile(r"AGE-SECRET-KEY-[A-Z0-9-]+", re.IGNORECASE)
+_PASSWORD_HASH = re.compile(r"\$(?:[156]|2[aby]|g?y)\$[\w./$=]{20,}")  # the formats of crypt(5)
 _JWT = re.compile(r"\beyJ[\w-]{10,}\.[\w-]{10,}\.[\w-]*")
 _HEADER = re.compile(r"((?:proxy-)?authorization[\"']?[ \t]*[:=][ \t]*)(\S[^\r\n]*)", re.IGNORECASE)
 _BEARER = re.compile(r"\b(bearer[ \t]+)([\w.~+/=-]+)", re.IGNORECASE)
@@ -31,7 +34,8 @@ _SPACED = re.compile(
     r"(?<!\S)((?:--?(?:password|passwd|token|secret)|auth_pass|(?:wpa-)?psk)[ \t]+)(\S+)", re.IGNORECASE
 )
 _LOGIN = re.compile(r"(?<!\S)((?:-u|--user)[ \t]+[^\s:]+:)(\S+)")
-_WORD = re.compile(r"[A-Za-z0-9+/_=-]{10,}")
+_WORD_LENGTH = 10  # at least
+_WORD = re.compile(rf"[A-Za-z0-9+/_=-]{{{_WORD_LENGTH},}}")
 
 # Files with this machine's secrets. Secrets that are found in these files are removed wherever else they occur.
 _SECRET_FILES = (
@@ -48,6 +52,7 @@ _SECRET_FILES = (
     "var/lib/kubelet/config.json",
     "var/lib/kubelet/*.conf",
     "var/lib/kubelet/kubeconfig",
+    "var/lib/nodebake/recovery/key",
     "etc/ssh/ssh_host_*_key",
     "run/nodebake-controller/*",
 )
@@ -66,7 +71,7 @@ def _base64_forms(word: bytes) -> tuple[str, ...]:
     return tuple(forms)
 
 
-_ENCODED_KEY = _base64_forms(b"PRIVATE KEY")
+_ENCODED_KEYS = (*_base64_forms(b"PRIVATE KEY"), *_base64_forms(b"AGE-SECRET-KEY-"))
 
 
 class Redactor:
@@ -78,8 +83,12 @@ class Redactor:
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         values = {value for value in secrets if len(value) >= 4}
-        self._words = {value for value in values if _WORD.fullmatch(value)}
-        self._phrases = sorted(values - self._words, key=len, reverse=True)
+        words = {value for value in values if _WORD.fullmatch(value)}
+        self._phrases = sorted(values - words, key=len, reverse=True)
+        # A control plane knows thousands of tokens. Searching the text for each of them would take minutes.
+        self._words_by_start: dict[str, list[str]] = {}
+        for word in words:
+            self._words_by_start.setdefault(word[:_WORD_LENGTH], []).append(word)
 
     @classmethod
     def for_machine(cls, system: System) -> Redactor:
@@ -97,16 +106,23 @@ class Redactor:
         text = _NAMED.sub(rf"\g<1>{REDACTED}", text)
         text = _SPACED.sub(rf"\g<1>{REDACTED}", text)
         text = _LOGIN.sub(rf"\g<1>{REDACTED}", text)
+        text = _AGE_KEY.sub(REDACTED, text)
+        text = _PASSWORD_HASH.sub(REDACTED, text)
         text = _JWT.sub(REDACTED, text)
         text = _BOOTSTRAP_TOKEN.sub(REDACTED, text)
         for value in self._phrases:
             text = text.replace(value, REDACTED)
-        return _WORD.sub(self._redact_word, text)
+        redact_word = cache(self._redact_word)  # logs repeat most of their words
+        return _WORD.sub(lambda match: redact_word(match[0]), text)
 
-    def _redact_word(self, match: re.Match[str]) -> str:
-        word = match[0]
-        if word in self._words or word.strip("=") in self._words or any(key in word for key in _ENCODED_KEY):
+    def _redact_word(self, word: str) -> str:
+        """Return a word without the secrets that it contains, as in PW=secret or /path/secret."""
+        if any(key in word for key in _ENCODED_KEYS):
             return REDACTED
+        starts = (word[index : index + _WORD_LENGTH] for index in range(len(word) - _WORD_LENGTH + 1))
+        candidates = {secret for start in starts for secret in self._words_by_start.get(start, ())}
+        for secret in sorted(candidates, key=len, reverse=True):
+            word = word.replace(secret, REDACTED)
         return word
 
 
@@ -114,6 +130,10 @@ def _find_secrets(text: str) -> Iterable[str]:
     """Yield the secret values in the text of a file."""
     for block in _PEM.findall(text):
         yield from (line for line in block.splitlines() if not line.startswith("-----"))
+    if _WORD.fullmatch(text.strip()):  # a file with nothing but a key, such as the recovery key
+        yield text.strip()
+    for key in _AGE_KEY.findall(text):
+        yield key.rpartition("-")[2]
     for _, value in _NAMED.findall(text):
         yield from _secret_parts(value.strip("\"'"))
     for token in _BOOTSTRAP_TOKEN.findall(text):
