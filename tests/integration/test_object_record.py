@@ -29,7 +29,7 @@ from nodebake.agent.status import deleted_objects
 from nodebake.agent.update.bundle import Bundle
 from nodebake.agent.update.command import removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
-from nodebake.agent.update.coordinator import commit
+from nodebake.agent.update.coordinator import commit, scheduler
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.artifacts.update import Update
@@ -402,10 +402,12 @@ def test_a_refused_object_keeps_no_binding_and_is_reported(plane: Stand, monkeyp
     assert "subjects" not in plane.admin.call("GET", path) and exists(plane, f"{CORE}/secrets/waiting")
 
     plane.admin.call("PATCH", path, {"metadata": {"finalizers": None}}, kind=MERGE)  # as the garbage collector does
-    forced = store(plane, replace(rollout, has_blocked_objects=True, is_forced=True), Trigger.DONE, Trigger.DONE)
+    verifying = store(plane, replace(rollout, has_blocked_objects=True, is_forced=True), Trigger.DONE)
+    forced = store(plane, scheduler.advance(verifying, scheduler.Observation()))
+    assert forced.state == "committing"
     warnings: list[str] = []
     list(commit.run(System(), forced, manifest, warnings.append))
-    assert warnings == ["not applied: Secret default/frozen"] and not exists(plane, f"{CORE}/secrets/waiting")
+    assert warnings == ["not applied: Secret default/frozen"] and exists(plane, f"{CORE}/secrets/waiting")
 
 
 def test_objects_that_return_after_a_rollback_exist_but_no_job_runs_again(plane: Stand) -> None:

@@ -37,6 +37,14 @@ def allowed(rollout: Rollout | None, revision: int, pending: Mapping[str, str]) 
     return [title for title in confirmed if is_last_step or title.startswith(BINDINGS)]
 
 
+def without_replaceable(confirmed: Mapping[str, str]) -> dict[str, str]:
+    """Return the consent that remains if an update finishes without some of its objects, releases or workloads.
+
+    Nobody can know which removed object a failed one was meant to replace, so all objects and releases stay.
+    """
+    return {title: uid for title, uid in confirmed.items() if title.startswith((*BINDINGS, MEMBER))}
+
+
 def is_restored(rollout: Rollout, revision: int) -> bool:
     """Return whether etcd, which has this revision now, was restored after the rollout's plan."""
     return revision >= rollout.consent_revision + RESTORE_STEP

@@ -17,7 +17,7 @@ from nodebake.agent.status.target import pause_warnings
 from nodebake.agent.update import progress
 from nodebake.agent.update.coordinator import listing, readiness, transitions
 from nodebake.agent.update.coordinator.scheduler import Observation, Readiness, advance
-from nodebake.protocol import workloads
+from nodebake.protocol import consent, workloads
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
@@ -209,3 +209,24 @@ def test_a_rollback_deletes_only_the_pods_that_block_a_stateful_set(monkeypatch:
     assert readiness._check(api, Mock(is_rollback=case != "update"), 0, {}).unready
     deletion = ("DELETE", "/api/v1/namespaces/shop/pods/db-2", {"preconditions": {"uid": "stuck"}})
     assert [call.args for call in api.call.call_args_list] == ([deletion] if case == "rollback" else [])
+
+
+REMOVALS = {"Deployment.apps shop/old": "uid", "Helm release shop/old": ""}
+REVOCATIONS = {"RoleBinding.rbac.authorization.k8s.io shop/old": "uid", "etcd member 10.0.0.3": ""}
+
+
+@pytest.mark.parametrize(
+    ("blocked", "seen", "allowed"),
+    [
+        ({"has_blocked_objects": True}, Observation(), REVOCATIONS),
+        ({"has_unready_workloads": True}, UNREADY, REVOCATIONS),
+        ({"has_unready_workloads": True}, Observation(), REMOVALS | REVOCATIONS),  # they became ready after all
+        ({"blocked_drains": ("worker-1",)}, Observation(), REMOVALS | REVOCATIONS),
+    ],
+)
+def test_force_removes_nothing_whose_replacement_may_have_failed(blocked, seen, allowed) -> None:
+    confirmed = transitions.confirm(VERIFYING, REMOVALS | REVOCATIONS, 100)
+    committing = advance(replace(confirmed, is_forced=True, **blocked), seen)
+    assert consent.allowed(committing, 101, REMOVALS | REVOCATIONS) == list(allowed)
+    is_named = "a replacement may have failed: Deployment.apps shop/old, Helm release shop/old" in committing.warning
+    assert is_named == (allowed == REVOCATIONS)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
 
+from nodebake.protocol import consent
 from nodebake.protocol.rollout import (
     NEXT_ASSIGNMENTS,
     WORKING_STATES,
@@ -58,12 +59,10 @@ _NOT_REBOOTED = {
     "not restarted because of an error": (Phase.REFUSED, Phase.FAILED),
 }
 _FORCE_REMEDY = "regardless of disruption budgets and grace periods: sudo nodebake update resume --force"
-_SKIP_REMEDY = (
-    "To continue without the unapplied objects, and still run the removals: sudo nodebake update resume --force"
-)
+_SKIP_REMEDY = "To finish without the unapplied objects, and postpone the removals: sudo nodebake update resume --force"
 _UNDO_REMEDY = "To undo the update: sudo nodebake update rollback"
 _REPEAT_REMEDY = "To run the hooks again: sudo nodebake update resume"
-_FINISH_REMEDY = "To finish without these workloads, and still run the removals: sudo nodebake update resume --force"
+_FINISH_REMEDY = "To finish without these workloads, and postpone the removals: sudo nodebake update resume --force"
 _MAX_WARNINGS = 1000  # characters
 _RECOVERY_S = 30  # a server that is only briefly unhealthy, as after a restart of etcd, keeps its place in the order
 
@@ -255,7 +254,20 @@ def _verify(rollout: Rollout, seen: Observation) -> Rollout:
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, f"waiting until workloads are ready: {abbreviate(unready)}"))
     if lines := [*unready, *seen.readiness.excused]:
         rollout = replace(rollout, warning=_add_warning(rollout, f"not ready: {abbreviate(lines)}"))
+    if (unready or rollout.skips_objects) and rollout.round >= len(rollout.rounds):
+        rollout = _postpone_removals(rollout)
     return move(rollout, Trigger.DONE, "removing what the cluster no longer needs")
+
+
+def _postpone_removals(rollout: Rollout) -> Rollout:
+    """Withdraw the consent to remove what may still do the work of a failed object, release or workload."""
+    remaining = consent.without_replaceable(rollout.consent)
+    notes = (consent.LOSS, consent.RECREATED)  # these entries allow changes, not removals
+    kept = [title for title in rollout.consent if title not in remaining and not title.startswith(notes)]
+    if kept:
+        warning = f"kept until a later update, because a replacement may have failed: {abbreviate(kept)}"
+        rollout = replace(rollout, warning=_add_warning(rollout, warning))
+    return replace(rollout, consent=remaining)
 
 
 def _with_finished_keys(rollout: Rollout) -> Rollout:
