@@ -60,7 +60,7 @@ DOIT_CONFIG = {
 
 def task__store() -> Task:
     """check the build host, and generate the keys and tokens that the secret store lacks"""
-    return {"actions": [action(build.examine_host), action(prepare_build, build)], "uptodate": [False]}
+    return {"actions": [action(build.examine_host), action(prepare_build, build, is_update())], "uptodate": [False]}
 
 
 def task__debian() -> Task:

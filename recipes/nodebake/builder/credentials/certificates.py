@@ -149,13 +149,12 @@ def _admin_conf(cluster: Cluster, secrets: Secrets, name: str, *, authorities: b
 
 
 def _issue(cluster: Cluster, owner: str, spec: CertificateSpec, secrets: Secrets, sans: tuple[str, ...] = ()) -> bytes:
-    generated = secrets.life(owner).generated
     return pki.leaf(
         pki.Subject(spec.common_name, spec.organization, spec.server, spec.client, sans),
         secrets.leaf_keys[owner, spec.name],
         secrets.authorities[spec.authority],
-        start=generated - BACKDATED,
-        end=leaf_end(cluster, owner, spec, generated),
+        start=secrets.life(owner).generated - BACKDATED,
+        end=leaf_end(cluster, owner, spec, secrets.issued(owner)),
         serial_seed=secrets.serial_seed,
     )
 

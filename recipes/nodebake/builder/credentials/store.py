@@ -5,6 +5,7 @@
                                        later, and the SHA-256 of every key and certificate below
       ca/<name>.crt, .key              the CAs; ca/cross-signed.crt: the main CA, signed by the one before it
       keys/<node>/<profile>.key        private keys of the machines' certificates (keys/_<name>: an administrator's)
+      keys/<node>/renewed              when an update last renewed these keys' certificates (renewal.py), if ever
       keys/<node>/iso.passphrase       decrypts the node files in a machine's ISO, only with isoPassphrase
       service-account.key, .pub        signs service account tokens
       signing.key, .pub                signs the artifacts' manifests
@@ -55,7 +56,7 @@ import pyrage
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.clusterfile import locations
-from nodebake.builder.credentials import passphrases, pki, shared
+from nodebake.builder.credentials import passphrases, pki, renewal, shared
 from nodebake.builder.credentials.encryption import (
     ENCRYPTED,
     TEMPORARY_SUFFIX,
@@ -70,7 +71,6 @@ from nodebake.builder.credentials.profiles import (
     WORKERS,
     KeyPair,
     admin_owner,
-    leaf_end,
     leaf_owners,
     owner_word,
     update_owner,
@@ -88,6 +88,7 @@ _BACKUP = "backup.key"
 _RETIRED_BACKUP = "backup-retired.key"
 _RECOVERY = "recovery.key"
 _PASSPHRASE = "iso.passphrase"  # noqa: S105 - the name of a file
+_RENEWED = "renewed"
 _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
 _LAST_BUILD = "last-build.json"
@@ -159,6 +160,7 @@ class Secrets:
     tokens: Mapping[str, Token] = field(repr=False)  # by node, including machines no longer in the cluster file
     ssh_host_keys: Mapping[str, SshHostKey] = field(repr=False)  # by node; empty without sshHostKeys: baked
     later: Mapping[str, Life]  # owners whose secrets were generated after the cluster's first ones, or replaced
+    renewed: Mapping[str, datetime]  # owners whose certificates were renewed since their keys were generated
 
     @cached_property
     def cluster_id(self) -> str:
@@ -168,6 +170,10 @@ class Secrets:
     def life(self, owner: str) -> Life:
         """Return the times of an owner's secrets. An owner is a machine's name, or a result of admin_owner()."""
         return self.later.get(owner, self._first)
+
+    def issued(self, owner: str) -> datetime:
+        """Return the time from which the lifetime of an owner's certificates counts."""
+        return self.renewed.get(owner, self.life(owner).generated)
 
     def admin_user(self, name: str) -> str:
         """Return the user name in an administrator's certificate. It changes with the key, and does not reveal it."""
@@ -249,6 +255,7 @@ def open(
     *,
     now: datetime,
     generate: bool = True,
+    renew: bool = False,
     key: Key | None = None,
     creating: Callable[[], None] = lambda: None,
     opening: Callable[[Summary], None] = lambda _: None,
@@ -262,6 +269,7 @@ def open(
         cluster: The cluster that the store belongs to.
         now: The time of generation, with a time zone.
         generate: Whether to generate missing secrets. If False, they are missing in the mappings.
+        renew: Whether to renew the certificates that are due. It has no effect without `generate`.
         key: Decrypts an encrypted store. If None, the user is asked for the passphrase of an encrypted store.
         creating: Called before the secrets of a new cluster are stored. It may raise BakeError to prevent that.
         opening: Called for the store of an existing cluster, before anything is generated. It may raise BakeError.
@@ -286,14 +294,16 @@ def open(
             incomplete = _new_cluster(cluster, now)
             creating()
         else:
-            _check_lifetimes(directory, cluster, stored, now)
-            incomplete = _without_former_administrators(stored, cluster)
+            incomplete = _without_former_administrators(_renewed(cluster, stored, now) if renew else stored, cluster)
+            _check_lifetimes(directory, cluster, incomplete, now)
         complete = _complete(cluster, incomplete, now)
         return _secrets(cluster, complete if complete == stored else _commit(files, stored, complete))
 
 
-def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None = None) -> Secrets:
-    """Return the secrets that a build would have. Missing ones are generated, but not stored.
+def preview(
+    directory: Path, cluster: Cluster, *, now: datetime, renew: bool = False, key: Key | None = None
+) -> Secrets:
+    """Return the secrets that open() would return. Missing ones are generated, but nothing is stored.
 
     Raises:
         BakeError: The store is empty, damaged, readable by other users, or belongs to another cluster.
@@ -301,7 +311,8 @@ def preview(directory: Path, cluster: Cluster, *, now: datetime, key: Key | None
     with _locked_files(directory, key, create=False) as files:
         if (stored := _read_all(files, cluster)) is None:
             raise _no_secrets(directory)
-        return _secrets(cluster, _complete(cluster, stored, _whole_seconds(now)))
+        now = _whole_seconds(now)
+        return _secrets(cluster, _complete(cluster, _renewed(cluster, stored, now) if renew else stored, now))
 
 
 def rekey(
@@ -483,6 +494,24 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
     )
 
 
+def _renewed(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents:
+    owners = renewal.due(cluster, _issued(contents), contents.record.end, now)
+    dates = {f"keys/{owner}/{_RENEWED}": f"{now.isoformat()}\n".encode() for owner in owners}
+    return replace(contents, files={**contents.files, **dates})
+
+
+def _renewals(files: Mapping[str, bytes]) -> dict[str, datetime]:
+    dates = {name: data for name, data in files.items() if name.endswith(f"/{_RENEWED}")}
+    return {Path(name).parent.name: datetime.fromisoformat(data.decode().strip()) for name, data in dates.items()}
+
+
+def _issued(contents: _Contents) -> dict[str, datetime]:
+    """Return Secrets.issued() of each owner that has keys."""
+    record = contents.record
+    generated = {owner: record.later.get(owner, record.minted) for owner in _owners_of(contents.files)}
+    return {owner: datetime.fromisoformat(time) for owner, time in generated.items()} | _renewals(contents.files)
+
+
 def _import_sni_key(cluster: Cluster, contents: _Contents) -> dict[str, bytes]:
     public = cluster.public_certificate
     if public is None or _sni_file(public) in contents.files:
@@ -605,6 +634,7 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         tokens=contents.tokens,
         ssh_host_keys={name: ssh[name] for name in ssh if name in node_names} if cluster.bake_ssh_host_keys else {},
         later={owner: _life(cluster, datetime.fromisoformat(time)) for owner, time in record.later.items()},
+        renewed=_renewals(files),
     )
 
 
@@ -633,23 +663,13 @@ def _owners_of(files: Iterable[str]) -> set[str]:
 
 def _check_lifetimes(directory: Path, cluster: Cluster, contents: _Contents, now: datetime) -> None:
     """Raise BakeError if a certificate has expired, or if the cluster file changes the lifetime of the CAs."""
-    record = contents.record
-    owners = _owners_of(contents.files)
-    _check_authorities(directory, cluster, record, now)
-    expired: dict[str, datetime] = {}
-    for owner, spec in leaf_owners(cluster):
-        if owner not in owners:
-            continue
-        generated = datetime.fromisoformat(record.later.get(owner, record.minted))
-        end = leaf_end(cluster, owner, spec, generated)
-        if end <= now:
-            expired[owner] = min(end, expired.get(owner, end))
-    if expired:
+    _check_authorities(directory, cluster, contents.record, now)
+    if expired := {owner: end for owner, end in renewal.first_ends(cluster, _issued(contents)).items() if end <= now}:
         words = [owner_word(owner) for owner in expired]
         raise BakeError(
             f"certificates expired on {min(expired.values()).date()}: {', '.join(words)}",
             where=directory,
-            remedy=f"run doit rekey {' '.join(words)}",
+            remedy="run doit update, which renews them",
         )
 
 
@@ -669,7 +689,7 @@ def _check_authorities(
         raise BakeError(
             f"the CA certificates of this cluster expired on {record.end.date()}",
             where=directory,
-            remedy=create_new_cluster(directory),
+            remedy=f"if today is not {now.date()}, set this host's clock. {create_new_cluster(directory)}",
         )
 
 

@@ -100,12 +100,21 @@ class Build:
         Raises:
             BakeError: If the store is damaged, forged or reverted, or is missing although the cluster exists.
         """
+        return self._open_store(renew=False)
+
+    def renew_certificates(self) -> None:
+        """Renew the certificates that are due. Raise BakeError as newest_secrets does."""
+        self.newest_secrets = self._open_store(renew=True)
+        vars(self).pop("secrets", None)
+
+    def _open_store(self, *, renew: bool) -> store.Secrets:
         self.ownership.require_store()
         return store.open(
             self.store_dir,
             self.cluster,
             now=self.now,
             generate=self.generates,
+            renew=renew,
             key=self.key,
             creating=self._create,
             opening=self.check_store,

@@ -52,6 +52,7 @@ def declared_state(build: Build) -> str:
         "keys of machines and administrators": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
         "bootstrap tokens": {name: token.id for name, token in secrets.tokens.items()},
         "dates of keys": dict(secrets.later),
+        "dates of renewals": dict(secrets.renewed),
     }
     return keyed_digest(build, parts)
 
@@ -139,9 +140,9 @@ def installer(build: Build) -> str | None:
 
 
 def admins(build: Build) -> Sequence[object]:
-    """Return user name and times of each administrator's certificate."""
+    """Return user name and time of issue of each administrator's certificate."""
     secrets = build.secrets
-    return [(secrets.admin_user(name), secrets.life(admin_owner(name))) for name in build.cluster.admins]
+    return [(secrets.admin_user(name), secrets.issued(admin_owner(name))) for name in build.cluster.admins]
 
 
 def extra_objects(build: Build) -> Sequence[object]:

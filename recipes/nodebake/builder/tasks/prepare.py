@@ -14,9 +14,10 @@ from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warnings import BakeWarning
 
 
-def prepare_build(build: Build) -> None:
+def prepare_build(build: Build, is_update: bool = False) -> None:
     """Generate missing secrets, print warnings, and remove temporary files of builds that were killed.
 
+    Only an update renews certificates, so that other builds of a commit give the same bytes on any day.
     No other build may run in this folder.
 
     Raises:
@@ -24,6 +25,8 @@ def prepare_build(build: Build) -> None:
             secrets.
     """
     secret_files.check_image_folders(build)
+    if is_update:
+        build.renew_certificates()
     history.replace_revoked(build)
     build.ownership.claim(build.secrets)
     build.follow_lock()

@@ -273,7 +273,7 @@ def test_expired_certificates_are_refused(directory: Path) -> None:
     expired = r"certificates expired on 2029-10-19: control-1, control-2, control-3, admin\.conf"
     with pytest.raises(BakeError, match=expired) as caught:
         store.open(directory, cluster, now=NOW + timedelta(days=1096))
-    assert caught.value.remedy == "run doit rekey control-1 control-2 control-3 admin.conf"
+    assert caught.value.remedy == "run doit update, which renews them"
     with pytest.raises(BakeError, match="CA certificates of this cluster expired on 2036-11-22"):
         store.open(directory, cluster, now=NOW + timedelta(days=3652))
 
