@@ -79,6 +79,7 @@ def test_a_cluster_moves_from_0_3_and_keeps_its_data(bake: Baker, tmp_path: Path
     publish_helm(bake.project, tmp_path / "mirror")
     with ExitStack() as old_version:
         old_version.enter_context(OLD.installed(bake.project))
+        publish_helm(bake.project, tmp_path / "mirror")  # 0.3 has its own components.yaml
         build_with_0_3(bake, tmp_path)
         with switched_on(bake, CLUSTER) as lab:
             run_steps(

@@ -83,7 +83,7 @@ def publish_helm(project: Project, mirror: Path) -> None:
     """Make the Helm of the tests the project's upstream release, so that nothing has to be compiled."""
     helm = load_components()["helm"]
     release = mirror / helm.fill(str(helm.release.url), arch="amd64").removeprefix("https://")
-    release.parent.mkdir(parents=True)
+    release.parent.mkdir(parents=True, exist_ok=True)
     tar_of(mirror / "helm.tar", {"linux-amd64/helm": upstream.helm().read_bytes()})
     release.write_bytes(gzip.compress((mirror / "helm.tar").read_bytes(), 0, mtime=0))
     components = project.root / "recipes/nodebake/builder/sources/components.yaml"
