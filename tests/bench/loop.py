@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from tests.bench import comparison, measure, scale, table
-from tests.bench.comparison import CURRENT, PREVIOUS, TOTAL, Seconds
+from tests.bench.comparison import CURRENT, LIMIT, PREVIOUS, TOTAL, Seconds
 from tests.bench.measure import Goal
 from tests.conftest import Project
 from tests.support import charts, upstream
@@ -92,14 +92,12 @@ class Case(NamedTuple):
     """One goal.
 
     Attributes:
-        limit: The goal, as a ratio to the previous release's time.
         prepare: Gives the site what this case needs, and builds it. The site has been through the earlier cases.
         change: Edits the site. It gets another number each time.
         command: The word after `doit` whose time is measured.
     """
 
     name: str
-    limit: float
     prepare: Callable[[BuildHost], object]
     change: Callable[[BuildHost, int], None]
     command: str = "update"
@@ -128,10 +126,10 @@ def main(build_host: str, rounds: int = 1) -> None:
 
 
 def cases() -> Iterator[Case]:
-    yield Case("an edited setting", 0.5, _install, _edit_setting)
-    yield Case("an edited object", 0.7, lambda _: None, _edit_object)
-    yield Case(f"one value among {CHARTS} charts", 0.25, _add_charts, _edit_value)
-    yield Case(f"`doit diff` of {WORKERS:,} workers", 0.4, lambda site: _doit(site, "node"), _edit_setting, "diff")
+    yield Case("an edited setting", _install, _edit_setting)
+    yield Case("an edited object", lambda _: None, _edit_object)
+    yield Case(f"one value among {CHARTS} charts", _add_charts, _edit_value)
+    yield Case(f"`doit diff` of {WORKERS:,} workers", lambda site: _doit(site, "node"), _edit_setting, "diff")
 
 
 def _measure(case: Case, sites: Mapping[str, BuildHost], rounds: int) -> list[Goal]:
@@ -148,9 +146,7 @@ def _measure(case: Case, sites: Mapping[str, BuildHost], rounds: int) -> list[Go
 
     medians = comparison.alternate(run, rounds)
     rows = {case.name: TOTAL, f"{case.name}, processor time": PROCESSOR}
-    return [
-        Goal(name, medians[CURRENT][key], medians[PREVIOUS][key], case.limit, PREVIOUS) for name, key in rows.items()
-    ]
+    return [Goal(name, medians[CURRENT][key], medians[PREVIOUS][key], LIMIT, PREVIOUS) for name, key in rows.items()]
 
 
 def _doit(site: BuildHost, *words: str) -> measure.Run:
