@@ -1,4 +1,4 @@
-"""One cluster's whole life, under a write load."""
+"""One cluster's whole life, under a write load. The previous release installs it, and the working tree updates it."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from tests.lab import checks, workload
 from tests.lab.lab import Lab
 from tests.lab.ledger import Ledger
 from tests.lab.operators import Operator
+from tests.lab.previous_release import PREVIOUS
 from tests.lab.scenario import BOOT, Baker, etcdctl, power_on, report, switched_on, wait_settled
 from tests.lab.updates import (
     BUNDLE,
@@ -44,28 +45,19 @@ BROKEN_KUBELET = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfig
 
 @dataclass(frozen=True)
 class Site:
-    """A running cluster, the project that has built it, and the client that writes to it.
-
-    Attributes:
-        first_version: The version of Nodebake that has built the first generation.
-    """
+    """A running cluster, the project that has built it, and the client that writes to it."""
 
     lab: Lab
     project: Project
     ledger: Ledger
-    first_version: str
 
 
 @pytest.mark.timeout(5400)  # seconds; three times its usual time, so that a slow host does not fail the test
 def test_a_cluster_lives_its_life_and_loses_no_write(bake: Baker) -> None:
-    bake("lifecycle")
-    live(bake, NODEBAKE_VERSION)
-
-
-def live(bake: Baker, first_version: str) -> None:
-    """Run all stages on a cluster that this version of Nodebake has built. The working tree builds the updates."""
+    with PREVIOUS.installed(bake.project):
+        bake("lifecycle")
     with switched_on(bake, "lifecycle") as lab:
-        site = Site(lab, bake.project, Ledger(lab), first_version)
+        site = Site(lab, bake.project, Ledger(lab))
         for stage in (
             install,
             update,
@@ -91,11 +83,11 @@ def install(site: Site) -> None:
     shutil.copyfile(site.lab.build / "seeds/control-1.iso", site.lab.folder / "first.iso")
     copy_site(site.lab, site.lab.cluster.file.parent, site.lab.folder / "stale")
     wait_settled(site.lab, power_on(site.lab))
-    assert agent_versions(site.lab) == {site.first_version}
+    assert agent_versions(site.lab) == {PREVIOUS.version}
 
 
 def update(site: Site) -> None:
-    """Bring new payloads and a new setting to all machines. All daemons restart, but no container may."""
+    """Bring this version and a new setting to all machines. All daemons restart, but no container may."""
     lab = site.lab
     old_releases = releases(lab)
     containers = web_containers(lab)
@@ -146,7 +138,7 @@ def restore_the_updates_backup(site: Site) -> None:
 
 
 def roll_back(site: Site) -> None:
-    """Return to the first generation, which no bundle has."""
+    """Return to the first generation, which no bundle has. The previous release must read what this one has stored."""
     lab = site.lab
     containers = web_containers(lab)
 
@@ -155,7 +147,7 @@ def roll_back(site: Site) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     assert "only machines" not in result.stdout, result.stdout
     assert set(releases(lab).values()).isdisjoint(built_releases(lab).values())
-    assert agent_versions(lab) == {site.first_version}, result.stdout
+    assert agent_versions(lab) == {PREVIOUS.version}, result.stdout
     lab.wait(lambda: max_pods(lab) == {str(lab.cluster.max_pods)}, 60, "every Node reports the old setting")
     assert web_containers(lab) == containers
 
@@ -229,7 +221,7 @@ def fail_an_update(site: Site) -> None:
 
 
 def replace_a_disk(site: Site) -> None:
-    """Give a control plane an empty disk. With its first ISO alone, it must catch up and vote."""
+    """Give a control plane an empty disk. With the previous release's ISO alone, it must catch up and vote."""
     lab = site.lab
     old_members = voting_members(lab)
     lab.machine("control-1").crash()
