@@ -16,14 +16,14 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-_LETTERS = "cbdefghijklnrtuv"  # "modhex": these keys are in the same place on QWERTY, QWERTZ and AZERTY keyboards
+LETTERS = "cbdefghijklnrtuv"  # "modhex": these keys are in the same place on QWERTY, QWERTZ and AZERTY keyboards
 _WORK_FACTOR = 10  # of scrypt. It can be low because nobody chooses a passphrase
 _CHUNK_BYTES = 64 << 10
 
 
 def generate() -> bytes:
     """Return a passphrase with 112 random bits: seven groups of four letters."""
-    return "-".join("".join(secrets.choice(_LETTERS) for _ in range(4)) for _ in range(7)).encode()
+    return "-".join("".join(secrets.choice(LETTERS) for _ in range(4)) for _ in range(7)).encode()
 
 
 def encrypt(content: bytes, passphrase: bytes, seed: bytes) -> bytes:

@@ -15,6 +15,7 @@
       recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
       update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers.
                                        Both have one line for each key so far, the newest first
+      console/<node>                   the console passwords from rekey(), the newest first; the first one is derived
       sni/<fingerprint>.key            copies of the operator's keys for publicCertificate
       serial.seed                      derives serial numbers and the keys of machine certificates (32 bytes, base64)
       tokens.json                      node -> bootstrap token
@@ -56,7 +57,7 @@ import pyrage
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from nodebake.builder.clusterfile import locations
-from nodebake.builder.credentials import passphrases, pki, renewal, shared
+from nodebake.builder.credentials import console_passwords, passphrases, pki, renewal, shared
 from nodebake.builder.credentials.encryption import (
     ENCRYPTED,
     TEMPORARY_SUFFIX,
@@ -89,6 +90,7 @@ _RETIRED_BACKUP = "backup-retired.key"
 _RECOVERY = "recovery.key"
 _PASSPHRASE = "iso.passphrase"  # noqa: S105 - the name of a file
 _RENEWED = "renewed"
+_CONSOLE = "console/"
 _TOKENS = "tokens.json"
 _SSH = "ssh-host-keys.json"
 _LAST_BUILD = "last-build.json"
@@ -156,6 +158,7 @@ class Secrets:
     sni_key: bytes = field(repr=False)  # PEM; empty without publicCertificate
     iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
     update_keys: Mapping[str, bytes] = field(repr=False)  # by profiles.update_owner(); the first line encrypts
+    new_console_passwords: Mapping[str, bytes] = field(repr=False)  # by node, from rekey(); see console_passwords()
     serial_seed: bytes = field(repr=False)  # 32 bytes
     tokens: Mapping[str, Token] = field(repr=False)  # by node, including machines no longer in the cluster file
     ssh_host_keys: Mapping[str, SshHostKey] = field(repr=False)  # by node; empty without sshHostKeys: baked
@@ -179,6 +182,11 @@ class Secrets:
         """Return the user name in an administrator's certificate. It changes with the key, and does not reveal it."""
         key = self.leaf_keys[admin_owner(name), "admin"]
         return f"{ADMIN_USER}{name}:{hmac.digest(self.serial_seed, key, 'sha256').hex()[:12]}"
+
+    def console_passwords(self, name: str) -> list[str]:
+        """Return all generated console passwords of a machine, the newest first."""
+        stored = self.new_console_passwords.get(name, b"").decode().split()
+        return [*stored, console_passwords.derive(self.serial_seed, name)]
 
     def iso_revision(self, name: str) -> int:
         """Return how often a machine's update key was replaced. The result is 0 for a worker, which has none."""
@@ -325,7 +333,7 @@ def rekey(
     isos: Collection[str] = (),
     key: Key | None = None,
 ) -> Secrets:
-    """Replace all secrets that belong to these owners alone: keys, bootstrap tokens and SSH host keys.
+    """Replace all secrets that belong to these owners alone: keys, bootstrap tokens, SSH host keys and passwords.
 
     The change is atomic.
 
@@ -347,6 +355,7 @@ def rekey(
             raise _no_secrets(directory)
         _check_authorities(directory, cluster, stored.record, now, are_kept=CA not in kinds)
         kept = _without(_rotated(cluster, stored, kinds, now) if kinds else stored, owners)
+        kept = _with_new_console_passwords(kept, {node.name for node in cluster.nodes}.intersection(owners))
         record = replace(kept.record, later={**kept.record.later, **dict.fromkeys(owners, now.isoformat())})
         complete = _complete(cluster, _with_new_update_keys(replace(kept, record=record), isos), now)
         return _secrets(cluster, _commit(files, stored, complete))
@@ -563,6 +572,13 @@ def _with_new_update_keys(contents: _Contents, owners: Collection[str]) -> _Cont
     return replace(contents, files={**contents.files, **new})
 
 
+def _with_new_console_passwords(contents: _Contents, machines: Collection[str]) -> _Contents:
+    """Replace these machines' passwords. The old ones stay, because a machine has one of them until its update."""
+    names = [f"{_CONSOLE}{machine}" for machine in machines]
+    new = {name: f"{console_passwords.generate()}\n".encode() + contents.files.get(name, b"") for name in names}
+    return replace(contents, files={**contents.files, **new})
+
+
 def _before_last_rotation(contents: _Contents) -> _Contents:
     *earlier, last = contents.record.rotations
     folder = f"retired/{last['id']}/"
@@ -630,6 +646,7 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         sni_key=files.get(_sni_file(cluster.public_certificate), b"") if cluster.public_certificate else b"",
         iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},
         update_keys=_update_keys(files),
+        new_console_passwords={Path(name).name: data for name, data in files.items() if name.startswith(_CONSOLE)},
         serial_seed=base64.b64decode(files["serial.seed"]),
         tokens=contents.tokens,
         ssh_host_keys={name: ssh[name] for name in ssh if name in node_names} if cluster.bake_ssh_host_keys else {},

@@ -385,7 +385,8 @@ def test_rekey_replaces_only_the_secrets_of_the_named_machines(directory: Path) 
         key for key in before.leaf_keys if key[0] == "control-2"
     }
     same = {kind: getattr(before, kind) for kind in ("tokens", "ssh_host_keys", "leaf_keys", "later")}
-    assert replace(after, **same) == before
+    assert replace(after, **same, new_console_passwords={}) == before
+    assert after.new_console_passwords.keys() == {"control-2", "worker-3"}
     # The new secrets stay until the next rekey.
     assert store.open(directory, cluster, now=LATER + timedelta(days=100)) == after
     assert store.open(directory, cluster, now=LATER, generate=False) == after
