@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 from nodebake.agent.etcd import backups
@@ -50,7 +51,9 @@ def first_control_plane(bake: Baker) -> Iterator[Operator]:
     with Lab(project.root / "build/life", validation.load(file, now=datetime.now(UTC))) as lab:
         write_cluster(file, "control-1", "worker-1")
         operator = Operator(lab, project)
-        operator.follow("install-the-machines", by_hand={2: None, 3: lambda: install(lab, "control-1"), 4: None})
+        detach = partial(lab.machine("control-1").eject, "cidata")
+        by_hand = {2: None, 3: lambda: install(lab, "control-1"), 4: None, 6: detach}
+        operator.follow("install-the-machines", by_hand=by_hand)
         yield operator
 
 

@@ -257,4 +257,4 @@ def _install(console: Console, plan: Plan) -> None:
     except OSError as error:  # the ISO starts the disk too, and most firmware finds the default loader
         console.say(f"  Warning: {error}\n  -> put the disk first in the firmware's boot order")
 
-    console.step(5, "restarting. The ISO may stay in the drive")
+    console.step(5, "restarting")

@@ -250,6 +250,8 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     files.sync(system)
     system.path(paths.PENDING_ARTIFACT).unlink()
     log.info("%s (%s of cluster %s) is up and healthy", machine.node, machine.role, machine.cluster)
+    if reason == Reason.INSTALL:
+        log.info("If the ISO of this machine is still attached, detach it now: it contains the machine's keys")
 
 
 def _may_lack_images(system: System, artifact: Artifact, reason: Reason) -> bool:

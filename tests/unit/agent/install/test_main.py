@@ -46,6 +46,11 @@ def test_an_artifact_replaces_the_files_of_the_earlier_one(machine: Machine, ser
     assert write_files.find_differences(machine.system, machine.artifact("b")) == []
 
 
+def test_first_boot_ends_by_asking_to_detach_the_iso(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
+    assert machine.install(machine.artifact("a"), Reason.INSTALL) == 0
+    assert "detach it now" in capsys.readouterr().err.splitlines()[-1]
+
+
 def test_a_firewall_is_logged_once_and_stops_no_installation(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
