@@ -19,8 +19,10 @@ from nodebake.builder.commands.result import ExitCode, Result
 from nodebake.builder.formats import update_directory
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
+from nodebake.builder.sources import replaced_layers
 from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.tasks.doit_plugin.tasks import error_message
+from nodebake.builder.util.atomic import disk_errors
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.interrupts import safe_interrupts
 from nodebake.builder.util.locks import locked
@@ -174,6 +176,9 @@ def list_tasks(names: Sequence[str]) -> None:
 
 def clean(names: Sequence[str]) -> None:
     """Remove the targets of the named tasks, or all artifacts. The secret store and the cache are not targets."""
+    if "cache" in command_line.options:
+        _clean_cache(names)
+        return
     dodo = _load_site(takes_sites=False)
     is_dry_run = "dry_run" in command_line.options
     with _build_lock():
@@ -189,6 +194,21 @@ def clean(names: Sequence[str]) -> None:
                 remove(path)
         if not is_dry_run:
             update_directory.prune(dodo["build"].paths.shared_updates)
+
+
+def _clean_cache(names: Sequence[str]) -> None:
+    if names:
+        raise BakeError("cannot use --cache with a task", remedy="run doit clean --cache by itself")
+    cache = _load_site(takes_sites=True)["build"].host.cache
+    is_dry_run = "dry_run" in command_line.options
+    with _build_lock(), disk_errors(cache.root):
+        paths = replaced_layers.find(cache)
+        megabytes = sum(path.stat().st_size for path in paths) / 1e6
+        for path in paths:
+            print(f"replaced layer - removing '{path}'")
+            if not is_dry_run:
+                path.unlink(missing_ok=True)
+    print(f"{'This would free' if is_dry_run else 'Freed'} {megabytes:,.0f} MB in the download cache.")
 
 
 def _select(dodo: dict[str, Any], names: Sequence[str]) -> list[Any]:

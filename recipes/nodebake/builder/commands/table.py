@@ -209,10 +209,14 @@ _ROWS: Sequence[Command] = (
     Command(
         "clean",
         graph.clean,
-        "remove what was built, but never the secret store or the download cache",
+        "remove what was built, but never the secret store or a download",
         "Without a task, also remove the artifacts of earlier builds.",
         operands={"TASK": "*"},
-        options=[Option("dry-run", "", "only list the files", ["-n"]), *_arguments("cluster")],
+        options=[
+            Option("cache", "", "instead, remove the cached layers of earlier versions of your own images"),
+            Option("dry-run", "", "only list the files", ["-n"]),
+            *_arguments("cluster"),
+        ],
     ),
     Command(
         "completion",

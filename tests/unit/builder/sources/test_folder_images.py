@@ -19,7 +19,7 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.files import Image
 from nodebake.builder.site import outline
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import images
+from nodebake.builder.sources import images, replaced_layers
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
@@ -156,24 +156,41 @@ def test_a_file_that_changes_while_it_is_packed_is_refused(model: Path, monkeypa
     assert original in image_of(model).blobs[2].path.read_bytes()
 
 
-@pytest.mark.parametrize("imported", [False, True])
-def test_the_cache_forgets_the_large_layers_that_were_replaced(
-    model: Path, monkeypatch: pytest.MonkeyPatch, imported: bool
-) -> None:
-    monkeypatch.setattr(sources, "_LARGE_BYTES", LARGE)
-    monkeypatch.setattr(type(site(model).host), "imported", imported)
+def test_replaced_layers_stay_in_the_cache_until_they_are_looked_for(model: Path) -> None:
     for _ in range(3):
         (model / "0.safetensors").write_bytes(os.urandom(LARGE))
         tar_of(model.with_name("app.tar"), docker(["a:1"]) | {"l/layer.tar": os.urandom(LARGE)})
         build = site(model, f"{ENTRY}, app.tar")
         obtain(build, "amd64")
-        assert sources.Images(build).is_intact("amd64")
-    large = [path for path in (build.host.cache.root / "sha256").iterdir() if path.stat().st_size >= LARGE]
-    assert len(large) == (8 if imported else 4)
+    assert len(large(build.host.cache.root.glob("sha256/*"))) == 8
+
+    replaced = replaced_layers.find(build.host.cache)
+
+    assert len(large(replaced)) == 4
+    for path in replaced:
+        path.unlink()
+    assert sources.Images(build).is_intact("amd64")
 
 
-def test_the_cache_keeps_a_replaced_layer_that_a_pulled_image_has(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sources, "_LARGE_BYTES", 1000)
+def large(paths):
+    return [path for path in paths if path.stat().st_size >= LARGE]
+
+
+def test_a_layer_that_another_site_uses_is_never_replaced(model: Path) -> None:
+    host = Host(model.parent)
+    other_text = FILE.replace("name: ha", "name: other")
+    other = host.create_build(host.file("other.yaml", f"{other_text}images: [{ENTRY}]\n"))
+    [image] = obtain(other, "amd64")
+    assert other.cluster.name == "other" and image_of(model) == image
+
+    (model / "0.safetensors").write_bytes(os.urandom(LARGE))
+    image_of(model)
+
+    assert replaced_layers.find(other.host.cache) == []
+    assert all(blob.path.exists() for blob in image.blobs)
+
+
+def test_the_cache_keeps_a_replaced_layer_that_a_pulled_image_has(model: Path) -> None:
     mirror = model.with_name("mirror")
     mirror.mkdir()
     publish_index(mirror, "registry.example/app:1", "amd64")
@@ -183,7 +200,7 @@ def test_the_cache_keeps_a_replaced_layer_that_a_pulled_image_has(model: Path, m
     build.host.mirror = str(mirror)
     [pulled] = obtain(build, "amd64")
     assert saved.blobs[-1].path in [blob.path for blob in pulled.blobs]
-    assert sources.Images(build).is_intact("amd64")
+    assert saved.blobs[-1].path not in replaced_layers.find(build.host.cache)
 
 
 def test_an_unchanged_archive_is_extracted_only_if_the_cache_lacks_a_blob(

@@ -12,7 +12,7 @@ from nodebake.builder.model.files import Fetched, Image
 from nodebake.builder.render import overlays
 from nodebake.builder.site.fingerprint import digest_of_files
 from nodebake.builder.site.inputs import image_stamps
-from nodebake.builder.sources import binaries, definitions, images, records
+from nodebake.builder.sources import binaries, definitions, images, records, replaced_layers
 from nodebake.builder.sources.components import load_components, used_components, versions_of
 from nodebake.builder.sources.debian import packages, runtime
 from nodebake.builder.sources.debian.packages import Request
@@ -20,8 +20,6 @@ from nodebake.builder.tasks.steps.charts import images_of_charts
 from nodebake.builder.tasks.steps.step import ArchitectureStep, PayloadKey, PayloadStep
 from nodebake.builder.util.installation import PACKAGE
 from nodebake.protocol.image_names import containerd_names
-
-_LARGE_BYTES = 100_000_000  # smaller layers stay in the cache, where a concurrent build may be using them
 
 
 class Binaries(ArchitectureStep):
@@ -137,20 +135,11 @@ class Images(ArchitectureStep):
         names = {name for entry in load_components().values() if entry.install == "image" for name in entry.files}
         programs = [file for file in binaries if file.name in names]
         obtained = images.obtain(self.build.cluster, key, host, programs, images_of_charts(self.build))
-        # Any site that still needs a blob of an archive or directory makes it again from its own copy.
-        local = [image for image in self._recorded() if image.origin.source == "operator" and not image.digest]
         records.write(self.build.paths.record("images", key), obtained, self.build.record_digests)
-        if not host.imported:  # inside the air gap, such a blob may also be a download that cannot be repeated
-            for sha256 in _large_blobs(local) - _large_blobs(self._recorded()):
-                host.cache.path(sha256).unlink(missing_ok=True)
+        replaced_layers.note(host.cache, self.build.cluster.name, self._recorded())
 
     def _recorded(self) -> list[Image]:
         """Return the images in the intact records of all architectures."""
         paths = [self.build.paths.record("images", arch) for arch in self.keys()]
         intact = [path for path in paths if records.is_intact(path, self.build.record_digests)]
         return [image for path in intact for image in records.read_images(path)]
-
-
-def _large_blobs(owners: Sequence[Image]) -> set[str]:
-    """Return the SHA-256 (hex) of the large files that these images have in the cache."""
-    return {file.sha256 for image in owners for file in (*image.blobs, *image.compressed) if file.size >= _LARGE_BYTES}
