@@ -80,8 +80,9 @@ IMAGES = {
 }
 MANIFESTS = {
     "metallb": "https://raw.githubusercontent.com/metallb/metallb/{version}/config/manifests/metallb-native.yaml",
-    "traefik": "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.4.0/standard-install.yaml",
+    "traefik": "https://github.com/kubernetes-sigs/gateway-api/releases/download/{gateway}/standard-install.yaml",
 }
+GATEWAY_APIS = {"v3.6": "v1.4.0", "v3.7": "v1.6.1"}  # for each minor version of Traefik
 DEFINITION = {"kind": "CustomResourceDefinition", "spec": {"group": "example.test"}}
 # Host -> the host to which it redirects downloads.
 CDNS = {
@@ -158,7 +159,8 @@ class ReleaseHosts:
         """Publish the manifest with a component's CustomResourceDefinitions. It also has another object."""
         objects = [{"kind": "Namespace"}, *definitions]
         text = "# licence\n---\n" + yaml.dump_all(objects, Dumper=yaml.CSafeDumper)
-        self.add_file(MANIFESTS[component].format(version=version), text.encode())
+        gateway = GATEWAY_APIS.get(version.rpartition(".")[0])
+        self.add_file(MANIFESTS[component].format(version=version, gateway=gateway), text.encode())
 
     def add_file(self, url: str, content: Content) -> str:
         """Serve a file, behind a redirect if its host uses one. Return its SHA-256."""
@@ -223,8 +225,8 @@ class ReleaseHosts:
                     pinned |= {
                         component.fill(str(release.url), arch=arch, file=file): digests[file] for file in digests
                     }
-            if component.definitions:
-                pinned[component.fill(component.definitions.url)] = component.definitions.sha256
+            if entry.definitions:
+                pinned[entry.fill(entry.definitions.url)] = entry.definitions.sha256
         text = path.read_text()
         for location, digest in pinned.items():
             if digest and location in self._digests:

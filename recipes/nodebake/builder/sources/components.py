@@ -85,7 +85,7 @@ class Component:
     newer_go: Mapping[str, str] = field(default_factory=dict)  # minor version -> the Go that it and later ones need
     is_pinned: bool = True  # False: modules/ has no go.sum for this version
     cluster_file: Path | None = None  # the file that has chosen a version which is not pinned
-    released: Component | None = None  # a later patch release, which is the default if the component is downloaded
+    released: Component | None = None  # a later release, which is the default if the component is downloaded
 
     def at(self, version: str | None, cluster_file: Path | None = None) -> Component:
         """Return the component in another version, with "" for unknown digests. None stands for the same version."""
@@ -188,5 +188,5 @@ def _component(name: str, entry: Mapping[str, Any]) -> Component:
     )
     if "released" not in entry:
         return component
-    released = replace(component, version=entry["released"], is_pinned=False)  # the digests are those of this version
-    return replace(released.at(component.version), is_pinned=True, released=released)
+    released = replace(component.at(entry["released"]), release=component.release)  # the digests are for this version
+    return replace(component, release=released.at(component.version).release, released=released)

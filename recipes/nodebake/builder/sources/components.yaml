@@ -1,7 +1,7 @@
 # All components: version, place on the machines, and two sources.
 #
 # version    upstream's version
-# released   a later patch release, which replaces version for downloads. The digests in release are then for this one.
+# released   a later release, which replaces version for downloads. The digests in release are then for this one.
 # newer_go   the version of Go that compiling needs from each later minor version on
 # install    bin or cni: directories below /opt/nodebake/current. image: each file becomes a container image.
 # release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules.
@@ -283,12 +283,13 @@ metallb:
     folder: config/crd/bases
 
 traefik:
-  version: v3.6.25  # v3.7 needs a module that is not published
+  version: v3.6.25
+  released: v3.7.13  # v3.6 gets no more fixes, and v3.7 needs a Go module that is not published
   install: image
   release:
     image: traefik:{version}
     member: usr/local/bin/{file}
-    sha256: 31267173a15b4944e797a76ffd9c419707c8d8b32fe5b610f80cd0cfa05f372d
+    sha256: 24841fe2de7304c149343d877d2923b4c8800a38ba015dea9174c23b20e344a0
   modules:
     packages:
       traefik: github.com/traefik/traefik/v3/cmd/traefik

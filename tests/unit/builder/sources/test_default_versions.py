@@ -9,11 +9,13 @@ import pytest
 import yaml
 
 from nodebake.builder.checks import advisories
+from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Source
 from nodebake.builder.model.versions import numbers
 from nodebake.builder.sources.binaries import lock_entry, with_sources
-from nodebake.builder.sources.components import COMPONENTS, load_components, versions_of
+from nodebake.builder.sources.components import COMPONENTS, components_of, load_components, versions_of
 from tests.support import samples
+from tests.support.build_host import FILE, NOW, Host
 from tests.support.release_hosts import CDNS, ReleaseHosts, hosts
 from tests.support.sources import new_run
 from tests.tools.missing_digests import missing_digests
@@ -62,11 +64,21 @@ def test_only_a_first_build_asks_the_release_hosts(hosts: ReleaseHosts, tmp_path
     assert versions_of(with_sources(cluster, new_run(tmp_path), probe=True))["containerd"] == COMPILED
 
 
-def test_the_compiled_version_lags_only_by_patch_releases() -> None:
+def test_no_downloaded_default_has_a_known_advisory() -> None:
     for component in load_components().values():
-        if component.released:
-            compiled = numbers(component.version)
-            assert compiled < numbers(component.released.version) < (compiled[0], compiled[1] + 1)
+        assert not advisories.affecting(component.released or component), component.name
+        assert not component.released or numbers(component.version) < numbers(component.released.version)
+
+
+@pytest.mark.parametrize(
+    ("source", "series", "gateway_api"), [("release", (3, 7), "v1.6"), ("modules", (3, 6), "v1.4")]
+)
+def test_each_traefik_gets_its_own_gateway_api(tmp_path: Path, source, series, gateway_api) -> None:
+    addons = "addons: {ingress: true, serviceAddresses: [192.168.10.200-192.168.10.220]}\n"
+    cluster = validation.load(Host(tmp_path).file("c.yaml", addons + FILE), now=NOW)
+    traefik = components_of(with_sources(cluster, new_run(tmp_path, source=source)))["traefik"]
+    assert numbers(traefik.version)[:2] == series
+    assert f"/{gateway_api}." in traefik.definitions.url
 
 
 def test_neither_version_gets_the_others_digests_or_modules(tmp_path: Path) -> None:

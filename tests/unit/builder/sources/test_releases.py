@@ -30,7 +30,8 @@ ALL_HOSTS = {*CDNS, "get.helm.sh"}
 @pytest.mark.slow
 @pytest.mark.parametrize("arch", ["amd64", "arm64"])
 def test_every_component_has_a_release(hosts: ReleaseHosts, tmp_path: Path, arch: Arch) -> None:
-    for name, component in PINNED.items():
+    for name, entry in PINNED.items():
+        component = entry.released or entry
         programs = {file: f"{file} {{arch}}".encode() for file in component.files or [name]}
         hosts.publish(name, component.version, programs)
         if component.definitions:
@@ -39,7 +40,8 @@ def test_every_component_has_a_release(hosts: ReleaseHosts, tmp_path: Path, arch
     catalog = Path(shutil.copy(COMPONENTS, tmp_path))
     hosts.pin(catalog)
     host = new_run(tmp_path)
-    for name, component in load_components(catalog).items():
+    for name, entry in load_components(catalog).items():
+        component = entry.released or entry
         if component.files:
             files = binaries.obtain(component, arch, host)
             assert [file.path.read_text() for file in files] == [f"{file} {arch}" for file in component.files]
