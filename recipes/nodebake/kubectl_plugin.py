@@ -9,6 +9,7 @@ systemd unit. Machines therefore need no support for the plug-in.
 from __future__ import annotations
 
 import argparse
+import base64
 import json
 import os
 import re
@@ -43,7 +44,8 @@ NO_ACCESS = re.compile("x509|Forbidden|logged in")
 USE_A_LOGIN = "log in at the machine's console or with SSH, and run `sudo nodebake` there"
 WHICH_KUBECONFIG = (
     "After doit rekey, your old kubeconfig starts the update: see build/*/replaced. Once the plan is confirmed, use\n"
-    "     the new NAME.conf, or NAME.rotation.conf while a CA rotation is unfinished"
+    "     the new NAME.conf, or NAME.rotation.conf while a CA rotation is unfinished. If your kubeconfig has expired,\n"
+    "     take the newest NAME.conf from the build host"
 )
 START_S = 120  # for the pod to start, and again for the plug-in to connect
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
@@ -55,6 +57,8 @@ RESERVED_BYTES = 1 << 30  # uploads may share their disk with etcd
 CHUNK_BYTES = 1 << 20
 MANIFEST_BYTES = 16 << 20  # a bundle begins with its manifest
 BLOB_NAME = re.compile(rb'"(blobs/[0-9a-f]{64})"')  # the manifest is not verified here, so no other text becomes a path
+# The end of a certificate's validity in DER: a SEQUENCE of two UTCTime or GeneralizedTime (RFC 5280, section 4.1.2.5)
+NOT_AFTER = re.compile(rb"\x30[\x1e-\x22][\x17\x18][\x0d\x0f]\d+Z(?:\x17\x0d|\x18\x0f20)(\d\d)(\d\d)(\d\d)\d{6}Z")
 HEADER = struct.Struct("!BI")  # a frame's kind and length
 
 
@@ -201,6 +205,16 @@ class Kubectl:
         if not any(option.startswith("--context=") for option in self._options):
             config = self.run("read the kubeconfig", "config", "view", "--raw", "--output=json")
             self._contexts = cluster_contexts(json.loads(config))
+
+    def expiry(self) -> str:
+        """Return the day when the kubeconfig's client certificate expires, or "" if it contains none."""
+        field = "{.users[0].user.client-certificate-data}"
+        data = self.run("read the kubeconfig", "config", "view", "--raw", "--minify", f"--output=jsonpath={field}")
+        with suppress(ValueError, IndexError):
+            pem = base64.b64decode(data)
+            if match := NOT_AFTER.search(base64.b64decode(pem.split(b"-----")[2])):
+                return "20" + b"-".join(match.groups()).decode()
+        return ""
 
     def avoid(self, machines: Collection[str]) -> None:
         """Use the API servers of these machines last. A control plane's context is named CLUSTER-MACHINE."""
@@ -649,6 +663,8 @@ def main() -> int:
     try:
         request = Request(arguments)
         kubectl.load_contexts()
+        if arguments.command == "status" and (day := kubectl.expiry()):  # the machines cannot know which copy is in use
+            log(f"this kubeconfig expires on {day}. After an update, take the newest one from the build host")
         if request.control == "rollback" and not {"--dry-run", "--help"} & set(request.words):
             halt(kubectl, arguments.node)
         exit_code = run_command(kubectl, arguments.node, request)

@@ -132,7 +132,7 @@ def test_a_build_ends_with_a_summary_and_the_next_steps(first: FirstBuild) -> No
     output = first.output
     for name in ("control-1", "worker-1", "worker-2"):
         row = next(line for line in output.splitlines() if line.startswith(f"{name} "))
-        until = r"20\d\d-\d\d-\d\d" if name == "control-1" else "automatic"
+        until = r"20\d\d-\d\d-\d\d"
         assert re.fullmatch(
             rf"{name} +(control-plane|worker) +192\.168\.10\.\d+ +thin +[\d.]+ kB +[\d.]+ kB +{until}", row
         )

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from nodebake import kubectl_plugin
 from nodebake.agent.kube.client import APPLY
@@ -143,6 +144,13 @@ def test_only_complete_downloads_are_saved(workstation: Workstation) -> None:
     assert "connection has ended" in workstation.run("kubectl nodebake diagnose --output cut", "kill $PPID", 1)
     assert "No such file" in workstation.run("kubectl nodebake backup --output cut", "echo Wrote /gone.age", 1)
     assert not [*workstation.folder.glob("cut"), *workstation.folder.glob(".nodebake*")]
+
+
+def test_status_says_when_the_kubeconfig_expires(workstation: Workstation) -> None:
+    assert "expires" not in workstation.run("kubectl nodebake status"), "this kubeconfig only names a file"
+    workstation.use_contexts(control_2=workstation.stand.server)
+    end = x509.load_pem_x509_certificate((workstation.folder / "user.pem").read_bytes()).not_valid_after_utc
+    assert f"this kubeconfig expires on {end.date()}" in workstation.run("kubectl nodebake status")
 
 
 def test_an_upload_does_not_fill_the_disk(workstation: Workstation) -> None:

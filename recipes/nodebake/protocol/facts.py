@@ -23,6 +23,7 @@ class Topic(StrEnum):
     USERS = "users"
     CREDENTIALS = "credentials"  # NAME.conf -> end of the certificate's user name; machine -> ID of its bootstrap token
     KEYS = "keys"  # of machines, and the shared keys
+    CERTIFICATES = "certificates"  # machine or NAME.conf -> the last renewal, if there was one with its present keys
     SETTINGS = "settings"
     CONTENTS = "contents"
     PROGRAMS = "programs"
@@ -53,6 +54,7 @@ class Verb(StrEnum):
     REMOVED = "removed"
     CHANGED = "changed"
     REPLACED = "replaced"
+    RENEWED = "renewed"
 
 
 class Change(NamedTuple):
@@ -78,11 +80,16 @@ def between(before: Facts, after: Facts) -> list[Change]:
     for topic in Topic:
         old = before.get(topic, {})
         new = after.get(topic, {})
-        compared = old.keys() & new.keys() if topic in _ATTRIBUTES else old.keys() | new.keys()
-        for name in sorted(compared - _HIDDEN, key=natural_order):
+        for name in sorted(_compared(topic, old, new) - _HIDDEN, key=natural_order):
             if old.get(name) != new.get(name):
                 names.setdefault((topic, *_difference(topic, old.get(name), new.get(name))), []).append(name)
     return [Change(*difference, changed) for difference, changed in names.items()]
+
+
+def _compared(topic: Topic, old: Mapping[str, str], new: Mapping[str, str]) -> set[str]:
+    if topic == Topic.CERTIFICATES:  # a name leaves this topic only together with its keys
+        return set(new)
+    return old.keys() & new.keys() if topic in _ATTRIBUTES else old.keys() | new.keys()
 
 
 def _separate_packages(facts: Facts, requested: set[str]) -> Facts:
@@ -97,6 +104,8 @@ def _difference(topic: Topic, old: str | None, new: str | None) -> tuple[Verb, s
     if topic in _SECRETS:
         return Verb.REPLACED, "", ""
     old_text, new_text = ((value or "").partition("\t")[0] for value in (old, new))
+    if topic == Topic.CERTIFICATES:
+        return Verb.RENEWED, "", new_text
     if old is None or new is None:
         return Verb.ADDED if old is None else Verb.REMOVED, old_text, new_text
     return (Verb.CHANGED, "", "") if old_text == new_text else (Verb.CHANGED, old_text, new_text)
@@ -105,10 +114,14 @@ def _difference(topic: Topic, old: str | None, new: str | None) -> tuple[Verb, s
 def describe(changes: Iterable[Change]) -> list[str]:
     """Return one line for each topic and action, such as "removed users: bob". Only lists of software are cut."""
     groups: dict[tuple[Topic, Verb], list[str]] = {}
-    warnings = []
+    notes: dict[Topic, str] = {}
     for change in changes:
+        if change.topic == Topic.CERTIFICATES and any(name.endswith(".conf") for name in change.names):
+            notes[change.topic] = (
+                "take the renewed kubeconfigs from the build host: the old ones work only until they expire"
+            )
         if change.topic == Topic.SETTINGS and change.action == Verb.CHANGED and set(change.names) & {*_API_ADDRESS}:
-            warnings = ["WARNING: the API's address changes, and no rollback undoes that"]
+            notes[change.topic] = "WARNING: the API's address changes, and no rollback undoes that"
         values = " -> ".join(filter(None, (change.old, change.new)))
         names = ", ".join(ranges(change.names))
         groups.setdefault((change.topic, change.action), []).append(f"{names} ({values})" if values else names)
@@ -117,7 +130,7 @@ def describe(changes: Iterable[Change]) -> list[str]:
         if topic in _SOFTWARE and len(items) > _MAX_SOFTWARE_NAMES:
             items[_MAX_SOFTWARE_NAMES:] = ["and more"]
         lines.append(f"{action} {topic}: {', '.join(items)}")
-    return lines + warnings
+    return [*lines, *notes.values()]
 
 
 def without_api_address(facts: Facts) -> Facts:

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
+from nodebake.protocol import deadlines
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
 from nodebake.protocol.target import Position
@@ -81,12 +82,26 @@ def show(*, as_json: bool) -> ExitCode:
         warnings += deleted_objects.warnings(System())
         warnings += copies.state(System())[1]
     since = finished_generation(generations.record(System()).target)
+    head = generations.of_node_files(System())
+    dates = sorted(deadlines.in_facts(head.facts if head else {}))
     if as_json:
-        machines = list(map(asdict, rows))
-        print(json.dumps({"healthy": is_healthy, "machines": machines, "warnings": warnings, "since": since}, indent=1))
+        document = {
+            "healthy": is_healthy,
+            "machines": list(map(asdict, rows)),
+            "warnings": warnings,
+            "since": since,
+            "deadlines": [{"action": action, "date": f"{time:%Y-%m-%d}"} for time, action in dates],
+        }
+        print(json.dumps(document, indent=1))
     else:
         wrapped = [table([[warning]]) for warning in warnings]
-        print(text(rows), *wrapped, *next_bundle_advice(since), sep="\n")
+        print(
+            text(rows),
+            *(f"Certificates: {deadline}." for deadline in dates),
+            *wrapped,
+            *next_bundle_advice(since),
+            sep="\n",
+        )
     return ExitCode.OK if is_healthy else ExitCode.FAILURE
 
 

@@ -5,15 +5,16 @@ from __future__ import annotations
 import base64
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from nodebake.protocol import paths
+from nodebake.protocol import deadlines, paths
+from nodebake.protocol.deadlines import Deadline
 
 from ..host.system import System, run
 
-WARNING_PERIOD = timedelta(days=90)  # for certificates from the artifact, which nothing renews automatically
+WARNING_PERIOD = timedelta(days=90)  # for certificates that only a person can renew
 KUBELET_WARNING_FRACTION = 0.1  # of the lifetime; a kubelet normally renews its certificates much earlier
 _RENEWAL = f"To renew it, follow {paths.RUNBOOK}/renew-certificates.md"
 _PATTERNS = (
@@ -21,10 +22,12 @@ _PATTERNS = (
     "/etc/etcd/pki/*.crt",
     "/etc/nodebake/*.crt",
     f"{paths.ENDORSEMENT}-*.pem",
+    f"{paths.TRUSTED_CAS}/*.crt",
     "/etc/kubernetes/metrics-server/*.crt",
     "/etc/kubernetes/*.conf",
     f"{paths.KUBELET_PKI}/*-current.pem",
 )
+_OPTIONAL = (paths.ENDORSEMENT, paths.TRUSTED_CAS)  # the cluster works after these certificates have expired
 _IN_KUBECONFIG = re.compile(r"client-certificate-data: *[\"']?([A-Za-z0-9+/=]+)")
 
 
@@ -39,6 +42,7 @@ class Certificate:
         not_after: End of the validity. None if the certificate is damaged.
         problem: Why the certificate is not valid, as text that follows the path. None if it is valid.
         warning: When the certificate expires, as text that follows the path. None unless that is soon.
+        action: What a person must do before the certificate expires. None if the certificate renews itself.
     """
 
     path: str
@@ -47,22 +51,23 @@ class Certificate:
     not_after: datetime | None = None
     problem: str | None = None
     warning: str | None = None
+    action: str | None = None
 
 
-def read_all(system: System) -> Iterator[tuple[str, bytes]]:
-    """Yield (path, PEM) for each certificate on the machine, sorted by path."""
+def read_all(system: System, new_files: Mapping[str, bytes] | None = None) -> Iterator[tuple[str, bytes]]:
+    """Yield (path, PEM) for each certificate on the machine, sorted by path. `new_files` replace those on the disk."""
     for path in sorted(path for pattern in _PATTERNS for path in system.glob(pattern)):
-        pem = system.read(path)
+        pem = new_files[path] if new_files and path in new_files else system.read(path)
         if pem is not None and path.endswith(".conf"):
             pem = _extract_from_kubeconfig(pem)
         if pem is not None:
             yield path, pem
 
 
-def check_all(system: System, now: datetime) -> list[Certificate]:
-    """Check all certificates on the machine, sorted by path."""
+def check_all(system: System, now: datetime, new_files: Mapping[str, bytes] | None = None) -> list[Certificate]:
+    """Check the certificates of read_all()."""
     results = []
-    for path, pem in read_all(system):
+    for path, pem in read_all(system, new_files):
         if output := describe(pem, "-subject", "-startdate", "-enddate"):
             results.append(_check_dates(path, output, now))
         elif run(["openssl", "version"]).code != 0:
@@ -83,6 +88,13 @@ def warnings(certificates: list[Certificate]) -> list[str]:
     return [f"the certificate {entry.path} {entry.warning}" for entry in certificates if entry.warning]
 
 
+def first_deadline(certificates: list[Certificate]) -> Deadline | None:
+    """Return the date by which a person must act."""
+    return deadlines.first(
+        Deadline(entry.not_after, entry.action) for entry in certificates if entry.not_after and entry.action
+    )
+
+
 def describe(pem: bytes, *options: str) -> str:
     """Return the output of `openssl x509` for the first certificate in a PEM, or "" if there is none."""
     result = run(["openssl", "x509", "-noout", *options], data=pem)
@@ -97,9 +109,8 @@ def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
         not_after = _parse_date(fields["notAfter"])
     except (KeyError, ValueError, OverflowError):
         return Certificate(path, subject, problem="is damaged: its validity dates cannot be read")
-    warning_period = WARNING_PERIOD
-    if path.startswith(paths.KUBELET_PKI):
-        warning_period = (not_after - not_before) * KUBELET_WARNING_FRACTION
+    action = _action(path)
+    warning_period = WARNING_PERIOD if action else (not_after - not_before) * KUBELET_WARNING_FRACTION
     problem = None
     warning = None
     if not_after <= now:
@@ -108,9 +119,17 @@ def _check_dates(path: str, openssl_output: str, now: datetime) -> Certificate:
         problem = f"is not valid before {not_before:%Y-%m-%d %H:%M} UTC. Check the clock of this machine: timedatectl"
     elif not_after - now < warning_period:
         warning = f"expires on {not_after:%Y-%m-%d %H:%M} UTC. {_RENEWAL}"
-    if path.startswith(paths.ENDORSEMENT):  # the cluster works without a valid endorsement
-        return Certificate(path, subject, not_before, not_after, warning=problem or warning)
-    return Certificate(path, subject, not_before, not_after, problem, warning)
+    if path.startswith(_OPTIONAL):
+        return Certificate(path, subject, not_before, not_after, warning=problem or warning, action=action)
+    return Certificate(path, subject, not_before, not_after, problem, warning, action)
+
+
+def _action(path: str) -> str | None:
+    if path.startswith(paths.KUBELET_PKI):
+        return None
+    if path.startswith((paths.API_SNI, *_OPTIONAL)):
+        return f"replace your {path.rpartition('/')[2]}"
+    return deadlines.ROTATE if path.endswith(("-ca.crt", "-signer.crt")) else deadlines.UPDATE
 
 
 def _parse_date(text: str) -> datetime:

@@ -15,7 +15,7 @@ from nodebake.protocol.tables import WIDTH, lay_out
 
 from ..host.identity import Machine
 from ..host.systemd import Unit
-from .certificates import Certificate
+from .certificates import Certificate, first_deadline
 from .cluster_objects import Release
 from .collect import Status
 from .endpoints import Endpoint
@@ -125,11 +125,10 @@ def _add_checks(page: _Page, status: Status, now: datetime) -> None:
 
 
 def _add_summary(page: _Page, status: Status, now: datetime) -> None:
-    dates = [certificate.not_after for certificate in status.certificates if certificate.not_after]
-    if dates and min(dates) > now:  # an expired certificate is among the problems
-        page.add_line(
-            f"certificates: the first expires on {min(dates):%Y-%m-%d} ({_format_duration(min(dates) - now)})"
-        )
+    # An expired certificate is among the problems or warnings, and must not hide the next deadline.
+    valid = [entry for entry in status.certificates if entry.not_after and entry.not_after > now]
+    if deadline := first_deadline(valid):
+        page.add_line(f"certificates: {deadline} ({_format_duration(deadline.time - now)})")
     if restarts := [f"{unit.name.removesuffix('.service')} {unit.restarts}" for unit in status.units if unit.restarts]:
         page.add_line(f"restarts: {', '.join(restarts)}")
     page.add_line(f"checked {len(status.units)} units and {len(status.endpoints)} endpoints. For details, add --json")

@@ -12,7 +12,7 @@ from nodebake.builder.commands.result import Result
 from nodebake.builder.credentials import store
 from nodebake.builder.model import distribution
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.site import last_build
+from nodebake.builder.site import certificate_dates, last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.facts import declared
 from nodebake.builder.site.last_build import LastBuild
@@ -80,7 +80,7 @@ def describe(build: Build, other: Cluster | None) -> Result:
             remedy="run doit, then change the file. Or name the earlier cluster file: doit diff FILE",
         )
     history = build.ownership.history()
-    preview = preview_of(build, build.cluster)
+    preview = preview_of(build, build.cluster, renew=True)
     earlier = preview_of(build, other) if other else None
     old = _planned(earlier, last, history.lineage) if earlier else _built(last)
     new = _planned(preview, last, history.lineage, debian_updates=build.debian == "current")
@@ -93,6 +93,7 @@ def describe(build: Build, other: Cluster | None) -> Result:
     for name in {**new, **old}:
         groups.setdefault(_change(old.get(name), new.get(name), is_mixed=is_mixed), []).append(name)
     warnings = [_ONLY_LOCKED] if build.debian is None and build.updates_debian else []
+    warnings += certificate_dates.advice(build.cluster, preview.newest_secrets, build.now)
     document = {
         "changed": any(change != _UNCHANGED for change in groups),
         "changes": [change._asdict() for change in changes],
@@ -102,10 +103,10 @@ def describe(build: Build, other: Cluster | None) -> Result:
     return Result("\n".join([*facts.describe(changes), *_text(groups), *warnings]), document)
 
 
-def preview_of(build: Build, cluster: Cluster) -> Build:
-    """Return the build of a cluster, with placeholders for the secrets that it would generate."""
+def preview_of(build: Build, cluster: Cluster, *, renew: bool = False) -> Build:
+    """Return the build of a cluster, with placeholders for the secrets that it would generate. See store.preview()."""
     preview = replace(build, cluster=cluster)
-    preview.newest_secrets = store.preview(build.store_dir, cluster, now=build.now, key=build.key)
+    preview.newest_secrets = store.preview(build.store_dir, cluster, now=build.now, renew=renew, key=build.key)
     return preview
 
 

@@ -17,8 +17,8 @@ from nodebake.builder.credentials.profiles import admin_owner, expiries, owner_w
 from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
-from nodebake.builder.report.expiry import public_chain
-from nodebake.builder.site import disk_space, handover, iso_renewal
+from nodebake.builder.report.expiry import deadlines, operator_deadlines, public_chain
+from nodebake.builder.site import certificate_dates, disk_space, handover, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.history import bundle_scope
 from nodebake.builder.sources.debian.versions import security_status
@@ -51,6 +51,7 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         f"Sources: {_sources(build)}",
         security_status(build.host.choices),
         _install_by(build, nodes),
+        *_certificate_dates(build),
         _signing_key(build),
         "",
         *(_first_steps(build) if build.ownership.history().newest.number == 1 else _next_steps(build)),
@@ -113,14 +114,33 @@ def update(build: Build, bundle: Path) -> str:
     blobs = update_directory.files_of(bundle)
     size = amount(sum(file.stat().st_size for file in blobs), "bytes")
     software = f"needs {size} from the directory {BLOBS} next to it" if blobs else "needs no blobs"
+    certificates = "\n".join([*_renewals(build), *_certificate_dates(build)])
     return (
         f"\nWrote the update bundle {_short(bundle)} ({_size(bundle)}), which {software}.\n"
         "Its secrets are encrypted.\n"
         f"{security_status(build.host.choices)}\n"
+        f"{certificates}\n"
         f"Next: carry the directory {_short(bundle.parent)} to the site.\n"
         "There: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
         f"{_rotation_advice(build, bundle)}{_new_isos(build)}\n{_media_to_keep(build, bundle)}"
     )
+
+
+def _renewals(build: Build) -> list[str]:
+    """Name the certificates that were renewed after the base, because earlier bundles may never have been carried."""
+    history = build.ownership.history()
+    renewed = certificate_dates.renewed_since_base(history)
+    if not renewed:
+        return []
+    lines = [f"Renewed certificates since generation {history.base.newest.number}: {join_ranges(renewed)}."]
+    if paths := [_short(path) for path in build.paths.kubeconfigs.values() if path.name in renewed]:
+        lines.append(f"Take {', '.join(paths)} along: an old kubeconfig works only until it expires.")
+    return lines
+
+
+def _certificate_dates(build: Build) -> list[str]:
+    actions = ", ".join(map(str, deadlines(build.cluster, build.newest_secrets)))
+    return [f"Certificates: {actions}.", *certificate_dates.advice(build.cluster, build.newest_secrets, build.now)]
 
 
 def _is_complete(build: Build, bundle: Path) -> bool:
@@ -527,14 +547,11 @@ def _first_steps(build: Build) -> list[str]:
 
 
 def _first_expiry(build: Build, node: Node) -> str:
-    """Return the day when the first of a machine's built certificates expires.
-
-    A kubelet's certificates are not built: the cluster issues and renews them.
-    """
-    days = [day for name, day in _expiries(build, node) if not name.endswith("-ca")]
-    if days:
-        return min(days)
-    return "automatic" if node.runs_kubelet else "-"
+    """Return the day by which a person must act. A kubelet's certificates do not count, because it renews them."""
+    days = [day for _, day in _expiries(build, node)]
+    if node.role == "control-plane":
+        days += [_day(deadline.time) for deadline in operator_deadlines(build.cluster)]
+    return min(days)
 
 
 def _credentials(build: Build) -> Iterable[tuple[str, str, str]]:
@@ -575,8 +592,8 @@ def _expiries(build: Build, holder: Node | str) -> list[tuple[str, str]]:
     """
     secrets = build.secrets
     node = holder if isinstance(holder, Node) else None
-    generated = secrets.life(holder.name if isinstance(holder, Node) else holder).generated
-    dates = expiries(build.cluster, node, generated=generated, authorities_end=secrets.authorities_end)
+    issued = secrets.issued(holder.name if isinstance(holder, Node) else holder)
+    dates = expiries(build.cluster, node, issued=issued, authorities_end=secrets.authorities_end)
     return [(name, _day(date)) for name, date in dates]
 
 

@@ -338,7 +338,7 @@ def _profiles(role: Role, runs_etcd: bool, has_monitoring: bool) -> tuple[Certif
     return tuple(spec for spec in needed if _holds(role, runs_etcd, spec.holder))
 
 
-def leaf_end(cluster: Cluster, owner: str, spec: CertificateSpec, generated: datetime) -> datetime:
+def leaf_end(cluster: Cluster, owner: str, spec: CertificateSpec, issued: datetime) -> datetime:
     """Return the time when a leaf certificate expires (UTC).
 
     The certificates of different control planes expire on different days, by default 17 days apart. The same is true
@@ -349,16 +349,16 @@ def leaf_end(cluster: Cluster, owner: str, spec: CertificateSpec, generated: dat
         cluster: Provides the lifetime and the order of the machines.
         owner: A machine's name, or a result of admin_owner().
         spec: The kind of certificate.
-        generated: When the owner's keys were generated (UTC).
+        issued: When the owner's certificates were generated or last renewed (UTC).
     """
     groups = [[node.name for node in group] for group in (cluster.control_planes, cluster.etcd_members)]
     number = next((names.index(owner) for names in groups if owner in names), 0)
     hours = [profile.name for profile in PROFILES].index(spec.name)
-    return generated + cluster.validity.leaf * (1 - number / 64) - timedelta(hours=hours)
+    return issued + cluster.validity.leaf * (1 - number / 64) - timedelta(hours=hours)
 
 
 def expiries(
-    cluster: Cluster, node: Node | None, *, generated: datetime, authorities_end: datetime
+    cluster: Cluster, node: Node | None, *, issued: datetime, authorities_end: datetime
 ) -> list[tuple[str, datetime]]:
     """Return the names of certificates and the times when they expire (UTC), in the table's order.
 
@@ -368,7 +368,7 @@ def expiries(
         cluster: Provides the lifetime and the order of the machines.
         node: The machine whose certificates are listed. If None, the list has every CA and an administrator's
             certificate.
-        generated: When the keys of the leaf certificates were generated (UTC).
+        issued: When the leaf certificates were generated or last renewed (UTC).
         authorities_end: When the CA certificates expire (UTC).
     """
     authorities = [
@@ -380,9 +380,7 @@ def expiries(
         profiles_of(cluster, node) if node is not None else [spec for spec in PROFILES if spec.holder == "build-host"]
     )
     owner = node.name if node is not None else ""
-    return authorities + [
-        (spec.name, min(leaf_end(cluster, owner, spec, generated), authorities_end)) for spec in leaves
-    ]
+    return authorities + [(spec.name, min(leaf_end(cluster, owner, spec, issued), authorities_end)) for spec in leaves]
 
 
 def leaf_owners(cluster: Cluster) -> Iterator[tuple[str, CertificateSpec]]:

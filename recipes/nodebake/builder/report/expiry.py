@@ -10,10 +10,12 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, expiries, owner_word
+from nodebake.builder.credentials import renewal
+from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, expiries, leaf_owners, owner_word
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Node, join_ranges
 from nodebake.builder.report.machines import grouped
+from nodebake.protocol.deadlines import ROTATE, UPDATE, Deadline
 
 _MAX_TICKS = 6  # more years overlap on a phone
 
@@ -61,8 +63,26 @@ def lifetimes(cluster: Cluster, secrets: Secrets) -> list[Lifetime]:
     for name in cluster.admins:
         rows += _certificates(cluster, secrets, admin_owner(name), None)
     rows += public_chain(cluster)
-    rows += _operator_authorities(cluster)
+    rows += [row for bundle in _operator_authorities(cluster) for row in bundle]
     return sorted(set(rows), key=lambda row: (row.end, row))
+
+
+def deadlines(cluster: Cluster, secrets: Secrets) -> list[Deadline]:
+    """Return the next deadline for each action, the earliest first."""
+    ends = renewal.first_ends(cluster, {owner: secrets.issued(owner) for owner, _ in leaf_owners(cluster)})
+    result = [Deadline(secrets.authorities_end, ROTATE), *operator_deadlines(cluster)]
+    if (end := min(ends.values())) < secrets.authorities_end:
+        result.append(Deadline(end, UPDATE))
+    return sorted(result)
+
+
+def operator_deadlines(cluster: Cluster) -> list[Deadline]:
+    """Return the deadlines of the operator's own certificates. A file with several CAs lasts as long as its last CA."""
+    rows = [max(bundle, key=lambda row: row.end) for bundle in _operator_authorities(cluster)]
+    return [
+        Deadline(min(row.end for row in group), title.replace("Your", "replace your", 1))
+        for title, group in grouped([*public_chain(cluster), *rows], lambda row: row.title).items()
+    ]
 
 
 def public_chain(cluster: Cluster) -> Iterator[Lifetime]:
@@ -75,14 +95,15 @@ def public_chain(cluster: Cluster) -> Iterator[Lifetime]:
 
 
 def _certificates(cluster: Cluster, secrets: Secrets, owner: str, node: Node | None) -> Iterator[Lifetime]:
-    generated = secrets.life(owner).generated
-    dates = expiries(cluster, node, generated=generated, authorities_end=secrets.authorities_end)
+    issued = secrets.issued(owner)
+    dates = expiries(cluster, node, issued=issued, authorities_end=secrets.authorities_end)
     if ends := [end for name, end in dates if not name.endswith("-ca")]:
         detail = f"the first of {len(ends)} certificates" if len(ends) > 1 else "one certificate"
-        yield Lifetime(owner_word(owner), detail, generated, min(ends))
+        yield Lifetime(owner_word(owner), detail, issued, min(ends))
 
 
-def _operator_authorities(cluster: Cluster) -> Iterator[Lifetime]:
+def _operator_authorities(cluster: Cluster) -> Iterator[list[Lifetime]]:
+    """Yield the CAs in each of the operator's files."""
     bundles = {("trustedCAs", pem) for node in cluster.nodes if node.system for pem in node.system.trusted_cas}
     bundles |= {(registry.host, registry.ca.read_bytes()) for registry in cluster.registries if registry.ca}
     for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
@@ -92,6 +113,9 @@ def _operator_authorities(cluster: Cluster) -> Iterator[Lifetime]:
         bundles.add(("the log collector", cluster.log_collector.ca.encode()))
     for use, pem in bundles:
         with suppress(ValueError):  # an issuer needs no CA of its own
-            for certificate in x509.load_pem_x509_certificates(pem):
-                validity = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-                yield Lifetime(f"Your CA for {use}", certificate.subject.rfc4514_string(), *validity)
+            yield [
+                Lifetime(
+                    f"Your CA for {use}", ca.subject.rfc4514_string(), ca.not_valid_before_utc, ca.not_valid_after_utc
+                )
+                for ca in x509.load_pem_x509_certificates(pem)
+            ]

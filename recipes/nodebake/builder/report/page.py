@@ -71,6 +71,7 @@ def render(
         redundancy=machines.redundancy(cluster),
         outages=machines.outages(cluster),
         lifetimes=expiry.lifetimes(cluster, secrets),
+        deadline=expiry.deadlines(cluster, secrets)[0],
         axis=expiry.Axis(secrets.generated, secrets.authorities_end),
         rules={
             "Inside the cluster": list(firewall.inside(cluster)),

@@ -21,7 +21,7 @@ from nodebake.builder.model.cluster import Address, Cluster, Endpoint, Link, Net
 from nodebake.builder.model.history import blob_id
 from nodebake.builder.report import components
 from nodebake.builder.report.machines import grouped
-from nodebake.builder.site import inputs, iso_renewal
+from nodebake.builder.site import certificate_dates, inputs, iso_renewal
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
@@ -58,6 +58,7 @@ def declared(build: Build) -> Facts:
             for login_id in login_ids(user.name, user.ssh_authorized_keys, user.password_hash)
         },
         **fingerprints.of(cluster, build.newest_secrets),
+        **certificate_dates.facts(cluster, build.newest_secrets),
         Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal, before),
         Topic.CONTENTS: {name: conceal(value) for name, value in inputs.contents(build).items()},
         Topic.CHARTS: {

@@ -9,6 +9,7 @@ recipes/docs/runbook/restore-a-site.md lists them for operators.
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import datetime
 from functools import cache
 
 from nodebake.builder.credentials.store import Life
@@ -45,7 +46,8 @@ def digests(build: Build) -> dict[str, str]:
     secrets = build.newest_secrets
     cluster = build.cluster
     return {
-        node.name: _digest(build, _before_catch_up(cluster, node), secrets.life(node.name)) for node in cluster.nodes
+        node.name: _digest(build, _before_catch_up(cluster, node), secrets.life(node.name), secrets.issued(node.name))
+        for node in cluster.nodes
     }
 
 
@@ -70,13 +72,14 @@ def _before_catch_up(cluster: Cluster, node: Node) -> Node:
 
 
 @cache
-def _digest(build: Build, node: Node, life: Life) -> str:
+def _digest(build: Build, node: Node, life: Life, issued: datetime) -> str:
     cluster = build.cluster
     parts = {"node": node, "life": life, "cluster": _common(build), "passphrase": cluster.needs_passphrase(node)}
     if node.role != "worker":  # no machine may skip a key rotation. For a worker, new CAs come with a new token
         parts["keys"] = (build.newest_secrets.keys.number, cluster.validity)
     if node.has_generation:  # to restore a site, an operator logs in, and these machines find each other
         parts["users"] = cluster.users
+        parts["certificates"] = issued  # the ISO must stay valid for as long as the cluster
         parts["etcd"] = (cluster.settings.etcd, {member.name: member.address for member in cluster.etcd_members})
     if node.media == "thin":
         parts["payload server"] = cluster.payload_server

@@ -100,3 +100,14 @@ def test_deleted_objects_are_named(
     monkeypatch.setattr(deleted_objects, "warnings", lambda system: ["deleted: coredns"])
     cluster_status.show(as_json=as_json)
     assert "deleted: coredns" in capsys.readouterr().out
+
+
+def test_the_deadlines_of_certificates_are_shown(
+    cluster: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    facts = {"deadlines": {"rotate the CAs": "2037-01-01T00:00:00+00:00"}}
+    monkeypatch.setattr("nodebake.agent.host.generations.of_node_files", lambda _: Mock(facts=facts))
+    cluster_status.show(as_json=False)
+    assert "Certificates: rotate the CAs before 2037-01-01." in capsys.readouterr().out
+    cluster_status.show(as_json=True)
+    assert json.loads(capsys.readouterr().out)["deadlines"] == [{"action": "rotate the CAs", "date": "2037-01-01"}]

@@ -16,6 +16,7 @@ from nodebake.agent.status.certificates import Certificate
 from nodebake.agent.status.cluster_objects import Release
 from nodebake.agent.status.collect import Status
 from nodebake.agent.status.first_boot import FirstBoot, StepProgress, StepState
+from nodebake.protocol.deadlines import UPDATE
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 
@@ -26,7 +27,9 @@ def status() -> Status:
         Machine("control-1", "control-plane", "site", generation=3),
         FirstBoot(True, [], []),
         units=[Unit(f"unit{number}.service", "active", "success", int(number == 7), NOW, None) for number in range(20)],
-        certificates=[Certificate(f"/{days}.crt", not_after=NOW + timedelta(days)) for days in range(120, 99, -1)],
+        certificates=[
+            Certificate(f"/{days}.crt", not_after=NOW + timedelta(days), action=UPDATE) for days in range(120, 99, -1)
+        ],
         warnings=["a warning"],
         target="generation 3; this machine: at target",
         since=3,
@@ -49,7 +52,7 @@ def test_a_healthy_status_fits_the_console(status: Status) -> None:
     assert len(lines) < 24
     assert [line for line in lines if "target" in line] == [f"healthy; target: {status.target}"]
     assert {"warnings: a warning", "restarts: unit7 1"} < set(lines)
-    assert "certificates: the first expires on 2027-04-11 (100 days)" in lines
+    assert "certificates: update the cluster before 2027-04-11 (100 days)" in lines
 
 
 def test_each_release_has_a_row_with_its_versions(status: Status) -> None:

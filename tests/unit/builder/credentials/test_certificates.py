@@ -506,7 +506,7 @@ def test_adding_a_worker_changes_no_certificate(directory: Path, secrets: Secret
 
 
 def expiries(cluster: Cluster, node: Node | None, secrets: Secrets) -> list[tuple[str, datetime]]:
-    return profiles.expiries(cluster, node, generated=secrets.generated, authorities_end=secrets.authorities_end)
+    return profiles.expiries(cluster, node, issued=secrets.generated, authorities_end=secrets.authorities_end)
 
 
 def test_validity(secrets: Secrets) -> None:

@@ -1,0 +1,50 @@
+"""Status names the first certificate that a person has to renew."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.status import certificates
+from nodebake.builder.credentials import pki
+from nodebake.protocol import paths
+
+NOW = datetime(2027, 1, 1, tzinfo=UTC)
+KEY = pki.new_key("ecdsa-p256")
+LEAF = f"{paths.KUBERNETES_PKI}/kube-apiserver.crt"
+
+
+def pem(days: int) -> bytes:
+    return pki.authority(pki.Subject("a"), KEY, start=NOW, end=NOW + timedelta(days), serial_seed=b"")
+
+
+@pytest.fixture
+def system(tmp_path: Path) -> System:
+    system = System(tmp_path)
+    for path, days in ((paths.KUBELET_CERTIFICATE, 5), (LEAF, 9), (paths.KUBERNETES_CA, 3000)):
+        write_atomic(system.path(path), pem(days))
+    return system
+
+
+@pytest.mark.parametrize(
+    ("path", "days", "expected"),
+    [
+        (LEAF, 9, "update the cluster before 2027-01-10"),
+        (paths.KUBERNETES_CA, 9, "rotate the CAs before 2027-01-10"),
+        (f"{paths.API_SNI}.crt", 8, "replace your kube-apiserver-sni.crt before 2027-01-09"),
+        (f"{paths.ENDORSEMENT}-etcd.pem", 8, "replace your endorsement-etcd.pem before 2027-01-09"),
+        (f"{paths.TRUSTED_CAS}/a.crt", 8, "replace your a.crt before 2027-01-09"),
+    ],
+)
+def test_the_deadline_is_never_that_of_the_kubelet(system: System, path: str, days: int, expected: str) -> None:
+    write_atomic(system.path(path), pem(days))
+    assert str(certificates.first_deadline(certificates.check_all(system, NOW))) == expected
+
+
+def test_a_plan_does_not_warn_about_what_its_bundle_renews(system: System) -> None:
+    assert certificates.warnings(certificates.check_all(system, NOW))
+    assert not certificates.warnings(certificates.check_all(system, NOW, {LEAF: pem(1096)}))
