@@ -195,7 +195,7 @@ def test_each_bit_of_a_serial_number_depends_on_the_seed(tmp_path: Path) -> None
 
 def test_the_documentation_has_the_default_lifetimes() -> None:
     text = (REFERENCE / "certificates.md").read_text()
-    listed = dict(re.findall(r"^\| [^|]+ \| (\d+) days \| `([\w.]+)` \|$", text, re.MULTILINE))
+    listed = dict(re.findall(r"^\| [^|]+ \| (\d+) days \| `([\w.]+)` \|", text, re.MULTILINE))
     expected = {f"certificates.validity.{field.name}": getattr(Lifetimes(), field.name) for field in fields(Lifetimes)}
     expected["media.installBy"] = samples.ha().install_by
     assert {key: timedelta(days=int(days)) for days, key in listed.items()} == expected
