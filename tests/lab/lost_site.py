@@ -48,7 +48,7 @@ class Site:
 @contextmanager
 def installed(bake: Baker, cluster: str, database_node: str = "") -> Iterator[Site]:
     """Build and install a cluster with the database, and keep the control planes' ISOs."""
-    bake.write(cluster, *bank.write(bake.project.clusters, database_node))
+    bake.write(cluster, *bank.write(bake.project.clusters, database_node), "acknowledgedWarnings: [no-backup-target]")
     bake.run(cluster)
     with switched_on(bake, cluster) as lab:
         for node in lab.cluster.control_planes:

@@ -38,7 +38,7 @@ def bake_folder(bake: Baker, folder: Path) -> str:
     """Bake the cluster with all images and manifests of a folder. Return doit's output."""
     images = sorted(map(str, folder.glob("*.tar")))
     manifests = sorted(map(str, folder.glob("*.yaml")))
-    bake.write(CLUSTER, f"images: {images}", f"extraObjects: {manifests}")
+    bake.write(CLUSTER, f"images: {images}", f"extraObjects: {manifests}", "acknowledgedWarnings: [no-backup-target]")
     return bake.run(CLUSTER)
 
 

@@ -101,6 +101,7 @@ def write_cluster(bake: Baker, generation: int) -> None:
         "addons: {metricsServer: false, networkPolicy: false}",
         "images: [busybox.tar, app.tar, postgresql.tar, migrate.tar]",
         "extraObjects: [tenant.json]",
+        f"acknowledgedWarnings: [no-backup-target, 'rejected-upgrade:Deployment/default/{RELABELLED.name}']",
         helm_charts(folder, releases_of(generation)),
     )
 
