@@ -13,7 +13,7 @@ nodes:
   - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}
   - {name: worker-2, role: worker, address: 192.168.10.22, mac: "52:54:00:00:10:16"}
   - {name: worker-3, role: worker, address: 192.168.10.23, mac: "52:54:00:00:10:17"}
-# Accounts for logging in to the machines. Write your public key here.
+# `doit reveal NAME` prints root's password for a machine's console. For SSH, write your public key here.
 # access:
 #   machineUsers:
 #     - {name: admin, sshAuthorizedKeys: ["ssh-ed25519 AAAA... admin@example"]}

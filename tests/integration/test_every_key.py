@@ -73,6 +73,7 @@ VALUES: dict[str, Any] = {
     "ca": "ca.pem",
     "certSANs": ["api.example.internal"],
     "chart": "2.0.0.tgz",
+    "consolePassword": False,
     "controlPlaneEndpoint": "192.168.10.9",
     "coreDNS": False,
     "count": 2,

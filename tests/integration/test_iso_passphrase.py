@@ -16,7 +16,7 @@ import pytest
 from nodebake.builder.artifacts import node as nodes
 from nodebake.builder.artifacts import seed
 from nodebake.builder.artifacts.seed import installer_settings
-from nodebake.builder.commands import main
+from nodebake.builder.commands.reveal import reveal
 from nodebake.builder.credentials import passphrases, recovery, store
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
@@ -94,14 +94,14 @@ def test_rekey_replaces_the_passphrase_and_keeps_recovery_keys_readable(
     assert after.iso_passphrases["control-1"] != before.iso_passphrases["control-1"]
 
     capsys.readouterr()
-    main.reveal(build, str(log))
-    main.reveal(build, "control-1")
+    reveal(build, str(log))
+    reveal(build, "control-1")
     assert capsys.readouterr().out.encode().split() == [key, after.iso_passphrases["control-1"]]
 
     log.write_bytes(encryption.new_recovery_key(recovery.recipient(before.backup_key))[1])
-    for name, message in {str(log): "another cluster", "worker-1": "no ISO of worker-1", "x": "cannot read"}.items():
+    for name, message in {str(log): "another cluster", "x": "cannot read"}.items():
         with pytest.raises(BakeError, match=message):
-            main.reveal(build, name)
+            reveal(build, name)
 
 
 def scan(build: Build, image: Path) -> None:

@@ -39,6 +39,7 @@ KEPT_DISKS = "/etc/systemd/system/kubelet.service.d/nodebake-kept-disks.conf"  #
 OPERATOR_UNITS = "/etc/nodebake/units"  # one line for each unit of operatingSystem.units
 KERNEL_ARGS = "/etc/nodebake/kernel-args"  # only for comparisons: GRUB reads the arguments of a slot
 ACCOUNTS = "/etc/nodebake/accounts.json"  # name -> "keys" and "passwordHash"
+CONSOLE_PASSWORD = "/etc/nodebake/console-password"  # noqa: S105 - has root's hash, or is empty
 INSTALLED_FILES = "/etc/nodebake/files"  # lists all files that the artifact has put on the machine's disk
 
 # Kubernetes
@@ -132,6 +133,7 @@ SITE_SERVICES = "/etc/nodebake/site-services"  # lines of "KEY VALUE", with keys
 SITE_PROXY_CONFIG = "/etc/kubernetes/kube-proxy-site.yaml"  # for machines with a site address
 MANAGED_UNITS = "/var/lib/nodebake/units"  # those of OPERATOR_UNITS that the agent has enabled
 MANAGED_ACCOUNTS = "/var/lib/nodebake/accounts.json"  # the image's sshd waits for this file
+MANAGED_ROOT_PASSWORD = "/var/lib/nodebake/root-password-set"  # noqa: S105 - exists while root has CONSOLE_PASSWORD
 REMOVED_LOGINS = "/var/lib/nodebake/removed-logins.json"  # ID of the installed generation -> facts.login_ids()
 CONSOLE_TEXT = "/run/issue.d/nodebake.issue"  # agetty prints it above the login prompt
 TYPED_ID = (

@@ -1,4 +1,4 @@
-"""Make the administrators' accounts follow the cluster file.
+"""Make the administrators' accounts and the console password follow the cluster file.
 
 cloud-init creates the same accounts before first boot, so that somebody can log in if first boot fails.
 """
@@ -12,13 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from nodebake.protocol import os_image, paths
-from nodebake.protocol.errors import InstallError
-from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.facts import login_ids
 
 from ..host import files
 from ..host.system import System, run
-from . import removed_logins
+from . import passwd, removed_logins, root_password
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +40,7 @@ def apply(system: System) -> None:
     Raises:
         InstallError: A program of the package passwd has failed.
     """
+    root_password.apply(system)
     removed_logins.refresh(system)
     wanted = _wanted(system)
     # Name -> whether the password is from the cluster file. A password that was set by hand stays.
@@ -52,7 +51,7 @@ def apply(system: System) -> None:
     for name, account in wanted.items():
         _enable(system, name, account["keys"])
         if both[name]:
-            _set_password(system, name, account["passwordHash"] or "!")
+            passwd.set_password(system, name, account["passwordHash"] or passwd.LOCKED)
     files.write_atomic(system.path(_SUDOERS), "".join(f"{name} {_RULE}\n" for name in wanted), mode=0o440)
     for name in sorted(managed.keys() - wanted.keys()):
         _lock(system, name)
@@ -61,10 +60,14 @@ def apply(system: System) -> None:
 
 
 def take_from(system: System, node_files: System) -> None:
-    """Install only the accounts of a confirmed update. Raise like apply()."""
-    if not files.is_same(node_files.path(paths.ACCOUNTS), system.path(paths.ACCOUNTS)):
-        source = node_files.path(paths.ACCOUNTS)
-        files.write_atomic(system.path(paths.ACCOUNTS), source.read_bytes(), mode=source.stat().st_mode & 0o777)
+    """Install only the logins of a confirmed update. Raise like apply()."""
+    changed = False
+    for path in (paths.ACCOUNTS, paths.CONSOLE_PASSWORD):
+        source = node_files.path(path)
+        if source.exists() and not files.is_same(source, system.path(path)):
+            files.write_atomic(system.path(path), source.read_bytes(), mode=source.stat().st_mode & 0o777)
+            changed = True
+    if changed:
         apply(system)
 
 
@@ -77,7 +80,7 @@ def _wanted(system: System) -> dict[str, Any]:
         if valid := [login for login_id, login in logins.items() if login_id not in removed]:
             account["keys"] = [key for key in account["keys"] if key in valid]
             if account["passwordHash"] not in (None, *valid):
-                account["passwordHash"] = "!"  # first boot has set the ISO's password
+                account["passwordHash"] = passwd.LOCKED  # first boot has set the ISO's password
             wanted[name] = account
     return wanted
 
@@ -98,9 +101,12 @@ def _from_cloud_init(system: System) -> list[str]:
 def _enable(system: System, name: str, keys: list[str]) -> None:
     if name not in _table(system, "/etc/passwd"):
         log.info("creating the account %s", name)
-        _run(system, "useradd", "--create-home", "--shell=/bin/bash", f"--comment={_COMMENT}", name)
+        # Without --gid, useradd refuses the name of an existing group, such as Ubuntu's admin.
+        passwd.run(system, "groupadd", "--force", name)
+        options = ["--create-home", "--shell=/bin/bash", f"--comment={_COMMENT}", f"--gid={name}"]
+        passwd.run(system, "useradd", *options, name)
     if _is_expired(system, name):
-        _run(system, "usermod", "--expiredate", "", name)
+        passwd.run(system, "usermod", "--expiredate", "", name)
     entry = _table(system, "/etc/passwd")[name]
     file = _authorized_keys(system, entry)
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -112,17 +118,13 @@ def _enable(system: System, name: str, keys: list[str]) -> None:
 def _lock(system: System, name: str) -> None:
     log.info("locking the account %s, which is no longer in the cluster file", name)
     if entry := _table(system, "/etc/passwd").get(name):
-        _run(system, "usermod", "--expiredate", _EXPIRED, name)
-        _set_password(system, name, "!")
+        passwd.run(system, "usermod", "--expiredate", _EXPIRED, name)
+        passwd.set_password(system, name, passwd.LOCKED)
         files.remove(_authorized_keys(system, entry))
     rules = (system.text(_CLOUD_INIT_SUDOERS) or "").splitlines()
     if f"{name} {_RULE}" in rules:  # last, because _from_cloud_init() looks for this rule
         remaining = "".join(f"{rule}\n" for rule in rules if rule != f"{name} {_RULE}")
         files.write_atomic(system.path(_CLOUD_INIT_SUDOERS), remaining, mode=0o440)
-
-
-def _set_password(system: System, name: str, password_hash: str) -> None:
-    _run(system, "chpasswd", "--encrypted", data=f"{name}:{password_hash}\n".encode())
 
 
 def _is_expired(system: System, name: str) -> bool:
@@ -138,14 +140,3 @@ def _table(system: System, path: str) -> dict[str, list[str]]:
     """Return name -> fields, for each complete line of /etc/passwd or /etc/shadow."""
     entries = (line.split(":") for line in (system.text(path) or "").splitlines())
     return {entry[0]: entry for entry in entries if len(entry) > _HOME}
-
-
-def _run(system: System, program: str, *arguments: str, data: bytes | None = None) -> None:
-    root = [] if system.root == Path("/") else ["--root", str(system.root)]
-    result = run([program, *root, *arguments], data=data, seconds=120, errors=True)
-    if result.code != 0:
-        raise InstallError(
-            ExitCode.USER_IN_USE,
-            f"cannot change the accounts: {program} failed: {result.error or result.text.strip()}",
-            f"fix the problem that {program} reports on this machine, or change users in the cluster file",
-        )

@@ -96,6 +96,9 @@ def _user_data(users: tuple[User, ...], ntp: tuple[str, ...], bake_ssh_host_keys
                 "name": user.name,
                 "gecos": "administrator",
                 "shell": "/bin/bash",
+                # useradd would refuse an existing group, such as Ubuntu's admin. cloud-init creates missing `groups`.
+                "groups": user.name,
+                "primary_group": user.name,
                 "lock_passwd": True,  # first boot sets the password, from the node files
                 "sudo": "ALL=(ALL) NOPASSWD:ALL",
                 # cloud-init's schema refuses an empty list.

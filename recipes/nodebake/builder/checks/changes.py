@@ -109,7 +109,7 @@ class Restricted(StrEnum):
     OBJECTS = "immutable fields"  # title of an object -> JSON: field -> keyed digest, because objects may be secret
     NETWORKS = "interfaces"  # machine -> names of the cards that carry its address
     RELEASES = "releases"  # has NAMESPACE/NAME for each entry of helmCharts
-    KEYS = "lasting keys"  # has helmCharts and access.machineUsers while they are in use
+    KEYS = "lasting keys"  # has helmCharts and the keys for logins while they are in use
 
 
 Refusal = tuple[str, BakeError]  # the name for accept=, and the error without that argument
@@ -123,7 +123,11 @@ def restricted_values(cluster: Cluster, key: bytes | None) -> Facts:
     """
     images = dict.fromkeys(("coredns", "pause"), "any")  # no immutable field contains one of these images
     digests = {title(item): dict(_digests(item, key)) for item in objects.other_objects(cluster, images)} if key else {}
-    uses = {"helmCharts": cluster.has_helm, "access.machineUsers": bool(cluster.users)}
+    uses = {
+        "helmCharts": cluster.has_helm,
+        "access.machineUsers": bool(cluster.users),
+        "access.consolePassword": cluster.has_console_password,
+    }
     return {
         Restricted.VERSIONS: versions_of(cluster),
         Restricted.SETTINGS: {
@@ -283,9 +287,13 @@ class _Comparison:
             remedy = "write helmCharts: [], and update the cluster. Then remove the key, and add that update's since=N"
             yield "helmCharts", BakeError(problem, where=file, remedy=remedy)
         if "access.machineUsers" in removed:
-            problem = "cannot remove the last account: after the update, nobody could log in to undo that"
+            problem = "cannot remove the last account: after the update, only a console password could let you in"
             remedy = f"keep one entry of access.machineUsers with a key, or follow {PROCEDURES}"
             yield "access.machineUsers", BakeError(problem, where=file, remedy=remedy)
+        if "access.consolePassword" in removed and self._cluster.has_os_image and not self._cluster.users:
+            problem = "cannot disable the console password: after the update, nobody could log in to undo that"
+            remedy = "add an account to access.machineUsers"
+            yield "access.consolePassword", BakeError(problem, where=file, remedy=remedy)
         machines = self._history.facts[Restricted.MACHINES].keys() - self._now[Restricted.MACHINES].keys()
         if denied := sorted(name for name in machines if is_denied(self._history.facts, name)):
             problem = f"cannot remove {join_ranges(denied)}: a denied machine's certificate would be accepted again"

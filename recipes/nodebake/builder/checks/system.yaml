@@ -15,7 +15,7 @@ programs: >-
   comm cp cut date dd df diff dirname dmesg du echo env expand expr fallocate false fgrep find findmnt
   flock fmt fold getent getopt grep groupadd groups gzip head hostname hostnamectl id install ionice ip journalctl
   kill killall5 link ln logger login losetup ls lsblk md5sum mkdir mkfifo mknod mktemp modprobe more mount mountpoint mv
-  nice nohup nologin nproc nsenter od openssl paste pathchk perl pidof printenv printf ps pwd python3 readlink realpath renice rm rmdir
+  nice nohup nologin nproc nsenter od openssl paste pathchk perl pidof printenv printf ps pwconv pwd python3 readlink realpath renice rm rmdir
   runuser sed seq setpriv setsid sh sha1sum sha256sum sha512sum shuf sleep sort split stat stty su sum swapoff swapon
   sync sysctl systemctl systemd-analyze systemd-cat systemd-detect-virt systemd-notify systemd-run systemd-sysusers
   systemd-tmpfiles tac tail tar taskset tee test timedatectl timeout touch tr true truncate tty udevadm umount uname

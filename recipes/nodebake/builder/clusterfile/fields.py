@@ -24,7 +24,7 @@ _NEEDS_IPV4: Final = (
     "Use IPv4 here: IPv6-only clusters are not supported. To add IPv6, see recipes/docs/how-to/use-dual-stack.md."
 )
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
-# useradd refuses the name of a group.
+# an account's files would belong to the group of its name.
 _SYSTEM_USERS: Final = frozenset(
     (
         "daemon",

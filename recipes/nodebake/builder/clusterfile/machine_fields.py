@@ -161,3 +161,12 @@ def password_hash(text: str) -> str:
             "this is not a password hash", "Write the output of: mkpasswd -m yescrypt, or openssl passwd -6"
         )
     return text
+
+
+def console_password(value: object) -> bool | str:
+    """Parse true, false or a password hash."""
+    if isinstance(value, bool):
+        return value
+    if not isinstance(value, str):
+        raise Malformed("the value is not true, false or a password hash", "Write true for generated passwords.")
+    return password_hash(value)

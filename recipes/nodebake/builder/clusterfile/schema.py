@@ -129,6 +129,9 @@ KernelArgument = Annotated[str, PlainValidator(kernel_args.parse), WithJsonSchem
 KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nvme_tcp"])]
 Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
 PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
+ConsolePassword = Annotated[
+    bool | str, PlainValidator(machine_fields.console_password), WithJsonSchema({"type": ["boolean", "string"]})
+]
 
 
 _EXAMPLE: Final[JsonDict] = {
@@ -482,6 +485,9 @@ class ClusterMedia(Section):
 
 class Access(Section):
     machine_users: list[UserEntry] = Field([], description="Accounts for logging in to the machines")
+    console_password: ConsolePassword = Field(
+        True, description="Root's password at the console. true: generated for each machine; false: none; or a hash"
+    )
     cluster_admins: list[UserName] = Field(
         ["admin"], min_length=1, description="Cluster administrators, each with a kubeconfig"
     )

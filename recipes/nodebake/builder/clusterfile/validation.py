@@ -244,6 +244,7 @@ class _Rules:
             ("operatingSystem", "extraPackages", system.extra_packages),
             ("operatingSystem", "diskEncryption", system.disk_encryption),
             ("media", "isoPassphrase", self.spec.media.iso_passphrase),
+            ("access", "consolePassword", isinstance(self.spec.access.console_password, str)),
         ):
             if value and system.type == "none":
                 problem = f"cannot use {key} with operatingSystem.type: none: such ISOs install no operating system"

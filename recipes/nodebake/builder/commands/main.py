@@ -15,7 +15,7 @@ from nodebake.builder.commands.diff import describe, preview_of
 from nodebake.builder.commands.result import Result
 from nodebake.builder.commands.validate import fetch, run_checks
 from nodebake.builder.commands.verify import Verifier
-from nodebake.builder.credentials import encryption, recovery, store
+from nodebake.builder.credentials import encryption, store
 from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
@@ -148,21 +148,6 @@ def _renew_store(build: Build) -> None:
         build.ownership.claim(secrets)
     else:
         build.ownership.check_new()
-
-
-def reveal(build: Build, name: str) -> None:
-    """Print the passphrase of a machine's ISO, or the recovery key in a file."""
-    secrets = replace(build, generates=False).secrets
-    if name in secrets.iso_passphrases:
-        print(secrets.iso_passphrases[name].decode())
-    elif any(node.name == name for node in build.cluster.nodes):
-        raise BakeError(
-            f"cannot reveal a passphrase: no ISO of {name} was built with one",
-            remedy="for a control plane or an etcd machine, set media.isoPassphrase: true, and run doit. "
-            "For the recovery key of a disk, name a copy of its recovery-key.age",
-        )
-    else:
-        print(recovery.read_key(Path(name), secrets.recovery_identity))
 
 
 def finish(

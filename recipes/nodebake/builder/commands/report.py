@@ -180,6 +180,8 @@ def _media_to_keep(build: Build, bundle: Path | None = None) -> str:
     names = ["each machine's newest ISO with its SHA256SUMS"]
     if any(node.media == "thin" for node in build.cluster.nodes):
         names.append("the shared ISOs of the same build")
+    if build.cluster.generates_console_passwords:
+        names.append("the console passwords of the control planes")
     if build.cluster.backup_target:
         return f"To restore the site, keep there: {', '.join(names)}, and the backup target."
     names.append(f"{bundle.name} with its blobs" if bundle else "all later update bundles with their blobs")
@@ -275,6 +277,8 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         steps.append("Only after the update has finished: use the new ISOs")
     elif machines:
         steps.append(f"{abbreviate(machines)}: use the new ISO for an installation")
+    if machines and build.cluster.generates_console_passwords:
+        steps.append(f"{abbreviate(machines)}: replace your copy of the console password: doit reveal NAME.console")
     if CA in kinds and build.cluster.endorsements is not None:
         steps.append(
             "Have your company revoke the old endorsements. Clients that trust only its root fail from round 2 on, "
@@ -538,6 +542,8 @@ def _first_steps(build: Build) -> list[str]:
         f"Power on the machines in any order. {system}",
         f"Check the nodes: kubectl --kubeconfig {_short(build.paths.kubeconfigs[build.cluster.admins[0]])} get nodes",
     ]
+    if build.cluster.generates_console_passwords:
+        steps.append("To log in as root at a machine's console, get its password: doit reveal NAME.console")
     return [
         "Next:",
         *(f"  {number}. {step}" for number, step in enumerate(steps, 1)),

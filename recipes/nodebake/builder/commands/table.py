@@ -11,6 +11,7 @@ from nodebake.builder.commands import export, graph, main, new, outdated, rehear
 from nodebake.builder.commands.arguments import argument, command_line
 from nodebake.builder.commands.graph import with_build, with_lock
 from nodebake.builder.commands.parser import Command, Option, assigned_name, suggest
+from nodebake.builder.commands.reveal import reveal
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.installation import PROJECT, with_installed_paths
 from nodebake.protocol.tables import table
@@ -185,7 +186,7 @@ _ROWS: Sequence[Command] = (
     Command(
         "rekey",
         with_lock(main.rekey),
-        "generate new keys, tokens and dates for machines, administrators or the whole cluster",
+        "generate new keys, tokens, passwords and dates for machines, administrators or the whole cluster",
         "A running cluster gets them with the next `doit update`. "
         "`NODE.iso` also replaces the key that opens bundles, so that machine first needs `nodebake apply`.",
         operands={"NODE|NODE.iso|ADMIN.conf|ca|service-account|encryption|backup-key|workers-key": "+"},
@@ -201,9 +202,11 @@ _ROWS: Sequence[Command] = (
     Command("decrypt", with_lock(main.decrypt), "decrypt the secret store into plaintext files", options=_STORE),
     Command(
         "reveal",
-        with_build(main.reveal),
-        "print the passphrase of a machine's ISO, or the recovery key of a disk from its recovery-key.age",
-        operands={"NODE|FILE": None},
+        with_build(reveal),
+        "print a machine's console password, the passphrase of its ISO, or the recovery key of a disk",
+        "`NODE.console` prints root's password. So does `NODE`, unless that machine's ISO has a passphrase: "
+        "then it prints the passphrase. `FILE` is a copy of a machine's recovery-key.age.",
+        operands={"NODE|NODE.console|FILE": None},
         options=_STORE,
     ),
     Command(

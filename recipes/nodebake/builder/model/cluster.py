@@ -465,6 +465,7 @@ class Cluster:
     ca_subject: CaSubject = field(default_factory=CaSubject)
     disk_encryption: bool = False
     iso_passphrase: bool = False
+    console_password: bool | str = field(default=True, repr=False)  # True: generated. A text is a hash, see crypt(5)
     max_file_size: int | None = None  # bytes in each piece of a bundle or an export; None: whole files
     operating_system: Literal["debian", "none"] = "debian"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
@@ -478,6 +479,14 @@ class Cluster:
     @property
     def has_os_image(self) -> bool:
         return self.operating_system != "none"
+
+    @property
+    def has_console_password(self) -> bool:
+        return self.has_os_image and bool(self.console_password)
+
+    @property
+    def generates_console_passwords(self) -> bool:
+        return self.has_os_image and self.console_password is True
 
     @property
     def has_public_certificate(self) -> bool:

@@ -68,7 +68,15 @@ _MEMBERS = ("nodes", "node", "with_role", "control_planes", "workers", "kubelets
 _API_ADDRESSES = ("vip", "control_plane_endpoint", "balancer_endpoint", "cert_sans", "public_certificate")
 _NODE_ADDRESSES = ("address", "addresses", "all_addresses", "site_address", "interface_addresses", "address_near")
 _IDENTITY_ATTRIBUTES = {
-    "cluster": {*_MEMBERS, *_API_ADDRESSES, "users", "admins", "payload_view", "control_plane_view"},
+    "cluster": {
+        *_MEMBERS,
+        *_API_ADDRESSES,
+        "users",
+        "admins",
+        "console_password",
+        "payload_view",
+        "control_plane_view",
+    },
     "node": {*_NODE_ADDRESSES, "name", "network", "extra_networks", "ipv6", "serial", "denied"},
 }
 

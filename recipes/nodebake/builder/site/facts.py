@@ -33,7 +33,8 @@ from nodebake.protocol.versions import NODEBAKE_VERSION
 SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> version of the operating system
 BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
-_NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users")  # these fields of Cluster are described separately
+# These fields of Cluster are described separately.
+_NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users", "console_password")
 _COMPONENT_TOPICS = {
     components.Category.PROGRAM: Topic.PROGRAMS,
     components.Category.IMAGE: Topic.IMAGES,
@@ -51,12 +52,7 @@ def declared(build: Build) -> Facts:
         Topic.MACHINES: _machines(cluster, cache(conceal)),
         Topic.ADDRESSES: {node.name: _addresses(node) for node in cluster.nodes},
         Topic.ADMINISTRATORS: dict.fromkeys(cluster.admins, ""),
-        Topic.USERS: {user.name: conceal(user) for user in cluster.users},
-        LOGINS: {
-            login_id: user.name
-            for user in cluster.users
-            for login_id in login_ids(user.name, user.ssh_authorized_keys, user.password_hash)
-        },
+        **_logins(build, conceal),
         **fingerprints.of(cluster, build.newest_secrets),
         **certificate_dates.facts(cluster, build.newest_secrets),
         Topic.SETTINGS: _settings(inputs.portable_cluster(build), conceal, before),
@@ -107,6 +103,23 @@ def of_machine(node: Node) -> list[tuple[str, str]]:
     """Return (topic, name) of the facts that decide the node files of a worker or a load balancer."""
     by_name = [(topic, node.name) for topic in (Topic.MACHINES, Topic.ADDRESSES, Topic.CREDENTIALS)]
     return [*by_name, (_SHARED_FILES, _kind(node)), (SOFTWARE, f"{node.role}-{node.arch}")]
+
+
+def _logins(build: Build, conceal: Conceal) -> Facts:
+    """Return Topic.USERS and LOGINS. The console password is a user, so that the plans of older releases show it."""
+    cluster = build.cluster
+    users = {user.name: conceal(user) for user in cluster.users}
+    logins = {
+        login_id: user.name
+        for user in cluster.users
+        for login_id in login_ids(user.name, user.ssh_authorized_keys, user.password_hash)
+    }
+    if cluster.has_console_password:
+        is_generated = cluster.generates_console_passwords
+        digest = conceal(dict(build.newest_secrets.new_console_passwords) if is_generated else cluster.console_password)
+        users["root"] = f"{'generated' if is_generated else 'your'} console password{digest}"
+        logins[digest.strip()] = "root"  # machines take users without any logins for unknown, and would remove none
+    return {Topic.USERS: users, LOGINS: logins}
 
 
 def _private_images(build: Build) -> list[str]:
@@ -172,6 +185,8 @@ def _settings(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, st
         f"{name.replace('_', ' ')} settings": conceal(value) for name, value in asdict(cluster.settings).items()
     }
     for field in fields(cluster):
+        if field.name in _NOT_SETTINGS:
+            continue
         value = getattr(cluster, field.name)
         name = field.name.replace("_", " ")
         default = field.default if field.default_factory is MISSING else field.default_factory()
@@ -181,7 +196,7 @@ def _settings(cluster: Cluster, conceal: Conceal, before: Facts) -> dict[str, st
             settings[name] = str(value).lower()
         elif isinstance(value, str | int | IPv4Address | IPv4Network | Endpoint) and "://" not in str(value):
             settings[name] = str(value)
-        elif field.name not in _NOT_SETTINGS:
+        else:
             settings[name] = conceal(value)
     return settings
 
@@ -204,7 +219,7 @@ def _example_files(build: Build, node: Node) -> object:
         node = Node("example", node.role, node.arch, Network((Link("eth0"),), (address,)), node.media)
         if cluster.ipv6:
             node = node._replace(ipv6=NodeIpv6(IPv6Address("2001:db8::1"), IPv6Network("2001:db8::/64")))  # RFC 3849
-        secrets = replace(secrets, tokens={node.name: Token("", "")}, later={})
+        secrets = replace(secrets, tokens={node.name: Token("", "")}, new_console_passwords={}, later={})
     fetch = distribution.fetch(cluster, node, size=1)
     view = replace(cluster.payload_view, bake_ssh_host_keys=False)
     files = node_recipe.settings(cluster, node.role, node_recipe.any_images())

@@ -51,6 +51,7 @@ def declared_state(build: Build) -> str:
         "shared keys": secrets.keys,
         "keys of machines and administrators": [key.hex() for _, key in sorted(secrets.leaf_keys.items())],
         "bootstrap tokens": {name: token.id for name, token in secrets.tokens.items()},
+        "console passwords": dict(secrets.new_console_passwords),
         "dates of keys": dict(secrets.later),
         "dates of renewals": dict(secrets.renewed),
     }

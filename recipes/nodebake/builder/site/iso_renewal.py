@@ -78,7 +78,7 @@ def _digest(build: Build, node: Node, life: Life, issued: datetime) -> str:
     if node.role != "worker":  # no machine may skip a key rotation. For a worker, new CAs come with a new token
         parts["keys"] = (build.newest_secrets.keys.number, cluster.validity)
     if node.has_generation:  # to restore a site, an operator logs in, and these machines find each other
-        parts["users"] = cluster.users
+        parts["users"] = (cluster.users, cluster.console_password)
         parts["certificates"] = issued  # the ISO must stay valid for as long as the cluster
         parts["etcd"] = (cluster.settings.etcd, {member.name: member.address for member in cluster.etcd_members})
     if node.media == "thin":

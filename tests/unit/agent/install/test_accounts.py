@@ -66,6 +66,13 @@ def test_keys_and_passwords_follow_the_cluster_file(machine: Machine) -> None:
     assert apply(machine, User("leaver", ("key",)))["leaver"] == ("!", "")
 
 
+def test_an_account_may_have_the_name_of_an_existing_group(machine: Machine) -> None:
+    with machine.path("/etc/group").open("a") as file:
+        file.write("admin:x:117:\n")
+    apply(machine, User("admin", ("key",)))
+    assert "\nadmin:x:1002:117:" in machine.path("/etc/passwd").read_text()
+
+
 def install_beside(machine: Machine, monkeypatch: pytest.MonkeyPatch, iso: Head, cluster: Head) -> Mock:
     """Make the machine new, and return the request to its control plane."""
     machine.write(paths.NEW_MACHINE, "")

@@ -183,6 +183,7 @@ def test_user_data_has_the_users_and_first_boot() -> None:
     assert config["preserve_hostname"] is False and config["ssh_pwauth"] is False
     assert config["users"][0]["ssh_authorized_keys"] == [samples.SSH_KEY]
     assert config["users"][0]["lock_passwd"] is True
+    assert config["users"][0]["groups"] == config["users"][0]["primary_group"], "the group may exist or not"
     assert config["ssh_deletekeys"] is True and config["ssh"]["emit_keys_to_console"] is True
     files = {file["path"]: file for file in config["write_files"]}
     unit = files["/etc/systemd/system/nodebake-first-boot.service"]["content"]

@@ -195,6 +195,7 @@ def test_the_comparison_names_machines_people_and_credentials(host: Host) -> Non
         "removed administrators: carol",
         "added administrators: dave",
         "removed users: bob",
+        "changed users: root",
         "replaced credentials: admin.conf, control-1",
         "replaced keys: control-1",
     ]
@@ -280,4 +281,4 @@ def test_the_summary_says_when_earlier_bundles_have_to_stay(host: Host) -> None:
     assert "Keep the earlier bundles too, unless all ISOs at the site are from generation 2" in summary(later)
     assert "are not needed" in summary(later, is_complete=True)
     file = host.file("ha.yaml", f"{FILE}{POOL}kubernetes: {{etcd: {{backupTarget: {{path: /mnt/backups}}}}}}\n")
-    assert summary(host.record(file)).endswith("newest ISO with its SHA256SUMS, and the backup target.")
+    assert summary(host.record(file)).endswith("passwords of the control planes, and the backup target.")

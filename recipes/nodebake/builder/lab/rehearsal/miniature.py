@@ -16,7 +16,11 @@ _MAX_WORKERS = 3
 # Prefixes of the kubelet's fields that describe the site's hardware. With them, the kubelet may not start on this host.
 _HARDWARE = ("cpuManager", "memoryManager", "topologyManager", "reserved", "kubeReserved", "systemReserved")
 # The settings that derive() replaces, and that an update can change
-_OF_SITES = {"access.machineUsers": "users", "controlPlaneEndpoint": "control_plane_endpoint"}
+_OF_SITES = {
+    "access.machineUsers": "users",
+    "access.consolePassword": "console_password",
+    "controlPlaneEndpoint": "control_plane_endpoint",
+}
 _OF_MACHINES: dict[str, Callable[[Node], object]] = {
     "machine networks": lambda node: (node.network, node.site_address, node.extra_networks),
     "kernel arguments": lambda node: node.kernel_args,
@@ -67,6 +71,7 @@ def derive(site: Cluster, later: Cluster | None = None) -> Cluster:
         disk_encryption=False,
         iso_passphrase=False,
         users=(),
+        console_password=True,
         public_certificate=None,
         endorsements=None,
         backup_target=site.backup_target and BackupTarget("/mnt/backups"),
