@@ -45,6 +45,7 @@ from tests.support.chart_site import (
     service,
 )
 from tests.support.charts import REMOTE_SCHEMA, job, package, publish_helm, publish_image
+from tests.support.progress import by_name
 
 pytestmark = pytest.mark.built  # they need helm
 
@@ -228,18 +229,18 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
         result = site.check(SETTINGS, accept="dataHooks,rejected:app/grown,rejected:app/later,rejected:Service/app/b")
         assert not select.select([listener], [], [], 0)[0], "a webhook or an aggregated API was called"
 
-    warnings = dict(result.warnings)
+    warnings = by_name(result.warnings)
     assert set(warnings) == {
-        "invalid-resource:Widget",
+        "rejected:Widget",
         "missing-object:Secret/app/twic",
-        "no-backup-target",
+        "no-backup-target:app/data",
         "pod-security:Deployment/default/a",
         "pod-security:Deployment/strict/a",
         "pod-security:Pod/app/a",
         "rejected:app/grown",
         "rejected:app/later",
         "rejected:Service/app/b",
-        "remote-schema:app/schema",
+        "skipped-check:app/schema",
     }
     assert '"baseline:latest": host namespaces (hostPID=true). Correct' in warnings["pod-security:Deployment/default/a"]
     assert images_of(result, "owner") == ["migrate:1", "seen:1", "setup:1", "two:1"]
@@ -276,9 +277,11 @@ def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> 
     site.objects = [claim("shrinks", "1Gi"), claim("grows", "3Gi")]
     for name in ("shrinks", "grows"):
         site.previous[f"PersistentVolumeClaim {name}"] = {3: yaml.safe_load(claim(name, "2Gi"))}
-    warnings = dict(site.check().warnings)
+    warnings = by_name(site.check().warnings)
     expected = {
-        "no-backup-target": "app/grows, default/grows, default/shrinks",
+        "no-backup-target:app/grows": "no backup target",
+        "no-backup-target:default/grows": "no backup target",
+        "no-backup-target:default/shrinks": "no backup target",
         "rejected-upgrade:Deployment/app/a": "generation 3: spec.selector: Invalid value: field is immutable",
         "rejected-upgrade:Job/app/stays": "generation 3: spec.template: Invalid value: field is immutable",
         "rejected-upgrade:PersistentVolumeClaim/app/grows": "generation 7: spec.resources.requests.storage",
@@ -368,7 +371,7 @@ def test_upstream_manifests_pass(site: Site) -> None:
     ]
     site.objects = [file.read_text() for file in (*sorted(site.folder.rglob("*.yaml")), *files)]
     kinds = {warning.name.partition(":")[0] for warning in site.check().warnings}
-    assert kinds.isdisjoint({"missing-key", "missing-object", "missing-port", "tiny-size", "unmatched-selector"})
+    assert kinds.isdisjoint({"missing-object", "tiny-size"})
 
 
 def names_in(archive: bytes) -> set[str]:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support import upstream
 from tests.support.chart_site import Site, item, only_if
+from tests.support.progress import by_name
 
 pytestmark = pytest.mark.built  # they need helm
 
@@ -105,7 +106,7 @@ def test_only_values_without_any_effect_are_warnings(site: Site) -> None:
     (site.folder / "web").write_text("podinfo: {replicaCount: 2}\nui: {messaage: a}\nresources: {limits: {cpu: 1}}")
     site.entries.append(f"{{name: web, chart: {podinfo}, valuesFile: web}}")
 
-    warnings = {name: text.removeprefix(f"{site.folder}/") for name, text in site.check().warnings}
+    warnings = {name: text.removeprefix(f"{site.folder}/") for name, text in by_name(site.check().warnings).items()}
 
     assert {name: (text.partition(" ")[0], text.rpartition(". ")[2]) for name, text in warnings.items()} == {
         "unused-value:app/bad/replicacount": ("bad:1:1:", "Did you mean replicaCount?"),
@@ -158,7 +159,7 @@ def test_only_a_password_that_each_upgrade_replaces_is_a_warning(site: Site) -> 
         only_if(".Release.IsUpgrade", kept("later")),
         secret("forgotten"),
     )
-    warnings = dict(site.check().warnings)
+    warnings = by_name(site.check().warnings)
     names = ("random", "signing-key", "each-time", "forgotten")
-    assert set(warnings) == {f"changing-secret:Secret/app/{name}" for name in names}
-    assert "0.yaml: Secret app/random gets a new password in each" in warnings["changing-secret:Secret/app/random"]
+    assert set(warnings) == {f"regenerated-secret:Secret/app/{name}" for name in names}
+    assert "0.yaml: Secret app/random gets a new password in each" in warnings["regenerated-secret:Secret/app/random"]

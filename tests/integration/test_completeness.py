@@ -71,7 +71,7 @@ def test_another_linux_may_have_a_library_but_a_container_image_has_none(tmp_pat
     with pytest.raises(BakeError, match="cannot use coredns v1: its container image lacks ld-linux"):
         SystemCheck(build).run("amd64")
     names = [warning.name for warning in build.host.progress.warning_log.entries]
-    assert "shared-libraries:runc" in names and "shared-libraries:etcd" not in names
+    assert "missing-program:runc" in names and "missing-program:etcd" not in names
 
 
 @pytest.mark.long

@@ -661,7 +661,7 @@ def test_an_update_keeps_its_versions_and_names_pending_fixes(world: World, monk
     assert update("current") == update() == ""
     assert versions.debian_versions(lock, "")["amd64/libssl"] == "3.5.10-1"
     shutil.rmtree(security.root)
-    assert update().endswith("[unchecked-security-fixes]")
+    assert update().endswith("[skipped-check:security-fixes]")
     assert update("locked") == ""
 
 

@@ -115,11 +115,11 @@ def test_a_second_run_builds_nothing(small: BuildHost) -> None:
     assert tasks_in(output) == set()
     assert small.times() == before
     assert output.startswith("Nothing to build.") and len(output.splitlines()) <= 5, output
-    assert output.count("[one-etcd-member]") == 1
+    assert output.count("[low-redundancy:etcd]") == 1
 
 
 def test_a_build_prints_each_warning_once(first: FirstBuild) -> None:
-    [line] = [line for line in first.output.splitlines() if "[one-etcd-member]" in line]
+    [line] = [line for line in first.output.splitlines() if "[low-redundancy:etcd]" in line]
     assert line.startswith("warning: ")
 
 

@@ -233,7 +233,7 @@ def test_a_rotation_needs_no_new_answers(tmp_path: Path, capsys: pytest.CaptureF
     assert "revoke the old endorsements" in capsys.readouterr().out
     build = site.build()
     assert pki.load_certificate(build.secrets.trusted["kubernetes"]).subject != pki.load_certificate(old_ca).subject
-    assert warnings(build) == {"endorsement-outdated"}
+    assert warnings(build) == {"endorsement-unusable"}
     chains = [files(build.with_secrets(secrets))[API] for secrets in rotation.rounds(build.secrets)]
     assert list(map(site.verifies, chains)) == [True, True, False, False]
     assert all(site.verifies(chain, old_ca) for chain in chains)

@@ -30,6 +30,7 @@ from tests.support.chart_site import (
 )
 from tests.support.charts import job, package, publish_helm, publish_image
 from tests.support.image_archives import docker, tar_of
+from tests.support.progress import by_name
 
 pytestmark = pytest.mark.built  # they need helm
 PASSWORD = b"correct-horse"
@@ -106,10 +107,11 @@ def test_warnings_omit_what_a_chart_has_looked_up(site: Site) -> None:
     )
     site.previous["app/a"] = {1: ChartInputs(archive.read_bytes(), "label: old")}
     site.chart("b", item("ConfigMap", f"X{STOLEN}"))
-    warnings = dict(site.check(accept="rejected:ConfigMap/app/...").warnings)
+    warnings = by_name(site.check(accept="rejected:ConfigMap/app/...").warnings)
     assert set(warnings) == {
-        "no-backup-target",
-        "no-storage-class:PersistentVolumeClaim/app/data",
+        "no-backup-target:app/data",
+        "no-backup-target:app/...",
+        "unserved-object:PersistentVolumeClaim/app/data",
         "pod-security:Deployment/app/...",
         "rejected-upgrade:Deployment/app/...",
         "rejected:ConfigMap/app/...",

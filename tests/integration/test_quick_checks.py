@@ -112,11 +112,11 @@ def test_an_edit_reaches_the_parts_that_can_see_it_and_no_others(site: NotingSit
     site.edit("kinds", "enabled: true")
     installed = site.compare(
         "pod-security:Deployment/team/a",
-        "no-ingress-controller:Ingress/app/a",
+        "unserved-object:Ingress/app/a",
         "pod-security:Deployment/app/curious",
         "pod-security:Deployment/app/bystander",
         "rejected-upgrade:Deployment/app/bystander",
-        "changing-secret:Secret/app/generated",
+        "regenerated-secret:Secret/app/generated",
         "unused-value:app/bystander/obsolete",
         "hook:1",
     )

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from nodebake.builder.util.progress import Advance, Unit
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
+
+
+def by_name(warnings: Iterable[BakeWarning]) -> dict[str, str]:
+    """Return name -> text."""
+    return {warning.name: warning.text for warning in warnings}
 
 
 @dataclass

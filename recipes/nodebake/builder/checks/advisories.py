@@ -12,6 +12,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.versions import numbers, setting
 from nodebake.builder.sources.components import Component, used_components, versions_of
 from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 ADVISORIES = Path(__file__).with_suffix(".yaml")
@@ -30,13 +31,15 @@ def warnings(cluster: Cluster) -> Iterator[BakeWarning]:
         if advisories := affecting(component):
             fix = max(advisories.values(), key=numbers)
             yield BakeWarning(
-                f"advisories:{name}-{fix}",  # with the fix, so that an acknowledgement hides no later advisory
+                Kind.ADVISORIES,
                 f"{name} {component.version} has known security advisories: {', '.join(advisories)}. "
                 f"Set {setting(name)} to {fix} or later in the cluster file (recipes/docs/how-to/patch-a-component.md)",
+                f"{name}-{fix}",  # with the fix, so that an acknowledgement hides no later advisory
             )
         elif numbers(component.version) < numbers(defaults[name]):
             yield BakeWarning(
-                f"older-version:{name}",
+                Kind.UNTESTED_VERSION,
                 f"{setting(name)} is {component.version}, but Nodebake's default is {defaults[name]}. "
                 "Remove the key to get the newer release",
+                name,
             )

@@ -40,6 +40,7 @@ from nodebake.builder.render import admission, kinds, monitoring, objects, opera
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location, printable
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _DATA_HOOKS: Final = "dataHooks"  # for accept=
@@ -176,12 +177,13 @@ def _examine(
     images = {}
     warnings = []
 
-    def reject(key: str, error: BakeError) -> None:
+    def reject(subject: str, error: BakeError) -> None:
         """Report an error that a running cluster, with its controllers and earlier objects, may not have."""
-        if redactor.name(key) in accepted:
-            warnings.append(BakeWarning(key, error.problem))
+        warning = BakeWarning(Kind.REJECTED, error.problem, subject)
+        if redactor.warning(warning).name in accepted:
+            warnings.append(warning)
         else:
-            remedy = f"{error.remedy}\n  -> If this works in the running cluster, add accept={key}"
+            remedy = f"{error.remedy}\n  -> If this works in the running cluster, add accept={warning.name}"
             errors.append(BakeError(error.problem, where=error.where, remedy=remedy))
 
     for release, manifests in outcome.rendered.items():
@@ -196,27 +198,27 @@ def _examine(
         has_refusals = any(manifest.release == chart.title for manifest, _ in outcome.refusals)
         errors += _duplicate_addons(cluster, chart, applied, manifests)
         for error in _release_errors(cluster, release, [*everything, *defined], has_refusals=has_refusals):
-            reject(f"rejected:{chart.title}", error)
+            reject(chart.title, error)
         if _DATA_HOOKS not in accepted:
             errors += _data_hooks([*manifests, *upgraded])
         if release.has_remote_schema:
             text = f"cannot check the values of the release {chart.title}: its schema refers to a URL or file"
-            warnings.append(BakeWarning(f"remote-schema:{chart.title}", text))
+            warnings.append(BakeWarning(Kind.SKIPPED_CHECK, text, chart.title))
     webhooks = [item.content for item in everything if item.content["kind"] == "MutatingWebhookConfiguration"]
     mutated = set(map(str, kinds.values_at(webhooks, ("webhooks", "rules", "apiGroups")))) - operator_objects.OWN_GROUPS
     for manifest, status in outcome.refusals:
         error = refusals.error(server, manifest, status)
         if status.get("reason") == "Invalid" and kinds.group_kind(manifest.content)[0] in mutated:
             text = f"{error.where}: {error.problem}. Correct the object, unless a webhook completes it"
-            warnings.append(BakeWarning(f"invalid-resource:{manifest.content['kind']}", text))
+            warnings.append(BakeWarning(Kind.REJECTED, text, manifest.content["kind"]))
         elif status.get("reason") in ("Invalid", "Forbidden"):  # unlike wrong types, which break the later checks
-            reject(f"rejected:{kinds.title(manifest.content).replace(' ', '/')}", error)
+            reject(kinds.title(manifest.content).replace(" ", "/"), error)
         else:
             errors.append(error)
     try:
         if not outcome.errors:  # a chart that Helm cannot render may have any namespace and definition
             for title, error in prerequisites.release_errors(cluster, [*everything, *defined]):
-                reject(f"rejected:{title}", error)
+                reject(title, error)
             warnings += prerequisites.check(cluster, [*rendered, *defined])
     except BakeErrors as missing:
         errors += missing.errors
@@ -225,7 +227,8 @@ def _examine(
     warnings += names.warnings(own, everything)
     warnings += chart_values.unused(list(outcome.rendered))
     secrets = (
-        chart_values.changing_secrets(item, outcome.rendered[item], outcome.upgraded[item]) for item in outcome.rendered
+        chart_values.changing_secrets(item, outcome.rendered[item], outcome.upgraded[item], everything)
+        for item in outcome.rendered
     )
     warnings += effect.as_warnings(cluster, chain(*secrets))
     return Examination(images, warnings)

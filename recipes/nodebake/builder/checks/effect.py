@@ -16,9 +16,10 @@ from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-Problem = tuple[Manifest, str, str, str]  # an object, the kind of warning, the reason, and the remedy
+Problem = tuple[Manifest, Kind, str, str]  # an object, the kind of warning, the reason, and the remedy
 _SHOWN: Final = 5  # warnings for one kind of problem
 _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _MULTUS: Final = "/thin_entrypoint"
@@ -57,15 +58,16 @@ def warnings(
 def as_warnings(cluster: Cluster, problems: Iterable[Problem]) -> list[BakeWarning]:
     """Return named warnings. If many objects have the same problem, the last warning only counts the rest."""
     lines = []
-    by_kind: dict[str, list[BakeWarning]] = defaultdict(list)
+    by_kind: dict[tuple[Kind, str], list[BakeWarning]] = defaultdict(list)
     for manifest, kind, problem, remedy in problems:
         name = title(manifest.content)
-        warning = BakeWarning(f"{kind}:{name.replace(' ', '/')}", f"{manifest.where}: {name} {problem}. {remedy}")
-        if warning.matches(cluster.acknowledged_warnings):  # it must not take the place of an open warning
+        warning = BakeWarning(kind, f"{manifest.where}: {name} {problem}. {remedy}", name.replace(" ", "/"))
+        # The operator needs the name of each stop. An acknowledged warning must not take the place of an open one.
+        if warning.stops or warning.matches(cluster.acknowledged_warnings):
             lines.append(warning)
         else:
-            by_kind[kind].append(warning)
-    for kind, all_of_kind in by_kind.items():
+            by_kind[kind, remedy].append(warning)
+    for (kind, _), all_of_kind in by_kind.items():
         lines += all_of_kind[:_SHOWN]
         if len(all_of_kind) > _SHOWN:
             lines.append(BakeWarning(kind, f"{len(all_of_kind) - _SHOWN} more objects have this kind of problem"))
@@ -88,7 +90,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
         if _pod(item) and (reason := violation(item)):
             yield (
                 manifest,
-                "pod-security",
+                Kind.POD_SECURITY,
                 f"cannot run in this namespace: it violates {reason}",
                 f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
             )
@@ -96,21 +98,21 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,
-                "unenforced-policy",
+                Kind.UNSERVED_OBJECT,
                 "has no effect: flannel does not enforce network policies",
                 "Remove addons.networkPolicy: false from the cluster file",
             )
         if kind == "Ingress" and not has_ingress:
             yield (
                 manifest,
-                "no-ingress-controller",
+                Kind.UNSERVED_OBJECT,
                 "has no effect: there is no ingress controller",
                 "Add addons.ingress: true to the cluster file",
             )
         if kind == "Service" and spec.get("type") == "LoadBalancer" and not has_load_balancer:
             yield (
                 manifest,
-                "no-service-address",
+                Kind.UNSERVED_OBJECT,
                 "gets no address: there is no controller for the type LoadBalancer",
                 "Add addons.serviceAddresses to the cluster file, or use the type NodePort",
             )
@@ -123,7 +125,7 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
             )
             yield (
                 manifest,
-                "no-storage-class",
+                Kind.UNSERVED_OBJECT,
                 f"gets no volume: {reason}",
                 "Name a class of addons.storageClasses in the cluster file, or add a StorageClass to extraObjects",
             )
@@ -137,14 +139,14 @@ def _cni_problems(cluster: Cluster, manifest: Manifest) -> Iterator[Problem]:
         if not _multus_renews_token(words):
             yield (
                 manifest,
-                "multus-token",
+                Kind.MULTUS_TOKEN,
                 "never renews its token, which expires after an hour. Then no new pod gets a network",
                 "Use --multus-conf-file=auto and --cleanup-config-on-exit=true, without --skip-config-watch",
             )
     elif cluster.pod_network == "flannel" and _CNI_CONFIGURATION in _host_paths(pod):
         yield (
             manifest,
-            "cni-configuration",
+            Kind.CNI_CONFIGURATION,
             f"mounts {_CNI_CONFIGURATION}, so it may replace flannel's configuration",
             "If it is a pod network, write networking.podNetwork: none before you install the cluster",
         )
@@ -177,7 +179,7 @@ def _unknown_images(
         if is_controller and not is_deployer and _names_only_own_images(manifest, with_custom, cluster):
             yield (
                 manifest,
-                "unknown-images",
+                Kind.UNKNOWN_IMAGES,
                 "may start other pods, but names no related image for them, so the build may lack their images",
                 "Run `sudo doit rehearse` to find them, add them to images, and acknowledge this warning",
             )
@@ -192,7 +194,7 @@ def _storage_clients(manifests: Sequence[Manifest]) -> Iterator[Problem]:
             if any(volume.get(volume_type) for volume in volumes):
                 yield (
                     manifest,
-                    "missing-program",
+                    Kind.MISSING_PROGRAM,
                     f"needs {program} on the machines, which Nodebake does not install",
                     f"Make sure that the operating system has {package}",
                 )

@@ -19,6 +19,7 @@ from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Endorsement
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.progress import abbreviate
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _GUIDE = "recipes/docs/how-to/use-your-company-root.md"
@@ -65,7 +66,7 @@ def check(cluster: Cluster, secrets: Secrets) -> Iterator[BakeWarning]:
             yield from _check_current(cluster, secrets, name, endorsement, place)
         else:
             text = f"{place}: {name}-ca was replaced. After the update, have this endorsement revoked, and remove it"
-            yield BakeWarning(f"endorsement-outdated:{name}", text)
+            yield BakeWarning(Kind.ENDORSEMENT_UNUSABLE, text, name)
 
 
 def _check_current(
@@ -88,17 +89,17 @@ def _check_current(
         permitted.setdefault(type(subtree), set()).add(str(subtree.value).lower())
     if failures := dict(_failures(cluster, secrets, name, permitted)):
         text = f"cannot verify {abbreviate(list(failures))} against the root: {min(failures.values())}"
-        yield BakeWarning(f"endorsement-unusable:{name}", f"{place}: {text}. Run doit admin, and {remedy}")
+        yield BakeWarning(Kind.ENDORSEMENT_UNUSABLE, f"{place}: {text}. Run doit admin, and {remedy}", name)
     if {x509.DNSName, x509.IPAddress} - permitted.keys() or extensions.get(x509.ExtendedKeyUsage) != pki.SERVERS_ONLY:
         needed = abbreviate([str(subtree.value) for subtree in permitted_names(cluster, secrets, name)])
         text = f"the key of {name}-ca can impersonate others in your company. To limit it to servers for {needed}"
-        yield BakeWarning(f"endorsement-unconstrained:{name}", f"{place}: {text}, {remedy}")
+        yield BakeWarning(Kind.ENDORSEMENT_UNCONSTRAINED, f"{place}: {text}, {remedy}", name)
     if name == "kubernetes" and secrets.chain:
         text = (
             f"{place}: with this endorsement, OpenSSL clients that still trust an earlier CA lose the API. "
             "Finish the rotation and restart your pods before you install the endorsement"
         )
-        yield BakeWarning(f"endorsement-after-rotation:{identifier.digest.hex()[:8]}", text)
+        yield BakeWarning(Kind.ENDORSEMENT_AFTER_ROTATION, text, identifier.digest.hex()[:8])
 
 
 def _failures(cluster: Cluster, secrets: Secrets, name: str, permitted: _Permitted) -> Iterator[tuple[str, str]]:

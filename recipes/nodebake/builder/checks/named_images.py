@@ -14,6 +14,7 @@ from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.sources.oci.pull import USE_AN_IMAGE
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.image_names import containerd_name, containerd_names, is_valid, parse
 
@@ -68,7 +69,7 @@ def check(
                     continue
                 if is_guess:
                     text = f"{manifest.where}: {name} may be an image that the machines lack ({place}). {remedy}"
-                    warnings.setdefault(name, BakeWarning(f"possible-image:{name}", text))
+                    warnings.setdefault(name, BakeWarning(Kind.POSSIBLE_IMAGE, text, name))
                 else:
                     problem = f"the machines would lack the image {name} ({place})"
                     errors.setdefault(name, BakeError(problem, where=manifest.where, remedy=remedy))

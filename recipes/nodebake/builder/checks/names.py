@@ -18,9 +18,10 @@ from nodebake.builder.model.findings import Loc
 from nodebake.builder.model.settings import leaves
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_Finding = tuple[Loc, str, str]  # the path of a field, the name of the warning, and the text after the object's title
+_Finding = tuple[Loc, Kind, str, str]  # the path of a field, kind and subject, and the text after the object's title
 _ANY: Final = ""  # namespace
 _CLAIM: Final = "PersistentVolumeClaim"
 # kind, namespace and name of the objects that a cluster gets without a manifest
@@ -67,12 +68,12 @@ def warnings(own: Sequence[Manifest], manifests: Sequence[Manifest]) -> list[Bak
     """
     manifests = [item for item in operator_objects.last_copies(manifests) if not kinds.is_definition(item.content)]
     site = _Site([manifest.content for manifest in operator_objects.last_copies([*own, *manifests])])
-    by_name: dict[str, BakeWarning] = {}
+    by_name: dict[tuple[Kind, str], BakeWarning] = {}
     for manifest in manifests:
-        for path, name, problem in _findings(site, manifest):
-            if name not in by_name:
+        for path, kind, subject, problem in _findings(site, manifest):
+            if (kind, subject) not in by_name:
                 text = f"{kubeyaml.locate(manifest, path)}: {effect.title(manifest.content)} {problem}"
-                by_name[name] = BakeWarning(name, text)
+                by_name[kind, subject] = BakeWarning(kind, text, subject)
     return list(by_name.values())
 
 
@@ -182,7 +183,7 @@ def _findings(site: _Site, manifest: Manifest) -> Iterator[_Finding]:
         field = _dotted(path)
         if _SIZE.search(field) and (size := _TINY.fullmatch(str(value))):
             problem = f"has {path[-1]}: {value}, which means {'thousandths of a byte' if 'm' in size[0] else 'bytes'}"
-            yield path, f"tiny-size:{subject}", f"{problem}. Did you mean {size[1]}Mi?"
+            yield path, Kind.TINY_SIZE, subject, f"{problem}. Did you mean {size[1]}Mi?"
         elif has_references and value and isinstance(value, str):
             for target in (target for target, pattern in _REFERENCES.items() if pattern.search(field)):
                 yield from _reference(site, item, fields, path, target)
@@ -190,7 +191,12 @@ def _findings(site: _Site, manifest: Manifest) -> Iterator[_Finding]:
                 ports = {str(name) for key, name in _below(fields, (*path[:-3], "ports")) if key[-1] == "name"}
                 if value not in ports:
                     problem = f"probes the port {value}, which its container lacks. {_hint(value, ports, 0)}"
-                    yield path, f"missing-port:{subject}/{value}", f"{problem}Correct the probe, or name the port"
+                    yield (
+                        path,
+                        Kind.MISSING_OBJECT,
+                        f"{subject}/{value}",
+                        f"{problem}Correct the probe, or name the port",
+                    )
     if (group, kind) == ("", "Service"):
         yield from _service(site, manifest, subject)
 
@@ -219,17 +225,17 @@ def _reference(site: _Site, item: Object, fields: Mapping[Loc, Any], path: Loc, 
             twin = "Secret" if kind == "ConfigMap" else "ConfigMap"
             hint += f"There is a {twin} of that name. " if name in site.objects(twin, namespace) else ""
         remedy = "Correct the name or add the object. If it is created in the cluster, acknowledge this warning"
-        yield path, f"missing-object:{subject}", f"needs the {target}, which is not in the build. {hint}{remedy}"
+        yield path, Kind.MISSING_OBJECT, subject, f"needs the {target}, which is not in the build. {hint}{remedy}"
     parts = objects.get(name)
     for key, value in _below(fields, path[:-1]):
         if not parts or not _PART.fullmatch(_dotted(key[len(path) - 1 :])) or not value or str(value) in parts:
             continue
         if kind == "Service":
             problem = f"needs the port {value} of the {target}, which has only {', '.join(sorted(parts))}"
-            yield key, f"missing-port:{subject}/{value}", f"{problem}. Correct the port"
+            yield key, Kind.MISSING_OBJECT, f"{subject}/{value}", f"{problem}. Correct the port"
         elif site.lacks(kind, namespace, value, parts):
             problem = f"needs the key {value}, which the {target} lacks. {_hint(value, parts, 0.75)}"
-            yield key, f"missing-key:{subject}/{value}", f"{problem}Correct or add the key"
+            yield key, Kind.MISSING_OBJECT, f"{subject}/{value}", f"{problem}Correct or add the key"
 
 
 def _service(site: _Site, manifest: Manifest, subject: str) -> Iterator[_Finding]:
@@ -248,7 +254,7 @@ def _service(site: _Site, manifest: Manifest, subject: str) -> Iterator[_Finding
         others = [name for name, templates in site.templates.items() if selector in _by_selector(templates, keys)]
         hint = f"The namespace {min(others)} has such pods. " if others else _hint(selector, pods)
         remedy = "Correct the selector. If a controller creates the pods, acknowledge this warning"
-        yield ("spec", "selector"), f"unmatched-selector:{subject}", f"{problem}. {hint}{remedy}"
+        yield ("spec", "selector"), Kind.MISSING_OBJECT, subject, f"{problem}. {hint}{remedy}"
     if selector in pods:
         yield from _target_ports(site, manifest, pods[selector], subject)
 
@@ -272,7 +278,7 @@ def _target_ports(
         if not (gets_sidecar or has_spare_ports) or _is_mistyped(port, ports):
             problem = f"has the targetPort {port}, but its pods have no port of that name. {_hint(port, ports, 0)}"
             remedy = "Correct the name, or use the port's number"
-            yield ("spec", "ports", at, "targetPort"), f"missing-port:{subject}/{port}", f"{problem}{remedy}"
+            yield ("spec", "ports", at, "targetPort"), Kind.MISSING_OBJECT, f"{subject}/{port}", f"{problem}{remedy}"
 
 
 def _by_selector(templates: Sequence[Mapping[str, Any]], keys: Collection[str]) -> dict[str, list[Mapping[str, Any]]]:

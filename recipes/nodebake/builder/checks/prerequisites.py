@@ -18,6 +18,7 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _SYSTEM_NAMESPACES: Final = ("default", "kube-node-lease", "kube-public", "kube-system")
@@ -53,7 +54,7 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
                 f" {_describe(users)} only after a controller creates the definition. If no controller does,"
                 " add the definition to extraObjects"
             )
-            warnings.append(BakeWarning(f"undefined-kind:{kind}", text))
+            warnings.append(BakeWarning(Kind.REJECTED, text, kind))
         else:
             errors.append(
                 BakeError(

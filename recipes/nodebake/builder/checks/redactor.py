@@ -49,13 +49,8 @@ class Redactor:
                 characters[start : start + _WINDOW] = _HIDDEN * _WINDOW
         return re.sub(rf"\w*{_HIDDEN}[\w{_HIDDEN}]*", "...", "".join(characters))
 
-    def name(self, name: str) -> str:
-        """Redact the subject in KIND:SUBJECT, as in the name of a warning."""
-        kind, colon, subject = name.partition(":")
-        return f"{kind}{colon}{self.text(subject)}"
-
     def warning(self, warning: BakeWarning) -> BakeWarning:
-        return BakeWarning(self.name(warning.name), self.text(warning.text))
+        return BakeWarning(warning.kind, self.text(warning.text), self.text(warning.subject))
 
     @contextmanager
     def errors(self) -> Iterator[None]:

@@ -10,6 +10,7 @@ from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import claims
 
@@ -17,7 +18,7 @@ _DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
 
 
 def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarning]:
-    """Return one warning for all claims if the cluster has no backup target, otherwise one for each uncovered claim.
+    """Return a warning for each claim that no backup covers, unless the claim opts out.
 
     Args:
         cluster: The cluster with its extraObjects, which the API server has accepted.
@@ -42,15 +43,15 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
             )
             if coverage.method == claims.Method.NONE:
                 uncovered[claims.name_of(claim)] = manifest.where, coverage.reason
-    if uncovered and cluster.backup_target is None:
-        text = (
-            f"no backup covers these claims, so a lost disk loses their data: {', '.join(sorted(uncovered))}."
-            " Set kubernetes.etcd.backupTarget (recipes/docs/runbook/set-up-a-backup-target.md)"
-        )
-        return [BakeWarning("no-backup-target", text)]
-    remedy = f'Annotate its pod with {claims.COMMAND} and {claims.PATH}, or the claim with {claims.ENABLED}: "false"'
+    if cluster.backup_target is None:
+        kind = Kind.NO_BACKUP_TARGET
+        remedy = "Set kubernetes.etcd.backupTarget (recipes/docs/runbook/set-up-a-backup-target.md)"
+    else:
+        kind = Kind.UNPROTECTED_CLAIM
+        remedy = f"Annotate its pod with {claims.COMMAND} and {claims.PATH}"
+    opt_out = f'If the data is disposable, annotate the claim with {claims.ENABLED}: "false"'
     return [
-        BakeWarning(f"unprotected-claim:{name}", f"{where}: no backup covers the claim {name}: {reason}. {remedy}")
+        BakeWarning(kind, f"{where}: no backup covers the claim {name}: {reason}. {remedy}. {opt_out}", name)
         for name, (where, reason) in uncovered.items()
     ]
 

@@ -14,6 +14,7 @@ from nodebake.builder.checks.selection import Part, Selection, title
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _REMEDY: Final = (
@@ -38,12 +39,12 @@ def warnings(
             if reasons is None:
                 problem = f"cannot check the upgrade of {name} from generation {generation}"
                 reason = "Helm cannot render that generation's chart and values, or the upgrade from them"
-                unchecked.append(BakeWarning(f"unchecked-upgrade:{name}", f"{problem}: {reason}. {_REHEARSE}"))
+                unchecked.append(BakeWarning(Kind.UNCHECKED_UPGRADE, f"{problem}: {reason}. {_REHEARSE}", name))
                 continue
             for subject in sorted(reasons.keys() & objects.keys() - refused):
                 refused.add(subject)
                 problem = f"cannot be upgraded from generation {generation}: {reasons[subject]}"
-                problems.append((objects[subject], "rejected-upgrade", problem, _REMEDY))
+                problems.append((objects[subject], Kind.REJECTED_UPGRADE, problem, _REMEDY))
     return [*effect.as_warnings(cluster, problems), *unchecked]
 
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from nodebake.builder.model.findings import Finding
+from nodebake.builder.util.warning_kinds import Kind
 
 # API group, resource, and the levels at which the log contains the credential
 _CREDENTIALS: Final = (
@@ -25,11 +26,13 @@ def findings(policy: Mapping[str, Any]) -> Iterator[Finding]:
                 entries = _matching_entries(rule, group, resource)
                 if entries and rule.get("level") in levels:
                     selector = f'{{group: "{group}", resources: [{resource}]}}'
+                    is_certain = not any(rule.get(condition) for condition in _CONDITIONS)
                     yield Finding(
                         f"this rule writes the credentials in {resource} to the audit log",
                         f"Insert this rule before it: {{level: Metadata, resources: [{selector}]}}.",
                         ("kubernetes", "apiServer", "auditPolicy", "rules", at),
-                        warning=f"weak-setting:auditPolicy/{resource}",
+                        Kind.LOGGED_CREDENTIALS if is_certain else Kind.WEAK_SETTING,
+                        f"auditPolicy/{resource}",
                     )
                     break
                 covers_all_names = any(not entry.get("resourceNames") for entry in entries)

@@ -15,6 +15,7 @@ from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, Sysl
 from nodebake.builder.model.cluster import LogCollector, Role
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol import paths
 from nodebake.protocol.installer_settings import DiskRule, is_persistent
 
@@ -41,7 +42,7 @@ def _are_nested(first: str, second: str) -> bool:
 def _unstable_name(device: str, loc: Loc) -> Finding:
     problem = f"{device} can be a different disk on each boot, so the machine may format the wrong empty disk"
     remedy = "Use the disk's link in /dev/disk/by-id or /dev/disk/by-path."
-    return Finding(problem, remedy, loc, warning=f"unstable-disk-name:{device}")
+    return Finding(problem, remedy, loc, Kind.UNSTABLE_DISK_NAME, device)
 
 
 class MachineRules:
@@ -187,7 +188,7 @@ class MachineRules:
         if entry.path.startswith(_CONTAINERD_DROP_INS) and not entry.path.endswith(".toml"):
             problem = f"containerd ignores {entry.path}"
             self.findings.append(
-                Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), warning=f"ignored-file:{entry.path}")
+                Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), Kind.IGNORED_FILE, entry.path)
             )
         self._check_links(entry.source, *loc, "source")
         data = self._read(entry.source, (*loc, "source"))

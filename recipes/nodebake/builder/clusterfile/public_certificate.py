@@ -18,6 +18,7 @@ from nodebake.builder.clusterfile.schema import EndorsementsEntry, Kubernetes
 from nodebake.builder.model.cluster import Endorsement, PublicCertificate
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.util import chains
+from nodebake.builder.util.warning_kinds import Kind
 
 _LOC: Final = ("kubernetes", "apiServer", "publicCertificate")
 _ENDORSEMENTS: Final = ("certificates", "endorsements")
@@ -172,5 +173,5 @@ def _expiry(chain: Sequence[x509.Certificate], now: datetime, loc: Loc) -> Itera
         verb = "expired" if end < now else "expires"
         problem = f"the certificate {first.subject.rfc4514_string()!r} {verb} on {end:%Y-%m-%d}"
         remedy = "Renew it: see recipes/docs/runbook/renew-certificates.md."
-        kind = "public-certificate-expired" if end < now else "public-certificate-expires"
-        yield Finding(problem, remedy, loc, warning=f"{kind}:{end:%Y-%m-%d}")
+        kind = Kind.PUBLIC_CERTIFICATE_EXPIRED if end < now else Kind.PUBLIC_CERTIFICATE_EXPIRES
+        yield Finding(problem, remedy, loc, kind, f"{end:%Y-%m-%d}")

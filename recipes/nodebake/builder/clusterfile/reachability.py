@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from nodebake.builder.clusterfile.schema import ClusterFile, NodeEntry, Pool
 from nodebake.builder.model.cluster import Node
 from nodebake.builder.model.findings import Finding, Loc
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol import netplan
 
 Host = IPv4Address | str
@@ -171,7 +172,7 @@ def _find_misplaced(spec: ClusterFile, names: Mapping[IPv4Address, str], server:
     if host in names:
         problem = f"{title} is {names[host]} of this cluster, where Nodebake installs no such server"
         return Finding(
-            problem, "Use a server outside the cluster, or install one there.", loc, warning=f"no-server:{host}"
+            problem, "Use a server outside the cluster, or install one there.", loc, Kind.UNREACHABLE_SERVER, str(host)
         )
     return None
 
@@ -190,7 +191,7 @@ def _find_unreachable(server: _Server) -> Finding | None:
         remedy = "Add nameservers: to machineNetwork, or use an address instead of the name."
     problem = f"{name} cannot reach the {server.kind} {host}: {name} has no {missing}"
     fatal = server.fatal == "one" or (server.fatal == "all" and len(cut_off) == len(server.machines))
-    return Finding(problem, remedy, server.loc, warning="" if fatal else f"unreachable-server:{host}")
+    return Finding(problem, remedy, server.loc, None if fatal else Kind.UNREACHABLE_SERVER, str(host))
 
 
 def _reaches(node: Node, host: Host) -> bool:

@@ -20,6 +20,7 @@ from nodebake.builder.model.cluster import DNS_SERVICE_INDEX
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.settings import Settings, leaves, merge
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
+from nodebake.builder.util.warning_kinds import Kind
 
 _DECIMAL: Final = re.compile(r"(0|[1-9][0-9]{0,8})\.[0-9]{1,9}")  # every YAML reader takes this for the same number
 _FILE_FLAG: Final = re.compile(
@@ -79,14 +80,6 @@ def findings(spec: ClusterFile) -> Iterator[Finding]:
             yield from _kubelet_of(spec, entry, (key, at, "kubelet"))
     if kubernetes.kube_proxy:
         yield from _kube_proxy(kubernetes.kube_proxy.config, ("kubernetes", "kubeProxy", "config"))
-    else:
-        problem = "without kube-proxy, no Service works until something replaces it, not even the cluster's DNS"
-        remedy = "Install a replacement, such as Cilium or kube-router."
-        yield Finding(problem, remedy, ("kubernetes", "kubeProxy"), warning="no-kube-proxy")
-    if not spec.addons.core_dns:
-        problem = "without CoreDNS, pods cannot resolve names until something replaces it"
-        remedy = "Install a DNS server: see recipes/docs/reference/add-ons.md."
-        yield Finding(problem, remedy, ("addons", "coreDNS"), warning="no-cluster-dns")
 
 
 def _kube_proxy(config: Mapping[str, Any], loc: Loc) -> Iterator[Finding]:
@@ -106,7 +99,7 @@ def _cluster_dns(spec: ClusterFile, config: Mapping[str, Any], loc: Loc) -> Iter
     elif spec.addons.core_dns and config.get("clusterDNS", [address]) != [address]:
         problem = f"clusterDNS does not move CoreDNS, which stays at {address}"
         remedy = "Install a DNS server at each other address, such as NodeLocal DNSCache."
-        yield Finding(problem, remedy, (*loc, "clusterDNS"), warning="other-cluster-dns")
+        yield Finding(problem, remedy, (*loc, "clusterDNS"), Kind.OTHER_CLUSTER_DNS)
 
 
 def _kubelet_of(spec: ClusterFile, entry: MachineEntry, loc: Loc) -> Iterator[Finding]:
@@ -174,4 +167,4 @@ def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Findi
     for rule in tables.WEAKENING:
         if rule.concerns(component, name) and re.fullmatch(rule.values, text):
             problem = f"this value of {name} {rule.text}"
-            yield Finding(problem, "Remove it unless you need it.", loc, warning=f"weak-setting:{component}/{name}")
+            yield Finding(problem, "Remove it unless you need it.", loc, Kind.WEAK_SETTING, f"{component}/{name}")

@@ -72,6 +72,7 @@ from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.util import links
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.image_names import server_of
 
@@ -125,14 +126,14 @@ class _Rules:
         location = self.document.place(*loc, key=key)
         self.errors.setdefault((location, remedy), BakeError(problem, where=location, remedy=remedy))
 
-    def warn(self, name: str, text: str, *loc: str | int) -> None:
+    def warn(self, kind: Kind, subject: str, text: str, *loc: str | int) -> None:
         """Add a warning. Without a place in the file, the warning concerns the whole cluster."""
-        self.warnings.append(BakeWarning(name, f"{self.document.place(*loc)}: {text}" if loc else text))
+        self.warnings.append(BakeWarning(kind, f"{self.document.place(*loc)}: {text}" if loc else text, subject))
 
     def _report(self, findings: Iterable[Finding]) -> None:
         for finding in findings:
             if finding.warning:
-                self.warn(finding.warning, f"{finding.problem}. {finding.remedy}", *finding.loc)
+                self.warn(finding.warning, finding.subject, f"{finding.problem}. {finding.remedy}", *finding.loc)
             else:
                 self.error(finding.problem, finding.remedy, *finding.loc, key=finding.key)
 
@@ -591,12 +592,14 @@ class _Rules:
             self.error(problem, f"Use 1, 3, 5 or {MAX_ETCD} members.", *members[-1].loc)
         elif count and count % 2 == 0:
             self.warn(
-                "even-etcd", f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number"
+                Kind.LOW_REDUNDANCY,
+                "even-etcd",
+                f"{count} etcd members tolerate no more failures than {count - 1}: use an odd number",
             )
         if count == 1:
-            self.warn("one-etcd-member", "one etcd member: the cluster fails when that machine fails")
+            self.warn(Kind.LOW_REDUNDANCY, "etcd", "one etcd member: the cluster fails when that machine fails")
         if len(planes) == 1 and spec.kubernetes.etcd.topology == "external":
-            self.warn("one-control-plane", "one control plane: the API fails when that machine fails")
+            self.warn(Kind.LOW_REDUNDANCY, "control-plane", "one control plane: the API fails when that machine fails")
         tainted = CONTROL_PLANE_TAINT.partition("=")[0]
         schedulable = [
             machine
@@ -619,7 +622,9 @@ class _Rules:
             problem = "loadBalancer: nodes needs virtualIP, an address that the load balancers share"
             self.error(problem, "Add kubernetes.virtualIP: with an unused address of their network.", *loc)
         elif spec.load_balancer == "nodes" and len(balancers) == 1:
-            self.warn("one-load-balancer", "one load balancer: workers lose the API when that machine fails")
+            self.warn(
+                Kind.LOW_REDUNDANCY, "load-balancer", "one load balancer: workers lose the API when that machine fails"
+            )
         if spec.load_balancer == "external":
             if not spec.control_plane_endpoint:
                 problem = "loadBalancer: external needs controlPlaneEndpoint, the address of your load balancer"
@@ -680,24 +685,22 @@ class _Rules:
             problem = (
                 "no time server. The control planes keep their clocks in sync with each other, but not with real time"
             )
-            self.warn("no-time-server", f"{problem}. Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
-        if not spec.access.machine_users:
-            self.warn(
-                "no-machine-users", "no access.machineUsers: nobody can log in to the machines, not even on the console"
-            )
-        if spec.networking.pod_network == "none" and not spec.extra_objects and not spec.helm_charts:
-            self.warn("no-pod-network", "no pod network: nodes stay NotReady until you install one, with extraObjects")
+            self.warn(Kind.NO_TIME_SERVER, "", f"{problem}. Add ntp: [ADDRESS] to machineNetwork.", "machineNetwork")
         if max_pods > TESTED_PODS_PER_NODE:
-            self.warn(
-                "pods-per-node", f"kubelet.maxPods is {max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}"
-            )
+            problem = f"kubelet.maxPods is {max_pods}: Kubernetes is tested with {TESTED_PODS_PER_NODE}"
+            self.warn(Kind.CLUSTER_SIZE, "pods-per-node", problem)
         if total > sizing.TESTED_PODS:
             tested = f"{sizing.TESTED_PODS:,} pods and {TESTED_CONTAINERS:,} containers"
-            self.warn("total-pods", f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}")
+            self.warn(
+                Kind.CLUSTER_SIZE,
+                "total-pods",
+                f"{nodes} nodes have room for {total:,} pods: Kubernetes is tested with {tested}",
+            )
         if spec.networking.pod_network == "flannel" and nodes > FLANNEL_NODES:
             events = sizing.watch_events(nodes)
             megabytes = sizing.watch_bytes(nodes) / 1e6
             self.warn(
+                Kind.CLUSTER_SIZE,
                 "flannel-load",
                 f"flannel on {nodes} nodes: each node watches all others, and has a route and a neighbour for each."
                 f" While nothing changes, the API servers send {events:,.0f} events a second for this, or"

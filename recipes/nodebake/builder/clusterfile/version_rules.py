@@ -10,6 +10,7 @@ from nodebake.builder.clusterfile.schema import ClusterFile
 from nodebake.builder.model.findings import Finding
 from nodebake.builder.model.kubernetes import minor_version
 from nodebake.builder.model.versions import SERIES, numbers
+from nodebake.builder.util.warning_kinds import Kind
 
 
 def findings(spec: ClusterFile) -> Iterator[Finding]:
@@ -43,4 +44,4 @@ def _version(spec: ClusterFile, name: str, version: str) -> Iterator[Finding]:
         yield Finding(f"this version of Nodebake does not support {name} {version}", remedy, loc)
     else:
         problem = f"Nodebake's configuration is written for {name} {series}, and {version} is a later minor version"
-        yield Finding(problem, "Try it on a test cluster first.", loc, warning=f"untested-version:{name}")
+        yield Finding(problem, "Try it on a test cluster first.", loc, Kind.UNTESTED_VERSION, name)

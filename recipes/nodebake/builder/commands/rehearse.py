@@ -37,6 +37,7 @@ from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.util.errors import BakeError, BakeErrors, printable
 from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.interrupts import safe_interrupts
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol.facts import built_with
 from nodebake.protocol.types import Json
 from nodebake.protocol.versions import NODEBAKE_VERSION, distance
@@ -219,8 +220,8 @@ def _build(build: Build, site: Cluster, *names: str) -> SiteState:
     if outcome.exit_code:
         raise BakeErrors([BakeError(message) for message in outcome.errors])
     build.remember_lock()  # the next build starts from the site's lock file, and must notice what that lacks
-    warnings = [warning.name.partition(":") for warning in build.host.progress.warning_log.entries]
-    foreign = {image for kind, _, image in warnings if kind == "image-architecture"}
+    warnings = build.host.progress.warning_log.entries
+    foreign = {warning.subject for warning in warnings if warning.kind is Kind.IMAGE_ARCHITECTURE}
     return SiteState(site, named_images.provided_by(read_images(build.record("images", "amd64"))), foreign)
 
 

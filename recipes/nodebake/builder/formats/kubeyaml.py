@@ -12,6 +12,7 @@ import yaml
 
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.kubeyaml import Malformed, parse
 
@@ -64,7 +65,7 @@ def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:
     for key, line, column in parsed.repeated_keys:
         location = Location(file, line + 1, column + 1)
         text = f"{location}: the key {key} is repeated; like kubectl, Nodebake uses the last value"
-        warnings.append(BakeWarning("repeated-key", text))
+        warnings.append(BakeWarning(Kind.REPEATED_KEY, text))
     return [Manifest(item, Location(file, line + 1)) for line, item in parsed.objects], warnings
 
 

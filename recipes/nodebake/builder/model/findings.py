@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from nodebake.builder.util.warning_kinds import Kind
+
 Loc = tuple[str | int, ...]  # the keys and indices that lead to a value
 
 
@@ -14,12 +16,14 @@ class Finding(NamedTuple):
         problem: The text of the message.
         remedy: The correction, as an imperative.
         loc: Keys and indices that lead to the value.
-        warning: The name of the warning. Empty for an error, with which the cluster cannot work.
+        warning: The kind of the warning. None for an error, with which the cluster cannot work.
+        subject: The subject of the warning.
         key: True if an error is about the key of the value.
     """
 
     problem: str
     remedy: str
     loc: Loc
-    warning: str = ""
+    warning: Kind | None = None
+    subject: str = ""
     key: bool = False

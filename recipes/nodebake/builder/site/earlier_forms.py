@@ -15,6 +15,7 @@ from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import charts
 from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 
@@ -73,7 +74,7 @@ def warnings(kept: Object, history: History) -> list[BakeWarning]:
         "cannot check the upgrade of extraObjects and helmCharts from generation {}: the secret store has no copy of "
         "them. Use the store of the host that has built the generation, or pass a later since=N when the cluster has it"
     )
-    return [BakeWarning(f"unchecked-upgrade:{number}", text.format(number)) for number in sorted(numbers)]
+    return [BakeWarning(Kind.UNCHECKED_UPGRADE, text.format(number), str(number)) for number in sorted(numbers)]
 
 
 def _from_base(entries: list[Any], history: History) -> list[Any]:

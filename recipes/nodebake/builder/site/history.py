@@ -15,6 +15,7 @@ from nodebake.builder.site import facts, git_log, inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.ownership import NO_HISTORY
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.facts import Facts, Topic, natural_order
 from nodebake.protocol.generation import Generation, Lineage
@@ -229,4 +230,4 @@ def revocation_warnings(build: Build) -> list[BakeWarning]:
     removed = {name for topic, values in current.items() for name in before.get(topic, ()) if name not in values}
     names = join_ranges(sorted(removed, key=natural_order))
     text = f"the last change removes {names}, and revokes the credentials. If that is a mistake, do not ship it"
-    return [BakeWarning(f"revoked-credentials:{min(removed)}", text)] if removed else []
+    return [BakeWarning(Kind.REVOKED_CREDENTIALS, text, min(removed))] if removed else []

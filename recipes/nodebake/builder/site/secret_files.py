@@ -9,27 +9,38 @@ import tempfile
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
+from nodebake.builder.site import tracked_keys
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_NOT_IGNORED = 1  # exit code of `git check-ignore`, also for a file that is committed already
+_NOT_IGNORED = 1  # exit code of `git check-ignore`
 _NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodule
 
 
 def warnings(build: Build) -> list[BakeWarning]:
-    """Return a warning for each secret file that git does not ignore. Return none if git is not installed."""
-    if build.scratch:  # a rehearsal is root, and `git check-ignore` runs commands from the repository's configuration
+    """Return a warning for each secret file that git tracks or does not ignore. Return none without git."""
+    # A rehearsal is root, and git runs commands from the repository's configuration.
+    if build.scratch or not shutil.which("git"):
         return []
-    return [
-        BakeWarning(
-            f"secret-in-git:{path.name}",
-            f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it to "
-            ".gitignore. If the file was committed, replace the secret",
-        )
-        for path, content in _secret_files(build).items()
-        if path.is_file() and shutil.which("git") and _would_be_committed(path.resolve(), build)
-    ]
+    tracked = _tracked_files(build.cluster.file.resolve().parent)
+    files = _secret_files(build)
+    found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
+    for path, content in files.items():
+        if path.resolve() in tracked:
+            text = (
+                f"git tracks {path}, which contains {content}. Remove it from the repository with `git rm --cached`, "
+                "and add it to .gitignore. If it was committed, replace the secret"
+            )
+            found.append(BakeWarning(Kind.SECRET_IN_GIT, text, path.name))
+        elif path.is_file() and _would_be_committed(path.resolve(), build):
+            text = (
+                f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it "
+                "to .gitignore"
+            )
+            found.append(BakeWarning(Kind.SECRET_NOT_IGNORED, text, path.name))
+    return found
 
 
 def check_image_folders(build: Build) -> None:
@@ -58,18 +69,25 @@ def _secret_files(build: Build) -> dict[Path, str]:
     return {path: content for path, content in files.items() if path}
 
 
+def _tracked_files(folder: Path) -> set[Path]:
+    """Return the files in the index of the repository that contains a directory. Return none outside a repository."""
+    up = os.fsdecode(_git(folder, "rev-parse", "--show-cdup").stdout).strip()
+    top = (folder / up).resolve()
+    return {top / os.fsdecode(name) for name in _git(top, "ls-files", "-z").stdout.split(b"\0") if name}
+
+
 def _would_be_committed(file: Path, build: Build) -> bool:
     site = build.cluster.file.resolve().parent
     # Beside the file, git could find a supplier's repository, whose configuration names commands to run.
-    code = _git(site, "check-ignore", str(file))
+    code = _git(site, "check-ignore", str(file)).returncode
     top = site if (site / ".gitignore").exists() else (build.cluster.base_file or build.cluster.file).resolve().parent
     if code == _NO_REPOSITORY and file.is_relative_to(top) and (top / ".gitignore").exists():
         # A new site becomes a repository later. Until then, git needs an empty repository to read the site's rules.
         with tempfile.TemporaryDirectory() as repository:
             _git(top, "init", "--bare", repository)
-            code = _git(top, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file))
+            code = _git(top, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file)).returncode
     return code == _NOT_IGNORED
 
 
-def _git(folder: Path, *words: str) -> int:
-    return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False).returncode
+def _git(folder: Path, *words: str) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False)

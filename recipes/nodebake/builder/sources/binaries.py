@@ -42,6 +42,7 @@ from nodebake.builder.util.errors import BakeError, combined
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import counter
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.builder.util.workers import CORES
 
@@ -455,7 +456,7 @@ class _ModuleBuild:
         with_same_go = [name for name in load_pins() if name.split()[0] == self._toolchain.go.version]
         if not any(map(self._target.pins, with_same_go)):
             text = 'some compiled binaries have no pinned digests for this toolchain; manifests say "not pinned"'
-            self._build_host.progress.warn(BakeWarning("not-pinned", text))
+            self._build_host.progress.warn(BakeWarning(Kind.NOT_PINNED, text))
         earlier = self._target.remembered_digests("modules")
         if earlier and (changed := _changed_files(digests, earlier)):
             previous = self._target.remembered["toolchain"]

@@ -31,6 +31,7 @@ from nodebake.builder.sources.oci.pull import (
 )
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import image_archive
 from nodebake.protocol.image_archive import SAVE_AGAIN, FalseDigest, check_architectures, read_archive
@@ -106,7 +107,7 @@ def obtain(
         expected.update(image.name for image in missing if not image.is_guess)
     for name in sorted(expected.difference(*(containerd_names(image.reference) for image in images))):
         text = f"the {arch} nodes cannot run {name}. Keep its pods off them with a nodeSelector for kubernetes.io/arch"
-        build_host.progress.warn(BakeWarning(f"image-architecture:{name}", text))
+        build_host.progress.warn(BakeWarning(Kind.IMAGE_ARCHITECTURE, text, name))
     return list({(image.reference, image.pools, image.is_public): image for image in images}.values())
 
 
@@ -226,7 +227,7 @@ def _images_of_charts(
             is_proven = LockEntry(build_host, TAGS, name).claimed() and not isinstance(error, OtherPlatform)
             if is_guess and not is_proven:
                 text = f"{chart.where}: {problem}. The machines will lack it. If they need it, {remedy}"
-                warning = BakeWarning(f"possible-image:{name}", text)
+                warning = BakeWarning(Kind.POSSIBLE_IMAGE, text, name)
                 # Another chart or architecture may have failed with other words.
                 earlier = {entry.name: entry for entry in build_host.progress.warning_log.entries}
                 build_host.progress.warn(earlier.get(warning.name, warning))

@@ -21,11 +21,12 @@ from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.sources.oci.pull import Blob, ImageParts, find_index, pull_image
 from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.image_names import parse, server_of
 
 _NO_RELEASE_HOST = BakeWarning(
-    "no-release-host",
+    Kind.NO_RELEASE_HOST,
     "no release host is reachable, so components are built from Go modules, and the pause image from Debian's "
     "catatonit. The lock file keeps this choice until you run: doit source=release",
 )

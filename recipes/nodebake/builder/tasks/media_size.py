@@ -5,6 +5,7 @@ from __future__ import annotations
 from nodebake.builder.artifacts import payload
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.progress import amount, warning_line
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _HUGE_MEDIA_BYTES = 20 * 10**9
@@ -22,7 +23,7 @@ def check_media_size(build: Build) -> None:
             "because each has its own copies of the payload. To write the payloads only once, set media.type: thin "
             "(recipes/docs/reference/thin-media.md)"
         )
-        warning = BakeWarning("huge-media", text)
+        warning = BakeWarning(Kind.HUGE_MEDIA, text)
         if not warning.matches(cluster.acknowledged_warnings):
             build.host.progress.note(warning_line(warning))
         build.host.progress.warning_log.add(warning)

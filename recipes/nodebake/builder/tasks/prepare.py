@@ -11,6 +11,7 @@ from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
 from nodebake.builder.util.progress import abbreviate
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 
@@ -58,7 +59,7 @@ def _warnings(build: Build) -> list[BakeWarning]:
             "versions of Debian packages again, so payloads may differ from those of installed machines "
             "(recipes/docs/reference/pipeline.md)"
         )
-        warnings.append(BakeWarning("no-lock-file", text))
+        warnings.append(BakeWarning(Kind.NO_LOCK_FILE, text))
     warnings += history.revocation_warnings(build)
     warnings += build.cluster.warnings
     warnings += advisories.warnings(build.cluster)
@@ -78,4 +79,4 @@ def _deadline_warnings(build: Build) -> list[BakeWarning]:
         f"installBy has passed for {abbreviate(expired)}. Their artifacts can renew running machines and repair "
         f"control planes. Workers join only after `nodebake admit`. For a load balancer or a new cluster, {remedy}"
     )
-    return [BakeWarning("install-by-passed", text)]
+    return [BakeWarning(Kind.INSTALL_BY_PASSED, text)]

@@ -1,29 +1,56 @@
-"""Named warnings, which the operator can acknowledge. recipes/docs/reference/warnings.md lists the names."""
+"""Named warnings, which the operator can acknowledge."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from nodebake.builder.util.warning_kinds import FORMER_KINDS, Group, Kind
+
+_KINDS = {kind.value: kind for kind in Kind}
+
 
 class BakeWarning(NamedTuple):
-    """A problem that does not stop the build.
+    """A problem that the operator may accept.
 
     Attributes:
-        name: KIND or KIND:SUBJECT. Cluster files contain these names, so never rename a kind.
         text: Place, problem and remedy. The report repeats the text, so it has no secret and no temporary path.
+        subject: Tells the warnings of one kind apart. Cluster files contain subjects, so keep their form.
     """
 
-    name: str
+    kind: Kind
     text: str
+    subject: str = ""
+
+    @classmethod
+    def from_json(cls, row: Sequence[str]) -> BakeWarning:
+        """Return the warning that json.dumps() has written as a list."""
+        kind, text, subject = row
+        return cls(_KINDS[kind], text, subject)
+
+    @property
+    def name(self) -> str:
+        """KIND or KIND:SUBJECT, for acknowledgedWarnings."""
+        return f"{self.kind}:{self.subject}" if self.subject else self.kind.value
+
+    @property
+    def stops(self) -> bool:
+        """True if the build must stop until the operator acknowledges the warning."""
+        return self.kind.group is Group.STOP
 
     def __str__(self) -> str:
         return f"{self.text} [{self.name}]"
 
     def matches(self, names: Collection[str]) -> bool:
-        """Return whether the names include the warning's whole name or its kind."""
-        return self.name in names or self.name.partition(":")[0] in names
+        """Return whether the names include the warning's whole name or its kind, in the present or a former form."""
+        former = [
+            name
+            for name, successor in FORMER_KINDS.items()
+            if successor.kind == self.kind and re.fullmatch(successor.subjects, self.subject)
+        ]
+        return any(kind in names or f"{kind}:{self.subject}" in names for kind in (self.kind, *former))
 
 
 @dataclass
@@ -48,4 +75,5 @@ class WarningLog:
 
     def select(self, *, acknowledged: bool) -> list[BakeWarning]:
         """Return the acknowledged warnings or the others, each once, sorted by name."""
-        return sorted({entry for entry in self.entries if entry.matches(self.acknowledged_names) == acknowledged})
+        selected = {entry for entry in self.entries if entry.matches(self.acknowledged_names) == acknowledged}
+        return sorted(selected, key=lambda entry: (entry.name, entry.text))

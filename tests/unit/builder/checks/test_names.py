@@ -121,22 +121,27 @@ MISTAKES = [
     ("name: shop-login, key", "name: ^shop-logins, key", "missing-object:Secret/shop/shop-logins", "mean shop-login?"),
     ("secret: {secretName: shop-tls", "secret: {secretName: ^shop", "missing-object:Secret/shop/shop", "shop-tls?"),
     ("[{secretName: shop-tls", "[{secretName: ^tls", "missing-object:Secret/shop/tls", "Ingress shop/shop needs"),
-    ("key: password", "key: ^passwd", "missing-key:Secret/shop/shop-login/passwd", "mean password?"),
-    ("key: colour", "key: ^color", "missing-key:ConfigMap/shop/shop-settings/color", "mean colour?"),
-    ("key: colour", "key: ^COLOUR", "missing-key:ConfigMap/shop/shop-settings/COLOUR", "mean colour?"),
-    ("key: password", "key: ^password-of-user", "missing-key:Secret/shop/shop-login/password-of-user", "lacks. Corr"),
+    ("key: password", "key: ^passwd", "missing-object:Secret/shop/shop-login/passwd", "mean password?"),
+    ("key: colour", "key: ^color", "missing-object:ConfigMap/shop/shop-settings/color", "mean colour?"),
+    ("key: colour", "key: ^COLOUR", "missing-object:ConfigMap/shop/shop-settings/COLOUR", "mean colour?"),
+    (
+        "key: password",
+        "key: ^password-of-user",
+        "missing-object:Secret/shop/shop-login/password-of-user",
+        "lacks. Corr",
+    ),
     ("Ref: {name: shop-settings", "Ref: {name: ^shop-tls", "missing-object:ConfigMap/shop/shop-tls", "is a Secret of"),
     ("Name: clerk", "Name: ^shop", "missing-object:ServiceAccount/shop/shop", "not in the build. Correct"),
     ("Name: shop-data", "Name: ^shop-date", "missing-object:PersistentVolumeClaim/shop/shop-date", "mean shop-data?"),
-    ("selector: {app: shop}", "selector: ^{app: store}", "unmatched-selector:Service/shop/web", "mean app=shop?"),
-    ("selector: {app: shop}", "selector: ^{ap: shop}", "unmatched-selector:Service/shop/web", "selects ap=shop"),
-    ("selector: {app: shop}", "selector: ^{app: shop, a: b}", "unmatched-selector:Service/shop/web", "mean app=shop?"),
-    ("targetPort: http", "targetPort: ^web", "missing-port:Service/shop/web/web", "mean http?"),
-    ("{port: http}", "{port: ^health}", "missing-port:Deployment/shop/shop/health", "mean http?"),
+    ("selector: {app: shop}", "selector: ^{app: store}", "missing-object:Service/shop/web", "mean app=shop?"),
+    ("selector: {app: shop}", "selector: ^{ap: shop}", "missing-object:Service/shop/web", "selects ap=shop"),
+    ("selector: {app: shop}", "selector: ^{app: shop, a: b}", "missing-object:Service/shop/web", "mean app=shop?"),
+    ("targetPort: http", "targetPort: ^web", "missing-object:Service/shop/web/web", "mean http?"),
+    ("{port: http}", "{port: ^health}", "missing-object:Deployment/shop/shop/health", "mean http?"),
     ("service: {name: web", "service: {name: ^webs", "missing-object:Service/shop/webs", "mean web?"),
-    ("port: {name: www}", "port: {number: ^8080}", "missing-port:Service/shop/web/8080", "has only 80, www"),
+    ("port: {name: www}", "port: {number: ^8080}", "missing-object:Service/shop/web/8080", "has only 80, www"),
     ("[{name: web, port: 80", "[{name: ^shop, port: 80", "missing-object:Service/shop/shop", "HTTPRoute shop/shop"),
-    ("[{name: web, port: 80", "[{name: web, port: ^81", "missing-port:Service/shop/web/81", "HTTPRoute shop/shop"),
+    ("[{name: web, port: 80", "[{name: web, port: ^81", "missing-object:Service/shop/web/81", "HTTPRoute shop/shop"),
     ("[{name: web,", "[{name: ^web, namespace: b,", "missing-object:Service/b/web", "The namespace shop has"),
     ("memory: 512Mi", "memory: ^512m", "tiny-size:Deployment/shop/shop", "thousandths of a byte. Did you mean 512Mi?"),
     ("sizeLimit: 64Mi", "sizeLimit: ^64m", "tiny-size:Deployment/shop/shop", "mean 64Mi?"),
@@ -246,7 +251,7 @@ def test_an_injected_sidecar_may_have_any_port_but_a_mistyped_one(
         item("Pod", f"a, labels: {{app: a}}, {of_pod}", "spec: {containers: [{ports: [{name: http}]}]}"),
         selects("app: a", more="ports: [{targetPort: proxy-metrics}, {targetPort: htpt}]"),
     )
-    assert warning.name == "missing-port:Service/shop/other/htpt"
+    assert warning.name == "missing-object:Service/shop/other/htpt"
 
 
 @pytest.mark.parametrize(

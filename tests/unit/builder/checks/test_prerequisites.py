@@ -116,7 +116,7 @@ def test_errors_have_their_file_and_line(objects: list[Object], line: int, messa
 
 
 def test_a_definition_that_a_controller_may_create_is_a_warning(tmp_path: Path) -> None:
-    [(_, warning)] = prerequisites.check(cluster_with(tmp_path, [WIDGET, *controller("apiextensions.k8s.io")]))
+    [(_, warning, _)] = prerequisites.check(cluster_with(tmp_path, [WIDGET, *controller("apiextensions.k8s.io")]))
     assert warning.startswith(f"{tmp_path}/m.json:1: no CustomResourceDefinition defines Widget")
     assert "only after a controller creates the definition" in warning
 
@@ -125,7 +125,7 @@ def test_an_operator_may_add_kinds_to_the_group_of_its_own_definition(tmp_path: 
     machine = resource("kubevirt.io/v1", "VirtualMachine", "a")
     objects = [samples.definition("kubevirt.io", "KubeVirt"), machine, *controller("apiextensions.k8s.io")]
     [warning] = prerequisites.check(cluster_with(tmp_path, objects))
-    assert warning.name == "undefined-kind:VirtualMachine"
+    assert warning.name == "rejected:VirtualMachine"
 
 
 def test_the_default_namespace_must_exist_and_is_part_of_the_generation(tmp_path: Path) -> None:

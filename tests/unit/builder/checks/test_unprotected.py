@@ -13,6 +13,7 @@ from nodebake.builder.model.resources import resource
 from nodebake.protocol import claims
 from nodebake.protocol.types import Json
 from tests.support import samples
+from tests.support.progress import by_name
 
 TARGET = BackupTarget("/mnt/backups")
 OWN_COPY = {claims.COMMAND: "pg_basebackup -Ft -D -", claims.PATH: "/data/postgresql"}
@@ -39,13 +40,14 @@ def volume(**spec: Any) -> Json:
 
 def warned(objects: list[Json], target: BackupTarget | None = TARGET) -> dict[str, str]:
     cluster = samples.ha(backup_target=target, storage_classes=("nvme",), local_storage=True)
-    return dict(unprotected.warnings(cluster, [Manifest(item, "the chart") for item in objects]))
+    return by_name(unprotected.warnings(cluster, [Manifest(item, "the chart") for item in objects]))
 
 
-def test_without_a_target_one_warning_names_all_claims() -> None:
+def test_without_a_target_each_claim_has_a_warning() -> None:
     objects = [claim(), workload("StatefulSet", OWN_COPY, "shop")]
-    [(name, text)] = warned(objects, None).items()
-    assert name == "no-backup-target" and "default/data, shop/data-db-N. Set" in text
+    warnings = warned(objects, None)
+    assert list(warnings) == ["no-backup-target:default/data", "no-backup-target:shop/data-db-N"]
+    assert all("no backup target. Set kubernetes.etcd.backupTarget" in text for text in warnings.values())
     assert warned([workload("Deployment", None), claim({claims.ENABLED: "false"})], None) == {}
 
 

@@ -48,7 +48,7 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("text")
     line = "operatingSystem: {files: [{path: /etc/containerd/conf.d/20-site.%s, source: a}]}"
     usual = load(tmp_path, cluster(line % "toml")).warnings
-    [(_, warning)] = set(load(tmp_path, cluster(line % "part")).warnings) - set(usual)
+    [(_, warning, _)] = set(load(tmp_path, cluster(line % "part")).warnings) - set(usual)
     assert "c.yaml:8:34: containerd ignores" in warning
     assert usual == load(tmp_path, cluster()).warnings
 

@@ -132,7 +132,7 @@ def test_a_weakening_value_gives_a_warning(
 ) -> None:
     usual = load(tmp_path, cluster()).warnings
     assert load(tmp_path, cluster(template % harmless)).warnings == usual
-    [(_, warning)] = set(load(tmp_path, cluster(template % weak)).warnings) - set(usual)
+    [(_, warning, _)] = set(load(tmp_path, cluster(template % weak)).warnings) - set(usual)
     assert "c.yaml:8:" in warning
     assert expected in warning
 
@@ -184,7 +184,6 @@ def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) ->
     for machine in (loaded.node("p1"), loaded.node("w1")):
         assert [path for path in texts(loaded, machine) if "kube-proxy" in path] == ["/etc/kubernetes/kube-proxy.conf"]
         assert "kube-proxy" not in payload.programs(loaded, machine.role)
-    assert any("no Service works" in warning.text for warning in loaded.warnings)
 
 
 def test_only_the_authentication_has_texts_with_several_lines(tmp_path: Path) -> None:
@@ -220,13 +219,13 @@ def test_alpha_and_beta_apis_can_be_switched_off(tmp_path: Path) -> None:
         ([field("kubelet", "clusterDNS: [10.96.0.10]")], set()),
         ([field("kubelet", "clusterDNS: [10.96.0.3]")], {"other-cluster-dns"}),
         ([node(field("kubelet", "clusterDNS: [169.254.20.10]"))], {"other-cluster-dns"}),
-        ([field("kubelet", "clusterDNS: [10.96.0.3]"), "addons: {coreDNS: false}"], {"no-cluster-dns"}),
+        ([field("kubelet", "clusterDNS: [10.96.0.3]"), "addons: {coreDNS: false}"], set()),
     ],
 )
 def test_a_dns_server_that_the_operator_must_install_gives_one_warning(
     tmp_path: Path, lines: list[str], expected: set[str]
 ) -> None:
-    assert {name for name, _ in load(tmp_path, cluster(*lines)).warnings if "dns" in name} == expected
+    assert {name for name, *_ in load(tmp_path, cluster(*lines)).warnings if "dns" in name} == expected
 
 
 @pytest.mark.parametrize(
@@ -248,3 +247,10 @@ def test_an_audit_policy_that_logs_credentials_gives_a_warning(tmp_path: Path, r
     loaded = load(tmp_path, cluster(f"kubernetes: {{apiServer: {{auditPolicy: {{rules: [{rules}]}}}}}}"))
     names = [warning.name for warning in loaded.warnings if "auditPolicy" in warning.name]
     assert [name.rpartition("/")[2] for name in names] == logged.split()
+
+
+@pytest.mark.parametrize(("condition", "stops"), [("", True), ("verbs: [get]", False), ("users: [alice]", False)])
+def test_only_a_rule_that_is_certain_to_log_credentials_stops(tmp_path: Path, condition: str, stops: bool) -> None:
+    policy = f"{{rules: [{{level: Request, {condition}}}]}}"
+    loaded = load(tmp_path, cluster(f"kubernetes: {{apiServer: {{auditPolicy: {policy}}}}}"))
+    assert {warning.stops for warning in loaded.warnings if "auditPolicy" in warning.name} == {stops}

@@ -21,6 +21,7 @@ from nodebake.builder.model.cluster import Cluster, Endpoint, Link, ManifestFile
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.cluster_files import NOW, cluster, errors, load, node
+from tests.support.progress import by_name
 from tests.support.runbook import REFERENCE
 
 CLUSTERS = Path(validation.__file__).parents[3] / "clusters"
@@ -523,7 +524,7 @@ def test_unreachable_servers_and_machines_are_errors(name: str, tmp_path: Path) 
 def test_reachable_servers_are_accepted(network: str, lines: str, tmp_path: Path) -> None:
     nodes = "\n".join(sorted(lines.split("\n"), key=lambda line: not line.startswith("- ")))
     warnings = load(tmp_path, cluster(nodes, network=network)).warnings
-    assert not [text for _, text in warnings if "c.yaml:" in text and "no time server" not in text]
+    assert not [text for _, text, _ in warnings if "c.yaml:" in text and "no time server" not in text]
 
 
 @pytest.mark.parametrize(
@@ -540,7 +541,7 @@ def test_reachable_servers_are_accepted(network: str, lines: str, tmp_path: Path
     ],
 )
 def test_servers_that_may_be_unreachable_are_warnings(network: str, lines: str, warning: str, tmp_path: Path) -> None:
-    assert any(warning in text for _, text in load(tmp_path, cluster(lines, network=network)).warnings)
+    assert any(warning in text for _, text, _ in load(tmp_path, cluster(lines, network=network)).warnings)
 
 
 @pytest.mark.parametrize("name", RULES)
@@ -557,7 +558,7 @@ def test_an_even_number_of_etcd_members_is_a_warning(planes: int, tmp_path: Path
     warnings = load(tmp_path, cluster(planes=planes)).warnings
     assert (
         f"{planes} etcd members tolerate no more failures than {planes - 1}: use an odd number"
-        in dict(warnings)["even-etcd"]
+        in by_name(warnings)["low-redundancy:even-etcd"]
     )
 
 
@@ -739,25 +740,22 @@ def test_the_machines_of_the_other_sample_files() -> None:
 
 
 def test_warnings(tmp_path: Path) -> None:
-    user = f"access: {{machineUsers: [{{name: u, sshAuthorizedKeys: [{samples.SSH_KEY}]}}]}}"
-
     def warnings(*lines: str, **sizes: int) -> tuple[str, ...]:
         loaded = load(tmp_path, cluster(*lines, network=f"{SERVED}, ntp: [192.168.10.2]", **sizes))
         return tuple(map(str, loaded.warnings))
 
-    assert warnings(user) == ()
-    assert "one etcd member: the cluster fails" in warnings(user, planes=1)[0]
-    assert "maxPods is 101" in warnings(user, "kubelet: {maxPods: 101}")[0]
-    assert "extraObjects" in warnings(user, "networking: {podNetwork: none}")[0]
-    assert "nobody can log in" in warnings()[0]
+    assert warnings() == ()
+    assert "one etcd member: the cluster fails" in warnings(planes=1)[0]
+    assert "maxPods is 101" in warnings("kubelet: {maxPods: 101}")[0]
+    assert warnings("networking: {podNetwork: none}", "addons: {coreDNS: false}") == (), "the operator's choice"
 
 
 def test_a_missing_time_server_is_a_warning(tmp_path: Path) -> None:
-    (warning,) = (text for _, text in load(tmp_path, cluster()).warnings if "time server" in text)
+    (warning,) = (text for _, text, _ in load(tmp_path, cluster()).warnings if "time server" in text)
     assert warning.startswith(f"{tmp_path}/c.yaml:2:17: no time server")
     assert "but not with real time. Add ntp:" in warning
     alone = load(tmp_path, cluster(planes=1, workers=0))
-    assert not any("time server" in text for _, text in alone.warnings), "a single machine needs none"
+    assert not any("time server" in text for _, text, _ in alone.warnings), "a single machine needs none"
 
 
 def test_network_settings_of_a_node_take_precedence(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ def test_etcd_can_be_patched_in_the_series_of_an_older_kubernetes(tmp_path: Path
 def test_later_minor_versions_and_older_releases_get_warnings(tmp_path: Path) -> None:
     cluster = load(tmp_path, "versions: {containerd: v2.99.0, etcd: v3.7.0, runc: v1.5.99}")
     names = [warning.name for warning in (*cluster.warnings, *advisories.warnings(cluster))]
-    assert [name for name in names if "version" in name] == ["untested-version:containerd", "older-version:etcd"]
+    assert [name for name in names if "version" in name] == ["untested-version:containerd", "untested-version:etcd"]
 
 
 def test_each_build_warns_of_the_advisories_of_a_used_component(tmp_path: Path) -> None:

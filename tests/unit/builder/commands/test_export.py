@@ -116,7 +116,7 @@ def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) 
     build = host.create_build(host.file("ha.yaml", FILE + settings))
     exported(build)
     kinds = {warning.name.partition(":")[0] for warning in build.host.progress.warning_log.entries}
-    assert kinds == {"advisories", "secret-in-git"}
+    assert kinds == {"advisories", "secret-not-ignored"}
 
 
 def test_after_an_import_outdated_asks_no_server(outside: Build, inside: Build) -> None:

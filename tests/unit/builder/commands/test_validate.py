@@ -17,6 +17,7 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.installation import RECIPES
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from tests.support.build_host import FILE, Host
 
@@ -81,7 +82,7 @@ def test_a_check_gets_the_cached_programs_and_is_skipped_for_the_others(host: Ho
     build = host.create_build(host.file("ha.yaml"))
 
     def read_programs(_: Build, programs: Programs) -> Sequence[BakeWarning]:
-        return [BakeWarning("read", path.read_text()) for path in programs.values()]
+        return [BakeWarning(Kind.NOT_PINNED, path.read_text()) for path in programs.values()]
 
     checks = [
         Check("one", read_programs, lambda _: ["etcd"]),
@@ -90,7 +91,7 @@ def test_a_check_gets_the_cached_programs_and_is_skipped_for_the_others(host: Ho
     path = lock_etcd(build, b"the program")
     result = run_checks(build, checks)
     assert result.text.splitlines()[:2] == ["passed   one", "skipped  both (not in the cache: kubelet)"]
-    assert result.document["warnings"] == ["the program [read]"] and not result.errors
+    assert result.document["warnings"] == ["the program [not-pinned]"] and not result.errors
     path.write_text("another program")
     assert run_checks(build, checks[:1]).document["checks"] == [
         {"name": "one", "status": "skipped", "missing_programs": ["etcd"]}
@@ -108,5 +109,5 @@ def test_a_mistake_fails_a_check_that_lacks_a_program(host: Host) -> None:
 def test_a_warning_in_a_site_names_the_installed_page(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     build = host.create_build(host.file("ha.yaml"))
     monkeypatch.chdir(host.root)
-    check = Check("page", lambda *_: [BakeWarning("page", "see recipes/docs/README.md")])
-    assert f"warning: see {RECIPES}/docs/README.md [page]" in run_checks(build, [check]).text
+    check = Check("page", lambda *_: [BakeWarning(Kind.NOT_PINNED, "see recipes/docs/README.md")])
+    assert f"warning: see {RECIPES}/docs/README.md [not-pinned]" in run_checks(build, [check]).text

@@ -204,7 +204,7 @@ def test_generated_documents_have_the_value_that_kubectl_gives_them(
 def test_a_repeated_key_is_reported_with_its_place(tmp_path: Path) -> None:
     file = tmp_path / "widget.yaml"
     file.write_text(f"---\n{A}---\n{HEAD}spec:\n  a: 1\n  a: 2\n")
-    _, [(_, warning)] = kubeyaml.read(file)
+    _, [(_, warning, _)] = kubeyaml.read(file)
     assert warning.startswith(f"{file}:11:3: the key a is repeated")
 
 

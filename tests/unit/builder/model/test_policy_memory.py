@@ -40,7 +40,7 @@ pools:
 
 
 def warning(cluster: Cluster) -> str:
-    return "".join(text for _, text in cluster.warnings if "all pods in memory" in text)
+    return "".join(text for _, text, _ in cluster.warnings if "all pods in memory" in text)
 
 
 def kubelet_file(cluster: Cluster) -> bytes:

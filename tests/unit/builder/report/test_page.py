@@ -16,6 +16,7 @@ from nodebake.builder.report import holders, machines
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol.generation import Generation
 from tests.conftest import ROOT
@@ -162,21 +163,21 @@ def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> No
         " spec: {type: LoadBalancer, ports: [{port: 80}]}}"
     )
     build = write(tmp_path, f"{ZONES}extraObjects: [web.yaml]\n")
-    build.host.progress.warn(BakeWarning("a", "<script>alert(1)</script>"))
+    build.host.progress.warn(BakeWarning(Kind.ADVISORIES, "<script>alert(1)</script>"))
     build.host.progress.warning_log.acknowledged_names = ["no-service-address"]
     build.host.progress.warn(*effect.warnings(build.cluster))
     prepare_build(replace(build, now=build.secrets.install_by))
     Report(build).run(None)
     script, deadline, *_, service = texts(build.paths.report, "warnings", "p")
     assert deadline.startswith("installBy has passed") and service.startswith("Acknowledged: web.yaml:1: Service")
-    assert script == "<script>alert(1)</script> [a]"
+    assert script == "<script>alert(1)</script> [advisories]"
     assert not re.search(r'<script|<link|src=|url\(|@import|href="[^#]', build.paths.report.read_text())
 
 
 def test_a_secret_or_a_changed_bill_of_materials_fails_the_build(tmp_path: Path) -> None:
     build = write(tmp_path, ZONES)
     token = build.secrets.tokens["gpu-1"].bearer
-    build.host.progress.warn(BakeWarning("a", token))
+    build.host.progress.warn(BakeWarning(Kind.ADVISORIES, token))
     with pytest.raises(BakeError, match="must not contain the bootstrap token of gpu-1"):
         Report(build).run(None)
     assert token not in build.paths.report.read_text()

@@ -41,7 +41,7 @@ def test_a_password_file_that_git_does_not_ignore_gives_a_warning(host: Host, is
     host.file("password", "hunter2\n")
     host.file(".gitignore", "/build/\n")
     build = host.create_build(host.file("ha.yaml", FILE + REGISTRY))
-    [(_, warning)] = secret_files.warnings(build)
+    [(_, warning, _)] = secret_files.warnings(build)
     assert "the password for registry.example.internal" in warning
     host.file(".gitignore", "/pass*\n")
     assert secret_files.warnings(build) == []

@@ -13,7 +13,7 @@ from nodebake.builder.commands import report
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.tasks.doit_plugin.tasks import task
 from nodebake.builder.tasks.steps.step import ClusterStep
-from nodebake.builder.util.installation import PACKAGE, RECIPES
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from tests.support.build_host import FILE, Host
 
@@ -24,10 +24,10 @@ class Noisy(ClusterStep):
 
     def run(self, key: None) -> None:
         for subject in "aab":
-            self.build.host.progress.warn(BakeWarning(f"noise:{subject}", "loud"))
+            self.build.host.progress.warn(BakeWarning(Kind.TINY_SIZE, "loud", subject))
 
 
-@pytest.mark.parametrize(("name", "expected"), [("nois", ["a", "b"]), ("noise:a", ["b"]), ("noise", [])])
+@pytest.mark.parametrize(("name", "expected"), [("tiny", ["a", "b"]), ("tiny-size:a", ["b"]), ("tiny-size", [])])
 def test_the_summary_has_the_open_warnings_of_a_step_that_is_up_to_date(
     name: str, expected: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -38,28 +38,20 @@ def test_the_summary_has_the_open_warnings_of_a_step_that_is_up_to_date(
     assert not definition["uptodate"][0](first, {})
     assert first.execute(Stream(2)) is None
     first.save_extra_values()
-    assert re.findall(r"warning: loud \[noise:(.)]", capsys.readouterr().err) == expected
+    assert re.findall(r"warning: loud \[tiny-size:(.)]", capsys.readouterr().err) == expected
 
     later = host.create_build(file)
     assert task(Noisy(later))["uptodate"][0](first, first.values)
     summary = "\n".join(report.warnings(later, names_only=False))
-    assert re.findall(r"warning: loud \[noise:(.)]", summary) == expected
+    assert re.findall(r"warning: loud \[tiny-size:(.)]", summary) == expected
 
 
 def test_an_acknowledgement_silences_validate_and_creates_no_generation(tmp_path: Path) -> None:
     host = Host(tmp_path)
     file = host.file("ha.yaml")
     generation = host.build(file)
+    before = run_checks(host.create_build(file)).text
     host.file("ha.yaml", f"{FILE}acknowledgedWarnings: [one-etcd-member]\n")
     assert host.build(file) == generation
     output = run_checks(host.create_build(file)).text
-    assert "[no-machine-users]" in output and "[one-etcd-member]" not in output
-
-
-def test_the_reference_has_each_kind_of_warning() -> None:
-    code = "".join(path.read_text() for path in PACKAGE.glob("builder/**/*.py"))
-    kinds = set(re.findall(r'(?:BakeWarning\(|\.warn\(|warning ?=|yield \(\s+manifest,)\s*f?"([a-z-]+)[":]', code))
-    page = (RECIPES / "docs/reference/warnings.md").read_text()
-    documented = set(re.findall("`(.*?)`", "".join(re.findall(r"(?m)^\|[^|]*", page))))
-    assert kinds and not kinds - documented
-    assert not [kind for kind in documented if f'"{kind}' not in code]
+    assert "[low-redundancy:etcd]" in before and "[low-redundancy:etcd]" not in output

@@ -9,6 +9,7 @@ from nodebake.builder.addons.addon import Declaration
 from nodebake.builder.model import sizing
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.findings import Finding
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol.quantities import to_bytes
 
 _MANY_NODES = 1_000
@@ -22,7 +23,7 @@ def findings(cluster: Cluster, declaration: Declaration) -> Iterator[Finding]:
     elif explicit is None and cluster.network_policy and len(cluster.nodes) > _MANY_NODES:
         problem = "every node watches every pod to enforce network policies, which is a high load at this size"
         remedy = "Write addons.networkPolicy: false, or true to accept the load."
-        yield Finding(problem, remedy, ("addons", "networkPolicy"), warning="network-policy-load")
+        yield Finding(problem, remedy, ("addons", "networkPolicy"), Kind.CLUSTER_SIZE, "network-policy-load")
     if cluster.network_policy:
         yield from _check_memory(cluster)
 
@@ -47,5 +48,5 @@ def _check_memory(cluster: Cluster) -> Iterator[Finding]:
                 f" That needs a reservation of {needed_mib}Mi, but {name} reserves {reserved}"
             )
             remedy = f"Add kubeReserved: {{memory: {needed_mib}Mi}} to kubelet.config, or lower kubelet.maxPods."
-            yield Finding(problem, remedy, ("kubelet",), warning="network-policy-memory")
+            yield Finding(problem, remedy, ("kubelet",), Kind.CLUSTER_SIZE, "network-policy-memory")
             return

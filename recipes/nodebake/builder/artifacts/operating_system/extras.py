@@ -16,6 +16,7 @@ from nodebake.builder.artifacts.operating_system import modules
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.model.machine import can_be_enabled
 from nodebake.builder.util.progress import abbreviate
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _COMMAND = r"(?m)(?:^|&&|\|\||;|\bthen|\bif|!) ?(?:[/a-z]*bin/)?((?:{}) [^\n;|&]*)"
@@ -71,13 +72,13 @@ class ExtraPackage:
                 'add `activation { auto_activation_volume_list = ["NAME"] }` to /etc/lvm/lvmlocal.conf '
                 "in operatingSystem.files"
             )
-            yield BakeWarning("lvm-activation", text)
+            yield BakeWarning(Kind.LVM_ACTIVATION, text)
         if names := list(map(modules.name_of, filter(modules.FILE.search, self._files))):
             text = (
                 f"with Secure Boot and factory keys, the kernel rejects the modules of {self._name}: "
                 f"{abbreviate(names)}. Turn off Secure Boot on the machines that need these modules"
             )
-            yield BakeWarning(f"secure-boot-modules:{self._name}", text)
+            yield BakeWarning(Kind.SECURE_BOOT_MODULES, text, self._name)
 
     def setup_warning(self, enabled: Iterable[str], *steps: str) -> Iterator[BakeWarning]:
         """Yield one warning about these skipped steps and the units that are not enabled, if there are any."""
@@ -85,7 +86,7 @@ class ExtraPackage:
             steps += (f"Units that are not enabled: add {_quoted(disabled)} to operatingSystem.units",)
         if steps:
             text = f"the package {self._name} is unpacked without its installation scripts. {'. '.join(steps)}"
-            yield BakeWarning(f"package-setup:{self._name}", text)
+            yield BakeWarning(Kind.PACKAGE_SETUP, text, self._name)
 
     def _skipped_steps(self) -> Iterator[str]:
         copies = [f"C {target} - - - - {source}" for source, target in re.findall(_COPY, self._script)]

@@ -13,6 +13,7 @@ from nodebake.builder.sources.debian import apt
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 
@@ -48,8 +49,8 @@ def warn_about_fixes(cluster: Cluster, host: BuildHost, command: str) -> None:
         names = sorted({update.name for update in updates(cluster, host, security_only=True)})
     except BakeError as error:
         text = f"cannot check for Debian's security fixes: {error.problem}. For a remedy, run: doit outdated"
-        host.progress.warn(BakeWarning("unchecked-security-fixes", text))
+        host.progress.warn(BakeWarning(Kind.SKIPPED_CHECK, text, "security-fixes"))
         return
     if names:
         text = f"Debian has security fixes for {abbreviate(names)}. To take them, run: doit {command} os=current"
-        host.progress.warn(BakeWarning("security-fixes", text))
+        host.progress.warn(BakeWarning(Kind.SECURITY_FIXES, text))

@@ -13,6 +13,7 @@ from nodebake.builder.sources.debian.apt import Deb
 from nodebake.builder.sources.debian.packages import Request
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.statefile import StateFile
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 # Section of the lock file: architecture -> "securityIndex", and the keys of the "requests" that machines get.
@@ -123,7 +124,7 @@ def _warn_about_old_index(host: BuildHost) -> None:
     if index and not index.current:
         command = "export" if host.imported else "update"
         text = f"{security_status(host.choices)} With a current mirror, run: doit {command} os=current"
-        host.progress.warn(BakeWarning(f"old-security-index:{index.date[:10] or 'missing'}", text))
+        host.progress.warn(BakeWarning(Kind.OLD_SECURITY_INDEX, text, index.date[:10] or "missing"))
 
 
 def _security_indexes(choices: StateFile) -> dict[str, apt.SecurityIndex]:

@@ -95,7 +95,7 @@ class _UpToDate:
             return False
         if not self._step.is_intact(self._key):
             return False
-        build.host.progress.warning_log.entries += map(BakeWarning._make, json.loads(values.get("warnings", "[]")))
+        build.host.progress.warning_log.entries += map(BakeWarning.from_json, json.loads(values.get("warnings", "[]")))
         return True
 
 

@@ -24,6 +24,7 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 _RECORD = ("charts", "images")
@@ -107,7 +108,7 @@ def obtain_and_check(build: Build, previous: helm.Forms, notes: Notes) -> chart_
     """Obtain the programs, run examine(), and report its warnings."""
     if native_arch() is None and not build.cluster.helm_charts:
         text = "cannot check extraObjects: this host cannot run kube-apiserver"
-        examination = chart_checks.Examination({}, [BakeWarning("unchecked-objects", text)])
+        examination = chart_checks.Examination({}, [BakeWarning(Kind.SKIPPED_CHECK, text, "objects")])
         examination.warnings.extend(prerequisites.check(build.cluster))
     else:
         materials = obtain_materials(build, native_programs(build, needed_programs(build.cluster)))

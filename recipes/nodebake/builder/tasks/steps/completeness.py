@@ -16,6 +16,7 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.steps.charts import Charts, images_of_charts
 from nodebake.builder.tasks.steps.operating_system import built_os
 from nodebake.builder.tasks.steps.step import ArchitectureStep, ClusterStep
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from nodebake.protocol import os_image
 
@@ -57,7 +58,7 @@ class SystemCheck(ArchitectureStep):
                 programs.append(file)
             elif unusual := [name for name in needed if not system_image.GLIBC.fullmatch(name)]:
                 text = f"{file.name} needs {', '.join(unusual)}. Install the libraries in the machines' Linux"
-                build.host.progress.warn(BakeWarning(f"shared-libraries:{file.name}", text))
+                build.host.progress.warn(BakeWarning(Kind.MISSING_PROGRAM, text, file.name))
         if build.cluster.has_os_image and (programs or self.inputs(key)["settings"]):
             self._check_image(key, programs)
 

@@ -14,6 +14,7 @@ from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
 
@@ -36,7 +37,7 @@ class SettingsCheck(ClusterStep):
         names = settings.needed_programs(self.build.cluster)
         if native_arch() is None:
             text = f"cannot check the settings of {', '.join(names)}: this host cannot run the programs"
-            host.progress.warn(BakeWarning("unchecked-settings", text))
+            host.progress.warn(BakeWarning(Kind.SKIPPED_CHECK, text, "settings"))
             return
         programs = native_programs(self.build, names)
         with host.cache.temporary_folder() as folder:

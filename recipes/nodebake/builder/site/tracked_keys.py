@@ -1,0 +1,57 @@
+"""Find the cluster's own keys among the files that git tracks. The encrypted secret store belongs there."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import pyrage
+
+from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.site.context import Build
+from nodebake.builder.util.warning_kinds import Kind
+from nodebake.builder.util.warnings import BakeWarning
+
+_SECRET_OF_STORE: Final = re.compile(r".*\.(key|passphrase|password|seed)|(?!cluster\.)\w.*\.json|journal")
+_AGE_KEY: Final = re.compile(rb"AGE-SECRET-KEY-1[0-9A-Z]{58}")
+_MAX_KEY_FILE_BYTES: Final = 4096  # a repository may have gigabytes of images
+
+
+def warnings(build: Build, tracked: Collection[Path]) -> Iterator[BakeWarning]:
+    """Yield a warning for a plain secret store, for each key of the encrypted store, and for each kubeconfig.
+
+    Args:
+        tracked: Files that git tracks, as absolute paths without symbolic links in their directories.
+    """
+    store = build.store_dir.resolve()
+    if any(_SECRET_OF_STORE.fullmatch(path.name) and path.is_relative_to(store) for path in tracked):
+        yield _warning(store, "the cluster's unencrypted keys", "follow recipes/docs/runbook/rotate-cluster-keys.md")
+    for path in sorted(path for path in tracked if _opens(path, store / ENCRYPTED)):
+        remedy = "encrypt the store for a new key, and then follow recipes/docs/runbook/rotate-cluster-keys.md"
+        yield _warning(path, "the key of the secret store", remedy)
+    for path in map(Path.resolve, build.paths.kubeconfigs.values()):
+        if path in tracked:
+            yield _warning(path, "an administrator's key", "follow recipes/docs/runbook/revoke-a-kubeconfig.md")
+
+
+def _warning(path: Path, content: str, remedy: str) -> BakeWarning:
+    text = (
+        f"git tracks {path}, which contains {content}. Remove it from the repository with `git rm -r --cached`. "
+        f"If it was committed, {remedy}"
+    )
+    return BakeWarning(Kind.CLUSTER_KEYS_IN_GIT, text, path.name)
+
+
+def _opens(file: Path, encrypted: Path) -> bool:
+    """Return whether a file has an age key that decrypts another file."""
+    with suppress(OSError):
+        if file.is_symlink() or not file.is_file() or file.stat().st_size > _MAX_KEY_FILE_BYTES:
+            return False
+        for key in _AGE_KEY.findall(file.read_bytes()):
+            with suppress(pyrage.IdentityError, pyrage.DecryptError):
+                pyrage.decrypt(encrypted.read_bytes(), [pyrage.x25519.Identity.from_str(key.decode())])
+                return True
+    return False

@@ -1,0 +1,366 @@
+"""The table of all warnings. recipes/docs/reference/warnings.md is generated from it, so links start at that page.
+
+Cluster files contain the names. If you rename or merge a kind, add its old name to FORMER_KINDS.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, StrEnum
+from typing import Final, NamedTuple
+
+
+class Group(Enum):
+    """The sections of the reference page."""
+
+    STOP = "Warnings that stop the build"  # only for a loss, a leak or a certain failure, and never for a guess
+    FILE = "Warnings about the cluster file"
+    OBJECTS = "Warnings about objects and charts"
+    BUILD = "Warnings about the build"
+
+
+class Kind(StrEnum):
+    """A kind of warning.
+
+    Attributes:
+        group: Group.STOP stops the build until the operator acknowledges the warning.
+        subject: Describes the part of the name after the colon. Empty if the kind has no subject.
+        meaning: Markdown for the reference page.
+    """
+
+    group: Group
+    subject: str
+    meaning: str
+
+    def __new__(cls, name: str, group: Group, subject: str, meaning: str) -> Kind:
+        kind = str.__new__(cls, name)
+        kind._value_ = name
+        kind.group = group
+        kind.subject = subject
+        kind.meaning = meaning
+        return kind
+
+    NO_BACKUP_TARGET = (
+        "no-backup-target",
+        Group.STOP,
+        "claim",
+        "the cluster has no [backup target](../runbook/set-up-a-backup-target.md), so a lost disk loses the claim's "
+        "data",
+    )
+    UNPROTECTED_CLAIM = (
+        "unprotected-claim",
+        Group.STOP,
+        "claim",
+        "the claim gets no local file system that the build knows of, and no pod has a [backup "
+        "command](../runbook/back-up-volumes.md)",
+    )
+    CHANGING_SECRET = (
+        "changing-secret",
+        Group.STOP,
+        "object",
+        "each upgrade [generates another password](helm-charts.md#generated-secrets), while a claim keeps data that "
+        "may need the old one",
+    )
+    REJECTED_UPGRADE = (
+        "rejected-upgrade",
+        Group.STOP,
+        "object",
+        "the API server [rejects the change](helm-charts.md#rejected-upgrades) since the base generation or the last "
+        "build",
+    )
+    MULTUS_TOKEN = (
+        "multus-token",
+        Group.STOP,
+        "object",
+        "[Multus](host-paths.md#multus) would stop working after an hour",
+    )
+    SECRET_IN_GIT = (
+        "secret-in-git",
+        Group.STOP,
+        "file name",
+        "git tracks a password file or a private key that the cluster file or `key=` names",
+    )
+    CLUSTER_KEYS_IN_GIT = (
+        "cluster-keys-in-git",
+        Group.STOP,
+        "file name",
+        "git tracks an unencrypted file of the [secret store](secrets.md), an age key that opens the store, or an "
+        "administrator's kubeconfig",
+    )
+    LOGGED_CREDENTIALS = (
+        "logged-credentials",
+        Group.STOP,
+        "`auditPolicy/` and resource",
+        "a rule of the [audit policy](settings.md#audit-policy) logs everybody's Secrets or tokens",
+    )
+
+    LOW_REDUNDANCY = (
+        "low-redundancy",
+        Group.FILE,
+        "`etcd`, `even-etcd`, `control-plane` or `load-balancer`",
+        "one machine is a single point of failure, or etcd has an even number of members",
+    )
+    NO_TIME_SERVER = ("no-time-server", Group.FILE, "", "`machineNetwork.ntp` is empty")
+    UNREACHABLE_SERVER = (
+        "unreachable-server",
+        Group.FILE,
+        "host",
+        "a machine has no gateway or DNS server with which to reach the host, or the address belongs to a cluster "
+        "machine",
+    )
+    OTHER_CLUSTER_DNS = ("other-cluster-dns", Group.FILE, "", "`clusterDNS` names a server that you have to install")
+    CLUSTER_SIZE = (
+        "cluster-size",
+        Group.FILE,
+        "limit",
+        "there is room for more pods than Kubernetes is tested with, or an add-on needs much memory or API traffic "
+        "at [this size](sizes.md)",
+    )
+    WEAK_SETTING = (
+        "weak-setting",
+        Group.FILE,
+        "component and setting",
+        "[the value](settings.md#warnings) weakens security or availability",
+    )
+    UNSTABLE_DISK_NAME = (
+        "unstable-disk-name",
+        Group.FILE,
+        "device",
+        "the name can refer to another disk after a reboot",
+    )
+    IGNORED_FILE = ("ignored-file", Group.FILE, "path", "containerd does not read the file")
+    ADVISORIES = (
+        "advisories",
+        Group.FILE,
+        "component and fixed version",
+        "the version has [known security advisories](component-versions.md#known-advisories)",
+    )
+    UNTESTED_VERSION = (
+        "untested-version",
+        Group.FILE,
+        "component",
+        "`versions` has an earlier release or a later minor version than Nodebake's default",
+    )
+    INSTALL_BY_PASSED = (
+        "install-by-passed",
+        Group.FILE,
+        "",
+        "the media can no longer install load balancers or a new cluster, and workers need `nodebake admit`",
+    )
+    PUBLIC_CERTIFICATE_EXPIRES = (
+        "public-certificate-expires",
+        Group.FILE,
+        "date",
+        "[your certificate for the API](certificates.md#custom-api-certificate), an endorsement or one of their CAs "
+        "expires within 90 days",
+    )
+    PUBLIC_CERTIFICATE_EXPIRED = ("public-certificate-expired", Group.FILE, "date", "such a certificate has expired")
+    ENDORSEMENT_UNUSABLE = (
+        "endorsement-unusable",
+        Group.FILE,
+        "CA",
+        "[the endorsement](certificates.md#endorsements) is for a CA that was replaced, or a serving certificate "
+        "does not verify against your root",
+    )
+    ENDORSEMENT_UNCONSTRAINED = (
+        "endorsement-unconstrained",
+        Group.FILE,
+        "CA",
+        "the endorsement does not limit DNS names and addresses, or allows more than server authentication",
+    )
+    ENDORSEMENT_AFTER_ROTATION = (
+        "endorsement-after-rotation",
+        Group.FILE,
+        "key",
+        "pods that use OpenSSL must have restarted since the last rotation of the CAs",
+    )
+
+    REPEATED_KEY = ("repeated-key", Group.OBJECTS, "", "a manifest has the same key twice")
+    REJECTED = (
+        "rejected",
+        Group.OBJECTS,
+        "kind of object, object or release",
+        "the object works only if a controller [defines its kind](completeness.md#kinds) or a webhook completes it, "
+        "or `accept=` has overridden [the API server or Helm](completeness.md#objects-and-charts)",
+    )
+    POD_SECURITY = (
+        "pod-security",
+        Group.OBJECTS,
+        "object",
+        "Pod Security rejects the pods, unless a webhook corrects them",
+    )
+    UNCHECKED_UPGRADE = (
+        "unchecked-upgrade",
+        Group.OBJECTS,
+        "generation or release",
+        "the build [could not try the upgrade](helm-charts.md#rejected-upgrades)",
+    )
+    UNUSED_VALUE = (
+        "unused-value",
+        Group.OBJECTS,
+        "release and key",
+        "[the chart ignores the key](helm-charts.md#values-without-effect)",
+    )
+    REGENERATED_SECRET = (
+        "regenerated-secret",
+        Group.OBJECTS,
+        "object",
+        "each upgrade [generates another password](helm-charts.md#generated-secrets), but no claim is involved",
+    )
+    MISSING_OBJECT = (
+        "missing-object",
+        Group.OBJECTS,
+        "object, and key or port",
+        "[a name](completeness.md#names) refers to an object, a key or a port that is not in the build, or a Service "
+        "selects no pod",
+    )
+    TINY_SIZE = (
+        "tiny-size",
+        Group.OBJECTS,
+        "object",
+        "memory or storage has a mistaken unit, such as `512m` or `512` for `512Mi`",
+    )
+    CNI_CONFIGURATION = ("cni-configuration", Group.OBJECTS, "object", "the workload may conflict with flannel")
+    UNSERVED_OBJECT = (
+        "unserved-object",
+        Group.OBJECTS,
+        "object, or `addons.ingress`",
+        "nothing in the cluster serves the NetworkPolicy, Ingress, Service or claim",
+    )
+    UNKNOWN_IMAGES = (
+        "unknown-images",
+        Group.OBJECTS,
+        "object",
+        "a controller may start pods whose images the build cannot find",
+    )
+    IMAGE_ARCHITECTURE = (
+        "image-architecture",
+        Group.OBJECTS,
+        "image",
+        "the nodes of one architecture cannot run [the image](cluster-file.md#workload-images)",
+    )
+    POSSIBLE_IMAGE = (
+        "possible-image",
+        Group.OBJECTS,
+        "image",
+        "the artifacts lack [a guessed image](completeness.md#images)",
+    )
+    MISSING_PROGRAM = (
+        "missing-program",
+        Group.OBJECTS,
+        "object or binary",
+        "your own Linux must provide `mount.nfs`, `iscsiadm`, or a library other than glibc",
+    )
+
+    NO_LOCK_FILE = ("no-lock-file", Group.BUILD, "", "the lock file of an existing cluster is missing")
+    OLD_SECURITY_INDEX = (
+        "old-security-index",
+        Group.BUILD,
+        "date, or `missing`",
+        "Debian's packages were chosen [without a current security index](pipeline.md#debian-package-versions)",
+    )
+    SECURITY_FIXES = (
+        "security-fixes",
+        Group.BUILD,
+        "",
+        "`doit update` or `doit export` has kept versions for which Debian has [security "
+        "fixes](../runbook/update-the-operating-system.md)",
+    )
+    SKIPPED_CHECK = (
+        "skipped-check",
+        Group.BUILD,
+        "`settings`, `objects`, `security-fixes` or a release",
+        "the build host cannot run the binaries for a check, finds no current security index, or cannot use a "
+        "chart's schema",
+    )
+    REVOKED_CREDENTIALS = (
+        "revoked-credentials",
+        Group.BUILD,
+        "the first removed name",
+        "the last change has removed a machine or an administrator, [perhaps by "
+        "mistake](../runbook/undo-a-build.md#a-machine-was-removed-by-mistake)",
+    )
+    SECRET_NOT_IGNORED = (
+        "secret-not-ignored",
+        Group.BUILD,
+        "file name",
+        "git neither tracks nor ignores a password file or a private key, so the next commit may include the file",
+    )
+    HUGE_MEDIA = (
+        "huge-media",
+        Group.BUILD,
+        "",
+        "the full media of two or more machines need over 20 GB. [Thin media](thin-media.md) share one copy of each "
+        "payload",
+    )
+    NO_RELEASE_HOST = (
+        "no-release-host",
+        Group.BUILD,
+        "",
+        "components are compiled because upstream's releases are unreachable",
+    )
+    NOT_PINNED = ("not-pinned", Group.BUILD, "", "Nodebake has no digests for binaries from this version of Go")
+    PACKAGE_SETUP = (
+        "package-setup",
+        Group.BUILD,
+        "package",
+        "the image [skips steps](extra-packages.md#skipped-setup) of the package's installation",
+    )
+    LVM_ACTIVATION = (
+        "lvm-activation",
+        Group.BUILD,
+        "",
+        "machines activate only the [volume groups that you list](extra-packages.md#lvm)",
+    )
+    SECURE_BOOT_MODULES = (
+        "secure-boot-modules",
+        Group.BUILD,
+        "package",
+        "with Secure Boot, the kernel rejects the package's modules",
+    )
+
+
+class Successor(NamedTuple):
+    """The warnings that an earlier kind stood for.
+
+    Attributes:
+        kind: Their present kind.
+        subjects: A regular expression for their subjects.
+    """
+
+    kind: Kind
+    subjects: str = ".*"
+
+
+# A kind of 0.4 -> its warnings that have another kind now. The old name still acknowledges these warnings.
+FORMER_KINDS: Final = {
+    "changing-secret": Successor(Kind.REGENERATED_SECRET),
+    "endorsement-outdated": Successor(Kind.ENDORSEMENT_UNUSABLE),
+    "even-etcd": Successor(Kind.LOW_REDUNDANCY, "even-etcd"),
+    "flannel-load": Successor(Kind.CLUSTER_SIZE, "flannel-load"),
+    "invalid-resource": Successor(Kind.REJECTED, "[^/]+"),
+    "missing-key": Successor(Kind.MISSING_OBJECT, "(ConfigMap|Secret)(/[^/]+){3}"),
+    "missing-port": Successor(Kind.MISSING_OBJECT, "(?!ConfigMap/|Secret/)[^/]+(/[^/]+){3}"),
+    "network-policy-load": Successor(Kind.CLUSTER_SIZE, "network-policy-load"),
+    "network-policy-memory": Successor(Kind.CLUSTER_SIZE, "network-policy-memory"),
+    "no-ingress-address": Successor(Kind.UNSERVED_OBJECT, r"addons\.ingress"),
+    "no-ingress-controller": Successor(Kind.UNSERVED_OBJECT, "Ingress/.*"),
+    "no-server": Successor(Kind.UNREACHABLE_SERVER),
+    "no-service-address": Successor(Kind.UNSERVED_OBJECT, "Service/.*"),
+    "no-storage-class": Successor(Kind.UNSERVED_OBJECT, "(PersistentVolumeClaim|StatefulSet)/.*"),
+    "older-version": Successor(Kind.UNTESTED_VERSION),
+    "one-control-plane": Successor(Kind.LOW_REDUNDANCY, "control-plane"),
+    "one-etcd-member": Successor(Kind.LOW_REDUNDANCY, "etcd"),
+    "one-load-balancer": Successor(Kind.LOW_REDUNDANCY, "load-balancer"),
+    "pods-per-node": Successor(Kind.CLUSTER_SIZE, "pods-per-node"),
+    "remote-schema": Successor(Kind.SKIPPED_CHECK, ".*/.*"),
+    "secret-in-git": Successor(Kind.SECRET_NOT_IGNORED),
+    "shared-libraries": Successor(Kind.MISSING_PROGRAM, "[^/]+"),
+    "total-pods": Successor(Kind.CLUSTER_SIZE, "total-pods"),
+    "unchecked-objects": Successor(Kind.SKIPPED_CHECK, "objects"),
+    "unchecked-security-fixes": Successor(Kind.SKIPPED_CHECK, "security-fixes"),
+    "unchecked-settings": Successor(Kind.SKIPPED_CHECK, "settings"),
+    "undefined-kind": Successor(Kind.REJECTED, "[^/]+"),
+    "unenforced-policy": Successor(Kind.UNSERVED_OBJECT, "NetworkPolicy/.*"),
+    "unmatched-selector": Successor(Kind.MISSING_OBJECT, "Service/[^/]+/[^/]+"),
+    "weak-setting": Successor(Kind.LOGGED_CREDENTIALS),
+}
