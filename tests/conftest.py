@@ -73,6 +73,12 @@ settings.register_profile(
 settings.load_profile("untimed")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _temporary_site_keys(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep generated site keys out of the user's home. All workers and their child processes use the same directory."""
+    os.environ["XDG_DATA_HOME"] = str(shared_folder(tmp_path_factory, "data-home", lambda _: None))
+
+
 @pytest.fixture(autouse=True)
 def _reset_agent_logging() -> Generator[None]:
     """Undo the agent's logging configuration, whose handler writes to the captured output of one test."""

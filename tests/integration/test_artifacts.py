@@ -44,6 +44,7 @@ from nodebake.protocol import image_catalog
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.payload import mount_point
 from tests.conftest import Project, copy_project
+from tests.support import stores
 from tests.support.artifacts import content_of, layer_files, payload_of
 from tests.support.cluster_files import merged
 from tests.support.needs import require, unavailable
@@ -112,8 +113,7 @@ def thin(baked: Project, module_path: Path) -> Thin:
     thin_media = Thin(project)
     make_app(project.clusters / "app.tar")
     (project.clusters / "puller.password").write_text(f"{PASSWORD}\n")
-    certificate = next((baked.clusters / "ha.yaml.secrets" / "ca").glob("*.crt"))
-    shutil.copy(certificate, project.clusters / "ca.pem")
+    (project.clusters / "ca.pem").write_bytes(stores.files_in(baked.clusters / "ha.yaml.secrets")["ca/etcd.crt"])
     for name, text in THIN.items():
         if text is None:
             text = thin_media.file(name).read_text().replace("count: 4", "count: 1")
@@ -314,7 +314,7 @@ def test_the_record_counts_all_files_of_a_payload(
 def test_owners_modes_and_times_are_fixed(baked: Project, name: str, request: pytest.FixtureRequest) -> None:
     machine: Machine = request.getfixturevalue(name)
     generated = datetime.fromisoformat(
-        json.loads((baked.clusters / "ha.yaml.secrets" / "cluster.json").read_text())["content"]["minted"]
+        json.loads(stores.files_in(baked.clusters / "ha.yaml.secrets")["cluster.json"])["content"]["minted"]
     )
     for folder in (machine.image, machine.node):
         for path in files_below(folder):
@@ -858,9 +858,9 @@ def secrets_of(folder: Path) -> dict[str, bytes]:
     A pattern is a part of a key's base64 text, the secret half of a token, or an encryption key as text or hex.
     """
     patterns: dict[str, bytes] = {}
-    for path in sorted(folder.rglob("*.key")):
-        data = path.read_bytes()
-        name = path.relative_to(folder).as_posix()
+    files = stores.files_in(folder)
+    for name in sorted(name for name in files if name.endswith(".key")):
+        data = files[name]
         if b"-----BEGIN" in data:
             # In a P-256 key (PKCS #8), 48 base64 characters are the same in all keys. The secret follows them.
             patterns[name] = data.splitlines()[1][44:]
@@ -870,14 +870,13 @@ def secrets_of(folder: Path) -> dict[str, bytes]:
         else:
             raw = base64.b64decode(data)
             patterns |= {name: data.strip(), f"{name}, hex": raw.hex().encode()}
-    seed = (folder / "serial.seed").read_bytes().strip()
+    seed = files["serial.seed"].strip()
     patterns |= {"serial.seed": seed, "serial.seed, hex": base64.b64decode(seed).hex().encode()}
-    for node, token in json.loads((folder / "tokens.json").read_text())["content"].items():
+    for node, token in json.loads(files["tokens.json"])["content"].items():
         patterns[f"token of {node}"] = token.split(".")[1].encode()
         patterns[f"token of {node}, base64"] = base64.b64encode(token.split(".")[1].encode())
-    ssh = folder / "ssh-host-keys.json"
-    if ssh.exists():
-        for node, pair in json.loads(ssh.read_text())["content"].items():
+    if ssh := files.get("ssh-host-keys.json"):
+        for node, pair in json.loads(ssh)["content"].items():
             # The secret follows the public key.
             patterns[f"SSH host key of {node}"] = pair["private"].splitlines()[4][10:34].encode()
     return patterns
@@ -947,7 +946,7 @@ def test_load_balancers_have_no_cluster_key_and_etcd_machines_no_token(thin: Thi
 
 def test_a_build_fails_if_an_artifact_would_leak_a_secret(rebaking: Project) -> None:
     before = sha256(ha(rebaking) / "payloads" / "worker-amd64.json")
-    token = json.loads((rebaking.clusters / "ha.yaml.secrets" / "tokens.json").read_text())["content"]["worker-2"]
+    token = json.loads(stores.files_in(rebaking.clusters / "ha.yaml.secrets")["tokens.json"])["content"]["worker-2"]
     overlay_file = rebaking.root / "overlays/load-balancer/etc/motd"  # a layer that control planes do not have
     overlay_file.write_text(f"{base64.b64encode(token.encode()).decode()}\n")
     errors = rebaking.doit("node:worker-1", fails=True).stdout

@@ -81,7 +81,7 @@ class Site:
         return self.build(accept="".join(re.findall(r"accept=([\w,]+)", remedy)))
 
 
-@pytest.fixture(params=["plain", "committed"])
+@pytest.fixture(params=["plain", "both", "committed"])
 def site(tmp_path: Path, request: pytest.FixtureRequest) -> Site:
     identity = tmp_path / "identity"
     identity.touch(0o600)
@@ -89,8 +89,11 @@ def site(tmp_path: Path, request: pytest.FixtureRequest) -> Site:
     site = Site(Host(tmp_path / "site"), encryption.Key(identity))
     site.host.root.mkdir()
     lock_openssl(site.host.file("ha.yaml", FIRST), "3.5.9-1")
-    if request.param == "committed":
-        main.encrypt(site.open(), [])
+    if request.param != "committed":
+        build = site.open()
+        encrypt_for = (lambda _: site.key.recipients()[0]) if request.param == "both" else None
+        store.open(build.store_dir, build.cluster, now=build.now)
+        store.open(build.store_dir, build.cluster, now=build.now, encrypt_for=encrypt_for)
     site.build()
     site.shell(f"git init; echo build >.gitignore; {COMMIT}")
     return site

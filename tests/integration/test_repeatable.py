@@ -18,6 +18,7 @@ import pytest
 
 from nodebake.builder.sources import cache_key
 from tests.conftest import Project, copy_project
+from tests.support import stores
 from tests.support.cache import DOWNLOADS
 
 pytestmark = pytest.mark.built
@@ -88,6 +89,9 @@ def again(baked: Project) -> Iterator[Again]:
                 shutil.copy2(baked.root / name, root / name)
         own_cache(root / "build" / "downloads")
         shutil.copytree(cache_key.path_for(DOWNLOADS).parent, folder / "state/nodebake")
+        keys = folder / ".local/share/nodebake/keys"
+        keys.mkdir(parents=True)
+        shutil.copy(stores.key_of(baked.clusters / "ha.yaml.secrets"), keys)
         if user:
             for path in (folder, *folder.rglob("*")):
                 if not path.is_relative_to(root / "build" / "downloads" / "sha256") or path.is_dir():

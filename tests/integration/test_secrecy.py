@@ -21,10 +21,12 @@ import pytest
 import yaml
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.credentials import pki, store
-from nodebake.builder.credentials.encryption import ENCRYPTED, Key
+from nodebake.builder.credentials import pki, site_key, store
+from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.credentials.store import Secrets
+from nodebake.builder.credentials.store_key import Key
 from tests.conftest import ROOT, Project, copy_project
+from tests.support import stores
 from tests.support.samples import SSH_KEY
 from tests.support.secret_values import PASSWORD, forms, values
 
@@ -90,7 +92,7 @@ class BuildHost:
 
     folder: Path
     project: Project
-    key: Path | None  # opens the secret store, if that is encrypted
+    key: Path | None  # opens the secret store in place of the site key
     watch: Watch = field(default_factory=Watch)
     runs: int = 0
 
@@ -144,7 +146,7 @@ class BuildHost:
     def secrets(self) -> Secrets:
         now = datetime.now(UTC)
         cluster = validation.load(self.project.clusters / "canary.yaml", now=now)
-        return store.open(self.store, cluster, now=now, generate=False, key=Key(self.key))
+        return store.open(self.store, cluster, now=now, generate=False, key=Key(self.key or stores.key_of(self.store)))
 
     def needles(self) -> list[bytes]:
         """Return a part of each secret in every encoding, without line breaks, to search for."""
@@ -162,16 +164,16 @@ class BuildHost:
         return lines
 
 
-@pytest.fixture(scope="module", params=["plain", pytest.param("encrypted", marks=pytest.mark.gate)])
+@pytest.fixture(scope="module", params=["default", pytest.param("own-key", marks=pytest.mark.gate)])
 def build_host(warm_cache: None, module_path: Path, request: pytest.FixtureRequest) -> BuildHost:
     """A build host after one build that worked, one that failed by a defect, and one with a damaged secret store.
 
-    plain: all machines. encrypted: one machine and admin.conf, with a store that was encrypted before the first build.
+    default: all machines. own-key: one machine and admin.conf, with a store that was encrypted before the first build.
     """
     folder: Path = module_path / request.param
     for name in ("project", "home", "tmp"):
         (folder / name).mkdir(parents=True)
-    key = folder / "key" if request.param == "encrypted" else None
+    key = folder / "key" if request.param == "own-key" else None
     result = BuildHost(folder, copy_project(folder / "project"), key)
     result.project.remember("canary")
     clusters = result.project.clusters
@@ -194,7 +196,7 @@ def build_host(warm_cache: None, module_path: Path, request: pytest.FixtureReque
     broken = result.project.root / "recipes/nodebake/builder/formats/targz.py"
     broken.write_text(f"{broken.read_text()}\n\n{DEFECT}")
     assert result.doit("node:worker-1") != 0
-    damaged = result.store / ("tokens.json" if key is None else ENCRYPTED)
+    damaged = result.store / ENCRYPTED
     content = damaged.read_bytes()
     damaged.write_bytes(content[:-9])
     assert result.doit("node:worker-1") != 0
@@ -219,7 +221,7 @@ def test_failures_are_reported(build_host: BuildHost) -> None:
     assert " damaged" in damage and "Traceback" not in damage
 
 
-def test_only_the_store_and_the_artifacts_contain_secrets(build_host: BuildHost, tmp_path: Path) -> None:
+def test_only_the_artifacts_contain_secrets(build_host: BuildHost, tmp_path: Path) -> None:
     """Check removed files, doit's database, all output and each program's command line too."""
     payloads = build_host.project.root / "build/canary/payloads"  # compressed: test_artifacts.py checks their content
     files = [path for path in build_host.folder.rglob("*") if path.is_file() and not path.is_symlink()]
@@ -230,9 +232,7 @@ def test_only_the_store_and_the_artifacts_contain_secrets(build_host: BuildHost,
     assert len(removed) > 3
     hits = {removed.get(path, path) for path in containing(build_host.needles(), files, tmp_path / "needles")}
     places = {path.relative_to(build_host.folder).as_posix() for path in hits}
-    inside = {place for place in places if place.startswith("project/recipes/clusters/canary.yaml.secrets/")}
-    assert {place for place in places - inside if not MAY_CONTAIN_SECRETS.fullmatch(place)} == set()
-    assert bool(inside) == (build_host.key is None), "only a store without encryption has plain secrets"
+    assert {place for place in places if not MAY_CONTAIN_SECRETS.fullmatch(place)} == set()
     assert build_host.project.clusters / "password" in hits, "the search works"
 
 
@@ -251,7 +251,14 @@ def test_nothing_is_written_outside_the_project(build_host: BuildHost) -> None:
     written = [Path(path) for _, path in build_host.events("written")]
     assert len(written) > 20
     key_folder = Path(os.environ.get("XDG_STATE_HOME", Path.home() / ".local/state"), "nodebake")
-    inside = (build_host.folder, build_host.cache, key_folder, Path("/dev/null"), Path("/dev/tty"))
+    inside = (
+        build_host.folder,
+        build_host.cache,
+        key_folder,
+        site_key.directory(),
+        Path("/dev/null"),
+        Path("/dev/tty"),
+    )
     assert [path for path in written if not any(path.is_relative_to(place) for place in inside)] == []
 
 

@@ -14,10 +14,12 @@ import pytest
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.update.bundle import Bundle, open_bundle
+from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.protocol import paths
 from nodebake.protocol.archive import read_manifest
 from nodebake.protocol.update_round import UpdateRound
 from tests.conftest import Project, copy_project
+from tests.support import stores
 from tests.support.cluster_files import edit
 from tests.support.doit_runs import BuildHost, artifacts_of, changed, last_bundle
 
@@ -31,7 +33,7 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
     store = rebaking.clusters / "ha.yaml.secrets"
     assert rebaking.doit("diff", "os=locked").stdout == "No machine changes.\n"
     earlier = shutil.copy(file, file.with_name("earlier.yaml"))
-    record = (store / "cluster.json").read_bytes()
+    record = (store / ENCRYPTED).read_bytes()
     edit(file, "access: {denied: [worker-3], clusterAdmins: [alice]}")
     output = rebaking.doit("diff").stdout
     assert output.splitlines()[:5] == [
@@ -43,12 +45,13 @@ def test_diff_names_machines_and_files_and_changes_no_secret(rebaking: Project) 
     ]
     assert "payload: the same" in output and "drain: no" in output and "Unchanged: worker-1, worker-2" in output
     assert rebaking.doit("diff", str(earlier)).stdout == output
-    assert (store / "cluster.json").read_bytes() == record
+    assert (store / ENCRYPTED).read_bytes() == record
 
 
 def machine_of(project: Project) -> System:
     system = System(project.root / "build/machine")
-    write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), (project.clusters / "ha.yaml.secrets/signing.pub").read_bytes())
+    public_key = stores.files_in(project.clusters / "ha.yaml.secrets")["signing.pub"]
+    write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), public_key)
     return system
 
 

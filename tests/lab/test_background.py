@@ -23,6 +23,7 @@ from nodebake.builder.lab.host import LabError, wait
 from tests.conftest import Project, copy_project
 from tests.lab import workload
 from tests.lab.outside import Host
+from tests.support import stores
 from tests.support.cluster_files import merged
 
 CLUSTER = """\
@@ -140,7 +141,8 @@ def test_files_written_under_sudo_belong_to_the_user(operator: Trial) -> None:
     lock = operator.project.lock("trial").path
     under_sudo = partial(operator.doit, "admin", SUDO_UID="4711", SUDO_GID="4712")
     under_sudo()
-    assert (store / "cluster.json").stat().st_uid == 0, "the project does not belong to the user yet"
+    assert (store / "secrets.tar.age").stat().st_uid == 0, "the project does not belong to the user yet"
+    assert stores.key_of(store).stat().st_uid == 4711
     for path in (root, operator.project.clusters):
         os.chown(path, 4711, 4712)
     for _ in range(2):

@@ -16,7 +16,7 @@ from typing import Any, cast
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands import sites
 from nodebake.builder.credentials import store
-from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.model.cluster import Node, Source
 from nodebake.builder.model.history import ID_DIGITS
 from nodebake.builder.site import lock_file, ownership, site_version

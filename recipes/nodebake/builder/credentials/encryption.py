@@ -1,182 +1,51 @@
-"""The storage of the secret store: plain files in a directory, or one encrypted file in the same directory.
+"""The storage of the secret store: one encrypted file in a directory, or plain files in the same directory.
 
 The encrypted file, `secrets.tar.age`, is a tar archive in the age format (https://age-encryption.org/v1), encrypted
 with a passphrase or for recipients. Nodebake decrypts it only in memory. To unpack the encrypted file without
 Nodebake: `age --decrypt secrets.tar.age | tar -x`.
 
-An encrypted store can be committed. The .gitignore in the directory admits the encrypted file, and admits nothing
-while the store is not encrypted.
+A plain store that gains an encrypted file keeps its plain files. Both then have the same content: git may replace the
+encrypted file at any time, so whichever is older takes the content of the other.
+
+The .gitignore in the directory admits only the encrypted file and its .gitattributes. It does not admit itself:
+checking out an earlier commit would remove it, and git would then offer the plain files.
 """
 
 from __future__ import annotations
 
-import getpass
 import io
+import json
 import os
 import shlex
 import stat
 import tarfile
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import pyrage
 
+from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.util.atomic import fsync
-from nodebake.builder.util.errors import BakeError, os_errors
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.locks import locked
 
 ENCRYPTED = "secrets.tar.age"
+LOCAL_COPY = f".{ENCRYPTED}"  # as this host last wrote it; `git restore` would otherwise destroy uncommitted keys
+RECORD = "cluster.json"
+JOURNAL = "journal"
+SIGNING_KEY = "signing.key"
 # The lines that Nodebake writes into the store's files for git. An unencrypted store has only the line "*".
 _GIT_LINES = {
-    ".gitignore": ("*", *(f"!/{name}" for name in (".gitattributes", ".gitignore", ENCRYPTED))),
+    ".gitignore": ("*", "!/.gitattributes", f"!/{ENCRYPTED}"),
     ".gitattributes": (f"{ENCRYPTED} binary",),  # a conversion of line endings would destroy the keys
 }
+_COMMITTED_GITIGNORE = "!/.gitignore"  # a line in stores that Nodebake 0.4 has encrypted
 _RECIPIENTS = "age-recipients"  # one of the encrypted files; has the recipients of the next encryption, one per line
 TEMPORARY_SUFFIX = ".new"  # suffix of a file's name while the file is being written
 _RECIPIENT_REMEDY = (
     "specify age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
 )
-
-
-class Key:
-    """The key of an encrypted store.
-
-    Args:
-        file: A file with age identities, an OpenSSH private key, or a passphrase in its first line. If None, the user
-            is asked for a passphrase on the terminal, once.
-    """
-
-    def __init__(self, file: Path | None = None) -> None:
-        self.file = file
-        self._passphrase: str | None = None
-        self._read: bytes | None = None
-
-    @property
-    def is_typed(self) -> bool:
-        """Return True if the user types the passphrase on the terminal."""
-        return self.file is None
-
-    def decrypt(self, data: bytes, where: Path) -> bytes:
-        """Decrypt data in the age format.
-
-        Args:
-            data: The encrypted bytes.
-            where: The file that the data comes from, for prompts and errors.
-
-        Raises:
-            BakeError: The key does not match. The error does not reveal the key.
-        """
-        for_passphrase = data[:40].split(b"\n", 1)[-1].startswith(b"-> scrypt ")
-        try:
-            if for_passphrase:
-                return bytes(pyrage.passphrase.decrypt(data, self.passphrase(where)))
-            return bytes(pyrage.decrypt(data, self._identities(where)))
-        except pyrage.DecryptError:
-            pass
-        raise BakeError(
-            f"cannot decrypt the secret store: wrong {'passphrase' if for_passphrase else 'key'}, or damaged file",
-            where=where,
-            remedy="enter the correct passphrase, or add key=FILE. If the file is damaged, restore it from a backup",
-        )
-
-    def passphrase(self, where: Path, *, new: bool = False) -> str:
-        """Return the passphrase, from the key file or from the terminal.
-
-        Args:
-            where: The encrypted file, for prompts and errors.
-            new: Whether the user must type the passphrase twice.
-
-        Raises:
-            BakeError: The passphrase is empty, or cannot be read.
-        """
-        if self._passphrase is None:
-            if self.file is None:
-                self._passphrase = _ask_passphrase(where, new)
-            else:
-                self._passphrase = self._content(where).split(b"\n")[0].rstrip(b"\r").decode(errors="backslashreplace")
-            if not self._passphrase:
-                remedy = "write the passphrase on the first line of this file" if self.file else "type a passphrase"
-                raise BakeError("the passphrase is empty", where=self.file or where, remedy=remedy)
-        return self._passphrase
-
-    def recipients(self) -> list[str]:
-        """Return the recipients of the identities in the file. Return none for a passphrase, or without a file.
-
-        Raises:
-            BakeError: The file is an SSH private key, whose recipient is in its .pub file.
-        """
-        if self.file is None or not _is_identity(self._content(self.file)):
-            return []
-        identities = self._identities(self.file)
-        if not all(hasattr(identity, "to_public") for identity in identities):
-            raise BakeError(
-                "cannot encrypt for an SSH private key",
-                where=self.file,
-                remedy=f"specify the public key: doit encrypt {shlex.quote(str(self.file))}.pub",
-            )
-        return [str(identity.to_public()) for identity in identities]
-
-    def _identities(self, where: Path) -> list[Any]:
-        content = self._content(where)
-        identities = list[Any]()
-        try:
-            if content.startswith(b"-----BEGIN"):
-                return [pyrage.ssh.Identity.from_buffer(content)]
-            for line in content.decode().splitlines():
-                if line.strip() and not line.startswith("#"):
-                    identities.append(pyrage.x25519.Identity.from_str(line.strip()))
-        except (pyrage.IdentityError, UnicodeDecodeError):
-            identities.clear()
-        # Raised outside of the except block, so that no traceback can show a part of the key.
-        if not identities:
-            raise BakeError(
-                "cannot find a usable key in this file",
-                where=self.file,
-                remedy="specify a file from age-keygen, or an SSH private key (Ed25519, RSA) without a passphrase",
-            )
-        return identities
-
-    def _content(self, where: Path) -> bytes:
-        if self.file is None:
-            raise BakeError("cannot decrypt the secret store without its key", where=where, remedy="add key=FILE")
-        if self._read is None:
-            remedy = "specify another file with key=FILE"
-            with os_errors("cannot read the key", where=self.file, remedy=remedy), self.file.open("rb") as stream:
-                status = os.fstat(stream.fileno())
-                self._read = stream.read()
-            if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
-                raise BakeError(
-                    "other users of this computer can read the key",
-                    where=self.file,
-                    remedy=f"run chmod go= {shlex.quote(str(self.file))}. If someone copied the key, replace it",
-                )
-        return self._read
-
-
-def _is_identity(content: bytes) -> bool:
-    lines = [line for line in content.splitlines() if line.strip() and not line.startswith(b"#")]
-    return bool(lines) and lines[0].startswith((b"AGE-", b"-----BEGIN"))
-
-
-def _ask_passphrase(where: Path, new: bool) -> str:
-    try:
-        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
-    except OSError:
-        raise BakeError(
-            "cannot ask for the passphrase of the secret store without a terminal",
-            where=where,
-            remedy="add key=FILE, where the first line of FILE is the passphrase (key=/dev/fd/3 for a pipe)",
-        ) from None
-    try:
-        passphrase = getpass.getpass(f"{'New passphrase' if new else 'Passphrase'} for {where}: ")
-        repeated = getpass.getpass("Repeat the passphrase: ") if new else passphrase
-    except (EOFError, KeyboardInterrupt):
-        raise BakeError("no passphrase was typed", where=where, remedy="type it, or add key=FILE") from None
-    if repeated != passphrase:
-        raise BakeError("the passphrases do not match", where=where, remedy="run the command again")
-    return passphrase
 
 
 class PlainFiles:
@@ -236,7 +105,11 @@ class PlainFiles:
         """Return the names of all secret files, including incomplete ones that an interrupted process left behind."""
         paths = (path for path in self.directory.rglob("*") if not path.is_dir())
         names = (path.relative_to(self.directory).as_posix() for path in paths)
-        return sorted(name for name in names if not name.startswith(".") and name != ENCRYPTED)
+        return sorted(name for name in names if not name.startswith(".") and name not in (ENCRYPTED, _RECIPIENTS))
+
+    def contents(self) -> dict[str, bytes]:
+        """Return name -> content of all complete secret files."""
+        return {name: self.read(name) for name in self.names() if not name.endswith(TEMPORARY_SUFFIX)}
 
     def commit(self) -> None:
         """Do nothing: write() has already written each file."""
@@ -289,6 +162,7 @@ class EncryptedFiles(PlainFiles):
         else:
             data = pyrage.passphrase.encrypt(data, self._key.passphrase(self._path))
         super().write(ENCRYPTED, data)
+        super().write(LOCAL_COPY, data)
         super().sync([ENCRYPTED])
         self._changed = False
 
@@ -322,12 +196,16 @@ def _check_git_files(directory: Path) -> None:
     """Raise BakeError if write_git_files() would destroy lines that Nodebake has not written."""
     for name, lines in _GIT_LINES.items():
         path = directory / name
-        if path.exists() and not set(path.read_text(encoding="utf-8", errors="replace").splitlines()) <= set(lines):
+        if not _lines(path) <= {*lines, _COMMITTED_GITIGNORE}:
             raise BakeError(
                 f"cannot use this directory as the secret store: its {name} has lines that Nodebake did not write",
                 where=path,
                 remedy=f"use a separate directory with secrets=DIR. If this directory is the store, remove its {name}",
             )
+
+
+def _lines(path: Path) -> set[str]:
+    return set(path.read_text(encoding="utf-8", errors="replace").splitlines()) if path.exists() else set()
 
 
 def write_git_files(directory: Path) -> None:
@@ -336,6 +214,8 @@ def write_git_files(directory: Path) -> None:
     texts = {".gitignore": "*\n"}
     if files.exists(ENCRYPTED):
         texts = {name: "\n".join(lines) + "\n" for name, lines in _GIT_LINES.items()}
+        if _lines(directory / ".gitignore") >= set(_GIT_LINES[".gitignore"]):  # git may track it
+            del texts[".gitignore"]
     else:
         files.remove(".gitattributes")
     for name, text in texts.items():
@@ -343,16 +223,53 @@ def write_git_files(directory: Path) -> None:
             files.write(name, text.encode())
 
 
-def open_files(directory: Path, key: Key) -> PlainFiles:
-    """Return the store's files, and remove plain files that an interrupted encrypt() or decrypt() left behind.
+@contextmanager
+def opened(directory: Path, key: Key) -> Iterator[PlainFiles]:
+    """Lock the store for this process, and yield its files.
+
+    Only a block that ends without an error updates the older of the plain files and the encrypted file. So a forged
+    encrypted file, which the block refuses, never replaces plain keys.
 
     Raises:
-        BakeError: A plain file differs from its copy in the encrypted file.
+        BakeError: The store cannot be used, or the key does not match.
+    """
+    prepare(directory)
+    with locked(directory / ".lock"):
+        write_git_files(directory)
+        files = _open_files(directory, key)
+        yield files
+        files.commit()
+        if isinstance(files, EncryptedFiles) and (directory / RECORD).exists():
+            _update_plain_files(files)
+        write_git_files(directory)
+
+
+def add_encrypted_file(plain: PlainFiles, key: Key, recipient: Callable[[], str]) -> EncryptedFiles:
+    """Give a locked plain store an encrypted file. The plain files stay. For an empty store, commit() writes the file.
+
+    Args:
+        recipient: Returns the recipient. It is not called if the plain files still name earlier recipients.
+    """
+    recipients = plain.read(_RECIPIENTS) if plain.exists(_RECIPIENTS) else f"{recipient()}\n".encode()
+    encrypted = EncryptedFiles(plain.directory, key, plain.contents() | {_RECIPIENTS: recipients})
+    if plain.exists(RECORD):
+        encrypted.commit()
+        _update_plain_files(encrypted)
+    return encrypted
+
+
+def _open_files(directory: Path, key: Key) -> PlainFiles:
+    """Return the store's newest files. Remove plain files that an interrupted encrypt() or decrypt() left behind.
+
+    Raises:
+        BakeError: The plain files and the encrypted file contradict each other.
     """
     plain = PlainFiles(directory)
     if not plain.exists(ENCRYPTED):
         return plain
     encrypted = EncryptedFiles(directory, key)
+    if plain.exists(RECORD):
+        return _newer(plain, encrypted, key)
     leftovers = plain.names()
     for name in leftovers:
         if not name.endswith(TEMPORARY_SUFFIX) and encrypted.files.get(name) != plain.read(name):
@@ -363,6 +280,49 @@ def open_files(directory: Path, key: Key) -> PlainFiles:
             )
     _remove(plain, leftovers)
     return encrypted
+
+
+def _newer(plain: PlainFiles, encrypted: EncryptedFiles, key: Key) -> EncryptedFiles:
+    """Return the content that has all revisions of both. Raise BakeError if neither has."""
+    plain_revisions = _recorded(plain, "revisions")
+    encrypted_revisions = _recorded(encrypted, "revisions")
+    if plain.exists(SIGNING_KEY) and plain.read(SIGNING_KEY) == encrypted.files.get(SIGNING_KEY):
+        if plain_revisions and plain_revisions <= encrypted_revisions:
+            return encrypted
+        # The older file's own recipients are not used: they may include one that was removed since.
+        if encrypted_revisions < plain_revisions and plain.exists(_RECIPIENTS):
+            return EncryptedFiles(plain.directory, key, plain.contents() | {_RECIPIENTS: plain.read(_RECIPIENTS)})
+    directory = plain.directory
+    aside = directory.with_name(f"old-{directory.name}")
+    commands = (["mv", directory, aside], ["mkdir", directory], ["mv", aside / ENCRYPTED, directory])
+    script = " && ".join(shlex.join(map(str, command)) for command in commands)
+    raise BakeError(
+        f"cannot use this secret store: its plain files and {ENCRYPTED} have different changes",
+        where=directory,
+        remedy=f"keep the one whose keys the cluster has. For {ENCRYPTED}, run `{script}`\n"
+        f"  -> For the plain files, run `rm {shlex.quote(str(directory / ENCRYPTED))}`, and build in a terminal",
+    )
+
+
+def _recorded(files: PlainFiles, field: str) -> set[str]:
+    """Return the revisions or the file names in cluster.json, or none if it is damaged. store.py verifies the file."""
+    try:
+        return set(json.loads(files.read(RECORD))["content"][field])
+    except (FileNotFoundError, ValueError, TypeError, KeyError):
+        return set()
+
+
+def _update_plain_files(encrypted: EncryptedFiles) -> None:
+    """Give the plain files the content of the encrypted file. cluster.json is last, so an interruption is noticed."""
+    plain = PlainFiles(encrypted.directory)
+    changed = {name for name, data in encrypted.files.items() if not plain.exists(name) or plain.read(name) != data}
+    if not changed:
+        return
+    _remove(plain, sorted({*_recorded(plain, "files"), JOURNAL, _RECIPIENTS} - encrypted.files.keys()))
+    for names in (changed - {RECORD}, changed & {RECORD}):
+        for name in names:
+            plain.write(name, encrypted.files[name])
+        plain.sync([*names, *(str(folder) for name in names for folder in Path(name).parents[:-1])])
 
 
 def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
@@ -381,8 +341,9 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
     """
     prepare(directory)
     with locked(directory / ".lock"):
-        files = open_files(directory, key)
-        contents = {name: files.read(name) for name in files.names() if not name.endswith(TEMPORARY_SUFFIX)}
+        files = _open_files(directory, key)
+        plain = PlainFiles(directory)
+        contents = plain.contents() | files.contents()
         lines = [line for argument in recipients for line in _parse_recipients(argument)]
         if isinstance(files, EncryptedFiles) and key.is_typed:
             key = Key()  # forget the old passphrase, so that the user is asked for a new one
@@ -393,7 +354,7 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
         else:
             key.passphrase(directory / ENCRYPTED, new=True)
         EncryptedFiles(directory, key, contents).commit()
-        plain = PlainFiles(directory)
+        _remove(plain, [_RECIPIENTS, RECORD])  # from now on, the other plain files count as leftovers
         _remove(plain, plain.names())
         write_git_files(directory)
 
@@ -406,15 +367,12 @@ def decrypt(directory: Path, key: Key) -> None:
     """
     prepare(directory)
     with locked(directory / ".lock"):
-        files = open_files(directory, key)
+        files = _open_files(directory, key)
         plain = PlainFiles(directory)
         if not isinstance(files, EncryptedFiles):
             raise BakeError("the secret store is not encrypted: there is nothing to do", where=directory)
-        for name in files.names():
-            plain.write(name, files.read(name))
-        plain.sync([*files.names(), ENCRYPTED])
-        plain.remove(ENCRYPTED)
-        plain.sync([ENCRYPTED])
+        _update_plain_files(files)
+        _remove(plain, [_RECIPIENTS, LOCAL_COPY, ENCRYPTED])
         write_git_files(directory)
 
 

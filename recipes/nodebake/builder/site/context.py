@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -14,8 +15,9 @@ from typing import Any
 from nodebake.builder.checks.charts import Examination
 from nodebake.builder.checks.secret_placement import Audit
 from nodebake.builder.credentials import rotation, store
-from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.credentials.profiles import owner_word
+from nodebake.builder.credentials.site_key import SiteKey, in_ci_job
+from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.site.fingerprint import source_code
 from nodebake.builder.site.ownership import NO_HISTORY, Ownership
@@ -51,7 +53,7 @@ class Build:
     Attributes:
         store_dir: The secret store's folder.
         now: Current time with time zone; new certificates and tokens are valid from then on.
-        key: Opens the secret store if it is encrypted.
+        key: Opens the secret store if it is encrypted. The site key is added to it.
         generates: Whether missing secrets are generated; False to look at a cluster without changing it.
         round: Build with the keys of this round of the last key rotation; 0 for the keys from before it.
         after: The installed generation of a lost history, which becomes a second parent.
@@ -59,6 +61,7 @@ class Build:
         debian: The value of `os=`: "current" with Debian's updates, "locked" without them.
         scratch: The folder for the artifacts, ID and history of a throwaway cluster.
         shared: None unless the command builds a directory of sites.
+        new_key_file: The file with the key for which this build has encrypted the secret store, if it has.
     """
 
     cluster: Cluster
@@ -73,6 +76,15 @@ class Build:
     debian: str | None = None
     scratch: Path | None = None
     shared: SharedWork | None = field(default=None, repr=False)
+    new_key_file: Path | None = None
+
+    def __post_init__(self) -> None:
+        if self.key.site is None:  # the copies of a build share its key, so that a passphrase is typed once
+            self.key = self.key.with_site(self.site_key)
+
+    @cached_property
+    def site_key(self) -> SiteKey:
+        return SiteKey(self.cluster.name, self.cluster.file.parent, lambda: self.ownership.cluster_id())
 
     @cached_property
     def paths(self) -> Paths:
@@ -118,7 +130,24 @@ class Build:
             key=self.key,
             creating=self._create,
             opening=self.check_store,
+            encrypt_for=self._recipient if self._encrypts_store() else None,
         )
+
+    def _encrypts_store(self) -> bool:
+        """Return whether a store without an encrypted file gets one.
+
+        An existing store waits for a person, who can save the key and commit. A store elsewhere is the operator's task.
+        """
+        is_attended = sys.stderr.isatty() and not in_ci_job()
+        is_in_site = self.store_dir.resolve() == store.default_directory(self.cluster.file).resolve()
+        return is_in_site and (is_attended or not store.has_secrets(self.store_dir))
+
+    def _recipient(self, cluster_id: str) -> str:
+        """Return the recipient of key=FILE, or else that of the site key, which is generated if necessary."""
+        key = self.key if self.key.only_recipient() else Key(self.site_key.obtain(cluster_id))
+        self.new_key_file = key.file
+        self.host.progress.note(f"Encrypting the secret store for the key {key.file}. Save that key.")
+        return key.recipients()[0]
 
     def examine_host(self) -> None:
         """Check the build host's programs, and settle the default versions, which depend on what the host can reach."""

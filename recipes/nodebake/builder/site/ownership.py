@@ -14,6 +14,7 @@ git can take back history and store together. The branch's log shows that, and s
 
 from __future__ import annotations
 
+import filecmp
 import shlex
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -21,7 +22,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
-from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.credentials.encryption import ENCRYPTED, LOCAL_COPY
 from nodebake.builder.credentials.store import Secrets, Summary, create_new_cluster, has_secrets
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.history import History
@@ -62,7 +63,7 @@ class Ownership:
         signed = history_file.read(self.history_path)
         if signed is None:
             return History()
-        if signed.cluster_id != self._cluster_id():
+        if signed.cluster_id != self.cluster_id():
             raise BakeError(
                 f"cannot use this history: it belongs to a different cluster than {self.id_path}",
                 where=self.history_path,
@@ -87,13 +88,17 @@ class Ownership:
 
     def check_new(self) -> None:
         """Refuse to generate the keys of a new cluster in place of an existing cluster."""
-        if existing := [str(path) for path in (self.id_path, self.history_path) if path.exists()]:
+        signs = [self.id_path, self.history_path]
+        if not has_secrets(self.store):  # `git clean` before the first commit leaves only this file
+            signs.append(self._store_copy)
+        if existing := [str(path) for path in signs if path.exists()]:
+            remedy = "restore the directory from git or from a backup, or pass secrets=DIR. If git lacks it, run doit "
+            remedy += "in a terminal on the host that has the keys, and commit"
             raise BakeError(
                 f"cannot open the secret store: {existing[0]} says that the cluster exists, and its keys are missing",
                 where=self.store,
-                remedy="restore the directory from a backup, or pass secrets=DIR. git ignores the keys until you "
-                "run doit encrypt on the host that has them.\n  -> To create a new cluster, which the installed "
-                f"machines cannot join: rm {shlex.join(existing)}",
+                remedy=f"{self._copy_remedy()}{remedy}\n"
+                f"  -> To create a new cluster, which the installed machines cannot join: rm {shlex.join(existing)}",
             )
         for other in sorted(self.cluster.file.parent.glob("*.yaml")):
             if beside(other, ".id").exists() and _name_in(other) == self.cluster.name:
@@ -117,7 +122,7 @@ class Ownership:
 
     def check_store(self, accepted: Collection[str], summary: Summary) -> None:
         """Refuse a secret store that is forged or was reverted, or whose history is missing or was reverted."""
-        if self._cluster_id() not in (None, summary.cluster_id):
+        if self.cluster_id() not in (None, summary.cluster_id):
             raise BakeError(
                 f"cannot use this secret store: it is forged, or belongs to a different cluster than {self.id_path}. "
                 f"The store has the ID {summary.cluster_id}",
@@ -133,8 +138,8 @@ class Ownership:
                 f"cannot use this secret store: it is older than {self.history_path}, or from another branch. "
                 "It may have keys and recipients that were revoked",
                 where=self.store,
-                remedy="restore the store that was committed or backed up together with the history. If that store is "
-                "lost, follow recipes/docs/runbook/restore-the-secret-store.md",
+                remedy=f"{self._copy_remedy()}restore the store that was committed together with the history. If that "
+                "store is lost, follow recipes/docs/runbook/restore-the-secret-store.md",
             )
 
     def _check_history(self, history: History, summary: Summary) -> None:
@@ -148,8 +153,11 @@ class Ownership:
             lost = copy.newest if copy.records and not history.knows(copy.newest) else "a change of keys"
             problem = f"it lacks {lost}, which this build host has seen"
             command = git_log.restore_command(files, git_log.object_id(self._history_copy, self.history_path.parent))
-            has_store = command or copy.store_revision in summary.revisions
+            has_store = bool(command) or copy.store_revision in summary.revisions
             command = command or shlex.join(["cp", str(self._history_copy), str(self.history_path)])
+            if not has_store and (store_command := self._copy_command()):
+                command += f" && {store_command}"
+                has_store = True
             restore = f"run `{command}`, and build " + ("again" if has_store else f"with `accept={OLDER_STORE}`")
         elif summary.last_build not in ("", *digests) or (self.id_path.exists() and not self.history_path.exists()):
             problem = "the file is missing, or lacks the secret store's last build"
@@ -178,6 +186,23 @@ class Ownership:
     def _history_copy(self) -> Path:
         return self.store / ".history"
 
+    @property
+    def _store_copy(self) -> Path:
+        return self.store / LOCAL_COPY
+
+    def _copy_command(self) -> str:
+        """Return the command that restores the encrypted file as this host wrote it, or "" if it is unchanged."""
+        file = self.store / ENCRYPTED
+        if not self._store_copy.exists() or (file.exists() and filecmp.cmp(file, self._store_copy, shallow=False)):
+            return ""
+        return shlex.join(["cp", str(self._store_copy), str(file)])
+
+    def _copy_remedy(self) -> str:
+        command = self._copy_command()
+        return (
+            f"if the last build ran on this host and was not committed, run `{command}`. Otherwise " if command else ""
+        )
+
     def _is_copy_equal(self) -> bool:
         both_exist = self._history_copy.exists() and self.history_path.exists()
         return both_exist and self._history_copy.read_bytes() == self.history_path.read_bytes()
@@ -194,7 +219,7 @@ class Ownership:
 
     def check(self) -> None:
         """Refuse a build folder with another cluster's artifacts. Works with an encrypted store."""
-        self._check_folder(self._cluster_id())
+        self._check_folder(self.cluster_id())
 
     def claim(self, secrets: Secrets, rekeyed: Collection[str] = ()) -> None:
         """Record that the files belong to this cluster, and that its store must never be older than it is now."""
@@ -205,7 +230,8 @@ class Ownership:
         self._build_record.remember("cluster", "id", secrets.cluster_id)
         self._build_record.remember("cluster", "store", str(self.store.absolute()))
 
-    def _cluster_id(self) -> str | None:
+    def cluster_id(self) -> str | None:
+        """Return the ID that the site's files name, or None for a new cluster."""
         try:
             return self.id_path.read_text(errors="replace").strip()
         except FileNotFoundError:

@@ -21,7 +21,8 @@ import pyrage
 import pytest
 
 from nodebake.builder.credentials import encryption, store
-from nodebake.builder.credentials.encryption import ENCRYPTED, Key
+from nodebake.builder.credentials.encryption import ENCRYPTED, LOCAL_COPY
+from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
 from tests.support.kills import copies_at_each_step
@@ -82,7 +83,7 @@ def test_only_the_key_opens_the_encrypted_store(directory: Path, identity: Path)
     before = files(directory)
     secrets = store.open(directory, CLUSTER, now=NOW)
     encryption.encrypt(directory, Key(identity), [])
-    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED}
+    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED, LOCAL_COPY}
     assert (directory / ENCRYPTED).stat().st_mode & 0o777 == 0o600
     assert store.open(directory, CLUSTER, now=NOW, key=Key(identity)) == secrets
     assert store.has_secrets(directory)
@@ -131,7 +132,7 @@ def test_a_new_machine_gets_secrets_in_the_encrypted_store(directory: Path, iden
         == first
     )
     assert store.open(directory, LARGER, now=NOW, key=Key(identity)) == second
-    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED}
+    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED, LOCAL_COPY}
 
 
 def git(folder: Path, *words: str) -> str:
@@ -152,7 +153,7 @@ def test_git_takes_only_the_encrypted_store_and_a_clone_opens_it(
     (site / ".gitattributes").write_text("* text eol=crlf\n")
     git(site, "add", "--all")
     git(site, "commit", "--message=store")
-    assert set(git(directory, "ls-files").split()) == {*PLAIN, ".gitattributes", ENCRYPTED}
+    assert set(git(directory, "ls-files").split()) == {".gitattributes", ENCRYPTED}
     git(tmp_path, "clone", "site", "clone")
     cloned = tmp_path / "clone/store"
     assert store.open(cloned, CLUSTER, now=NOW, key=Key(identity)) == secrets
@@ -166,7 +167,7 @@ def test_an_empty_store_can_be_encrypted(tmp_path: Path, identity: Path) -> None
     encryption.encrypt(directory, Key(identity), [])
     secrets = store.open(directory, CLUSTER, now=NOW, key=Key(identity))
     assert store.open(directory, CLUSTER, now=NOW, key=Key(identity)) == secrets
-    assert set(files(directory)) == {".gitignore", ".gitattributes", ENCRYPTED}
+    assert set(files(directory)) == {*PLAIN, ".gitattributes", ENCRYPTED, LOCAL_COPY}
 
 
 @pytest.fixture
@@ -318,7 +319,7 @@ def test_a_killed_process_loses_no_secret(
     for copy in copies:
         assert store.open(copy, CLUSTER, now=NOW, key=key).tokens.items() >= first.tokens.items()
         names = {name for name in files(copy) if not name.startswith(".")} - PLAIN
-        assert names == {ENCRYPTED} or ENCRYPTED not in names, "no plain file stays beside the encrypted file"
+        assert names == {ENCRYPTED} or {"cluster.json", "signing.key", "tokens.json"} <= names, "all or none are plain"
     assert len(copies) > 4
 
 

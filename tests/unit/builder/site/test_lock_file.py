@@ -15,6 +15,7 @@ from nodebake.builder.site import lock_file
 from nodebake.builder.sources import records
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.util.errors import BakeError
+from tests.support import stores
 from tests.support.build_host import FILE, Host
 
 WORKER = "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
@@ -85,10 +86,10 @@ def test_the_store_of_another_cluster_is_refused_and_stays_as_it_is(host: Host) 
     host.build(host.file("other/ha.yaml"))
     shutil.rmtree(host.root / "build")
     other_store = host.root / "other/ha.yaml.secrets"
-    before = (other_store / "tokens.json").read_bytes(), (host.root / "ha.history").read_bytes()
+    before = stores.files_in(other_store), (host.root / "ha.history").read_bytes()
     with pytest.raises(BakeError, match=r"belongs to a different cluster than \S+ha\.id"):
-        host.build(host.file("ha.yaml", FILE + WORKER), other_store)
-    assert ((other_store / "tokens.json").read_bytes(), (host.root / "ha.history").read_bytes()) == before
+        host.build(host.file("ha.yaml", FILE + WORKER), other_store, key=encryption.Key(stores.key_of(other_store)))
+    assert (stores.files_in(other_store), (host.root / "ha.history").read_bytes()) == before
 
 
 def test_a_missing_lock_file_is_reported(host: Host, capsys: pytest.CaptureFixture[str]) -> None:

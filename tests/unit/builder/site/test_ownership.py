@@ -111,10 +111,7 @@ def test_a_copy_that_has_keys_becomes_a_cluster_of_its_own(host: Host) -> None:
 def test_a_store_without_its_keys_is_refused(host: Host) -> None:
     file = host.file("ha.yaml")
     host.build(file)
-    for name in ("cluster.json", "tokens.json", "service-account.key", "signing.key", "encryption.key", "serial.seed"):
-        (host.root / "ha.yaml.secrets" / name).unlink()
-    for name in ("ca", "keys"):
-        shutil.rmtree(host.root / "ha.yaml.secrets" / name)
+    (store.default_directory(file) / encryption.ENCRYPTED).unlink()
     assert "its keys are missing" in error(host, file)
 
 

@@ -1,0 +1,185 @@
+"""The key that opens an encrypted secret store: the site key, a file from the command line, or a typed passphrase."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import shlex
+import stat
+from copy import copy
+from pathlib import Path
+from typing import Any
+
+import pyrage
+
+from nodebake.builder.credentials.site_key import SiteKey
+from nodebake.builder.util.errors import BakeError, os_errors
+
+
+class Key:
+    """The key of an encrypted store.
+
+    Args:
+        file: A file with age identities, an OpenSSH private key, or a passphrase in its first line. If None, the user
+            is asked for a passphrase on the terminal, once.
+
+    Attributes:
+        site: The site key, which is tried in addition to the file.
+    """
+
+    def __init__(self, file: Path | None = None) -> None:
+        self.file = file
+        self.site: SiteKey | None = None
+        self._passphrase: str | None = None
+        self._contents: dict[Path, bytes] = {}
+
+    def with_site(self, site: SiteKey) -> Key:
+        """Return a key that also tries a site key. Both objects read the file only once, because it may be a pipe."""
+        key = copy(self)
+        key.site = site
+        return key
+
+    @property
+    def is_typed(self) -> bool:
+        """Return True if the user types the passphrase on the terminal."""
+        return self.file is None
+
+    def decrypt(self, data: bytes, where: Path) -> bytes:
+        """Decrypt data in the age format.
+
+        Args:
+            data: The encrypted bytes.
+            where: The file that the data comes from, for prompts and errors.
+
+        Raises:
+            BakeError: The key does not match. The error does not reveal the key.
+        """
+        for_passphrase = data[:40].split(b"\n", 1)[-1].startswith(b"-> scrypt ")
+        try:
+            if for_passphrase:
+                return bytes(pyrage.passphrase.decrypt(data, self.passphrase(where)))
+            return bytes(pyrage.decrypt(data, self._identities(where)))
+        except pyrage.DecryptError:
+            pass
+        remedy = "enter the correct passphrase, or add key=FILE"
+        if self.site and not for_passphrase:
+            remedy = f"add key=FILE with the right key, or copy that key to {self.site.path()}"
+        raise BakeError(
+            f"cannot decrypt the secret store: wrong {'passphrase' if for_passphrase else 'key'}, or damaged file",
+            where=where,
+            remedy=f"{remedy}. If the file is damaged, restore it from version control or from a backup",
+        )
+
+    def passphrase(self, where: Path, *, new: bool = False) -> str:
+        """Return the passphrase, from the key file or from the terminal.
+
+        Args:
+            where: The encrypted file, for prompts and errors.
+            new: Whether the user must type the passphrase twice.
+
+        Raises:
+            BakeError: The passphrase is empty, or cannot be read.
+        """
+        if self._passphrase is None:
+            if self.file is None:
+                self._passphrase = _ask_passphrase(where, new)
+            else:
+                line = self._content(self.file).split(b"\n")[0]
+                self._passphrase = line.rstrip(b"\r").decode(errors="backslashreplace")
+            if not self._passphrase:
+                remedy = "write the passphrase on the first line of this file" if self.file else "type a passphrase"
+                raise BakeError("the passphrase is empty", where=self.file or where, remedy=remedy)
+        return self._passphrase
+
+    def recipients(self) -> list[str]:
+        """Return the recipients of the identities in the file. Return none for a passphrase, or without a file.
+
+        Raises:
+            BakeError: The file is an SSH private key, whose recipient is in its .pub file.
+        """
+        if self.file is None or not _is_identity(self._content(self.file)):
+            return []
+        identities = self._identities_in(self.file)
+        if not all(hasattr(identity, "to_public") for identity in identities):
+            raise BakeError(
+                "cannot encrypt for an SSH private key",
+                where=self.file,
+                remedy=f"specify the public key: doit encrypt {shlex.quote(str(self.file))}.pub",
+            )
+        return [str(identity.to_public()) for identity in identities]
+
+    def only_recipient(self) -> str | None:
+        """Return the recipient of the file's age identity, if it has exactly one. Several may belong to other sites."""
+        has_one = self.file is not None and self._content(self.file).count(b"AGE-SECRET-KEY-") == 1
+        return next(iter(self.recipients()), None) if has_one else None
+
+    def _identities(self, where: Path) -> list[Any]:
+        files = self.site.find() if self.site else []
+        # A passphrase beside the site key is the new one for `doit encrypt`, or is meant for another site.
+        if self.file and (_is_identity(self._content(self.file)) or not files):
+            files.append(self.file)
+        if files:
+            return [identity for file in files for identity in self._identities_in(file)]
+        if self.site:
+            raise self.site.missing()
+        raise BakeError("cannot decrypt the secret store without its key", where=where, remedy="add key=FILE")
+
+    def _identities_in(self, file: Path) -> list[Any]:
+        content = self._content(file)
+        identities = list[Any]()
+        try:
+            if content.startswith(b"-----BEGIN"):
+                return [pyrage.ssh.Identity.from_buffer(content)]
+            for line in content.decode().splitlines():
+                if line.strip() and not line.startswith("#"):
+                    identities.append(pyrage.x25519.Identity.from_str(line.strip()))
+        except (pyrage.IdentityError, UnicodeDecodeError):
+            identities.clear()
+        # Raised outside of the except block, so that no traceback can show a part of the key.
+        if not identities:
+            raise BakeError(
+                "cannot find a usable key in this file",
+                where=file,
+                remedy="use the saved site key, a file from age-keygen, or an SSH private key (Ed25519, RSA) without "
+                "a passphrase",
+            )
+        return identities
+
+    def _content(self, file: Path) -> bytes:
+        if file not in self._contents:
+            remedy = "correct the file's owner or permissions, or specify another file with key=FILE"
+            with os_errors("cannot read the key", where=file, remedy=remedy), file.open("rb") as stream:
+                status = os.fstat(stream.fileno())
+                content = stream.read()
+            if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
+                raise BakeError(
+                    "other users of this computer can read the key",
+                    where=file,
+                    remedy=f"run chmod go= {shlex.quote(str(file))}. If someone copied the key, replace it",
+                )
+            self._contents[file] = content
+        return self._contents[file]
+
+
+def _is_identity(content: bytes) -> bool:
+    lines = [line for line in content.splitlines() if line.strip() and not line.startswith(b"#")]
+    return bool(lines) and lines[0].startswith((b"AGE-", b"-----BEGIN"))
+
+
+def _ask_passphrase(where: Path, new: bool) -> str:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+    except OSError:
+        raise BakeError(
+            "cannot ask for the passphrase of the secret store without a terminal",
+            where=where,
+            remedy="add key=FILE, where the first line of FILE is the passphrase (key=/dev/fd/3 for a pipe)",
+        ) from None
+    try:
+        passphrase = getpass.getpass(f"{'New passphrase' if new else 'Passphrase'} for {where}: ")
+        repeated = getpass.getpass("Repeat the passphrase: ") if new else passphrase
+    except (EOFError, KeyboardInterrupt):
+        raise BakeError("no passphrase was typed", where=where, remedy="type it, or add key=FILE") from None
+    if repeated != passphrase:
+        raise BakeError("the passphrases do not match", where=where, remedy="run the command again")
+    return passphrase
