@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import re
 import shutil
@@ -17,6 +18,7 @@ import pytest
 from nodebake.builder.credentials.profiles import PROFILES
 from nodebake.builder.sources.components import load_components
 from tests.conftest import Project, copy_project
+from tests.support import stores
 from tests.support.artifacts import layer_files, payload_of
 from tests.support.cluster_files import SMALL, merged
 from tests.support.doit_runs import (
@@ -189,7 +191,7 @@ def test_each_error_in_the_cluster_file_is_reported(project: Project) -> None:
 
 
 def test_the_error_of_a_failed_task_is_reported_once(small: BuildHost) -> None:
-    key = small.store / "signing.key"
+    key = small.store / "secrets.tar.age"
     original = key.read_bytes()
     key.write_bytes(original[:-10])
     try:
@@ -197,7 +199,7 @@ def test_the_error_of_a_failed_task_is_reported_once(small: BuildHost) -> None:
     finally:
         key.write_bytes(original)
     starts = [line for line in output.splitlines() if line.startswith("ERROR")]
-    assert len(starts) == 1 and re.match(r"ERROR: \S+signing\.key: .*damaged", starts[0])
+    assert len(starts) == 1 and re.match(r"ERROR: \S+secrets\.tar\.age: .*damaged", starts[0])
 
 
 # ---- rekey ----------------------------------------------------------------------------------------------------------
@@ -357,7 +359,7 @@ def test_a_copied_cluster_file_touches_nothing_of_the_first_cluster(small: Build
         assert f"{copy}:2:7: " in output and "change name in copy.yaml" in output
         assert tasks_in(output) == set()
     assert small.times() == before
-    assert not list(copy.with_name("copy.yaml.secrets").rglob("*.key"))
+    assert not list(copy.with_name("copy.yaml.secrets").glob("[!.]*"))
 
 
 def test_the_source_of_each_component_is_remembered(small: BuildHost) -> None:
@@ -387,14 +389,15 @@ def test_cluster_file_and_store_can_be_outside_of_the_project(project: Project, 
 
 
 def test_no_secret_is_in_the_build_state_or_the_output(small: BuildHost, first: FirstBuild) -> None:
-    tokens = json.loads((small.store / "tokens.json").read_text())["content"]
+    files = stores.files_in(small.store) | {"site.key": stores.key_of(small.store).read_bytes()}
+    tokens = json.loads(files["tokens.json"])["content"]
     secrets = [bearer.partition(".")[2] for bearer in tokens.values()]
     for name in ("encryption.key", "serial.seed"):
-        text = (small.store / name).read_text().strip()
+        text = files[name].decode().strip()
         secrets += [text, base64.b64decode(text).hex()]
-    for key in small.store.rglob("*.key"):
-        secrets += [line for line in key.read_text().splitlines() if len(line) > 40]
-        secrets.append(sha256(key))
+    for key in (content for name, content in files.items() if name.endswith(".key")):
+        secrets += [line for line in key.decode().splitlines() if len(line) > 40]
+        secrets.append(hashlib.sha256(key).hexdigest())
     assert len(secrets) > 15
     states = list(small.build.glob(".state.db*"))
     assert states

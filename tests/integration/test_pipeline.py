@@ -9,10 +9,10 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-import pyrage
 import pytest
 
 from tests.conftest import copy_project
+from tests.support import stores
 from tests.support.cluster_files import merged
 from tests.support.doit_runs import BuildHost, add_cluster, edited, last_bundle, sha256, tasks_in
 
@@ -43,15 +43,13 @@ class Operator:
 
 @pytest.fixture(scope="module")
 def operator(warm_cache: None, module_path: Path) -> Operator:
-    """The operator has built the cluster and an update with an encrypted store, and has committed everything."""
-    identity = module_path / "identity"
-    identity.touch(0o600)
-    identity.write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    """The operator has built the cluster and an update, and has committed everything. Only `key` has the site key."""
     host = add_cluster(copy_project(module_path / "project"), "site", SITE)
-    key = f"key={identity}"
-    host.doit("encrypt", key)
-    host.doit(key)
-    host.doit("update", key)
+    output = host.doit()
+    generated = stores.key_of(host.store)
+    assert f"The key of the secret store is {generated}\nIt is the one thing to save" in output
+    host.doit("update")
+    key = f"key={shutil.move(generated, module_path / 'saved')}"
     for words in (["init"], ["add", "--all"], ["commit", "--message=site"]):
         git(host.project.clusters, *words)
     return Operator(host, key)
@@ -76,6 +74,19 @@ def test_a_clone_builds_the_same_bytes_and_follows_its_lock_file(operator: Opera
     assert tasks_in(runner.doit("binaries", operator.key)) == set()
     runner.project.lock("site").remember("images", "pause arm64", "modules")
     assert tasks_in(runner.doit("binaries", operator.key)) == {"binaries:amd64"}
+
+
+def test_the_next_update_is_built_after_git_clean(operator: Operator, runner: BuildHost, tmp_path: Path) -> None:
+    data_home = str(tmp_path / "data")
+    [path] = re.findall(r"ERROR: (\S+): cannot decrypt", runner.doit("update", fails=True, XDG_DATA_HOME=data_home))
+    Path(path).parent.mkdir(parents=True)
+    shutil.copy(operator.key.removeprefix("key="), path)
+    runner.doit("admin", XDG_DATA_HOME=data_home)
+    assert git(runner.project.clusters, "status", "--porcelain") == ""
+    git(runner.project.clusters, "clean", "-fdx")
+    runner.file.write_text(merged(SITE, "kubelet: {maxPods: 90}"))
+    output = runner.doit("update", XDG_DATA_HOME=data_home)
+    assert "site-update-2.tar" in output and "to save" not in output
 
 
 def test_diff_works_in_a_clone_without_a_cache(operator: Operator, runner: BuildHost) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -126,7 +126,8 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
     print(
         "Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plaintext files."
     )
-    print("git no longer ignores the store. Commit it together with the cluster file, its ID, history and lock file.")
+    print("Only this passphrase, or the keys of these recipients, open the store from now on. Save them.")
+    print("Commit the store together with the cluster file, its ID, history and lock file.")
     if (public := build.cluster.public_certificate) and public.key_file:
         print(f"{public.key_file} is not encrypted. After a build, the store has a copy: remove keyFile and that file.")
     for warning in secret_files.warnings(build):
@@ -169,7 +170,15 @@ def finish(
     listed = handover.write(build, current) if current else {}
     if is_idle:
         print(report.up_to_date(build))
-        return
+    else:
+        _print_results(build, selected, current, listed)
+    has_built_machines = not is_idle and kinds & {"node", "disk", "update"}
+    if (build.new_key_file or has_built_machines) and not build.scratch and (advice := report.what_to_save(build)):
+        print(advice)
+
+
+def _print_results(build: Build, selected: Sequence[str], current: Collection[str], listed: Collection[str]) -> None:
+    kinds = {task.partition(":")[0] for task in selected}
     for kind, summarize in (("node", report.summary), ("disk", report.disks)):
         if kind in kinds:
             nodes = [node for node in build.cluster.nodes if kind in selected or f"{kind}:{node.name}" in selected]

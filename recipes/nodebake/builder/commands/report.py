@@ -55,9 +55,26 @@ def summary(build: Build, nodes: Sequence[Node]) -> str:
         _signing_key(build),
         "",
         *(_first_steps(build) if build.ownership.history().newest.number == 1 else _next_steps(build)),
-        f"Back up {_short(build.store_dir)} and keep it secret: it contains the cluster's keys.",
     ]
     return "\n".join(lines)
+
+
+def what_to_save(build: Build) -> str:
+    """Say what the operator must save so that the cluster's keys survive this host, or "" if that is no news."""
+    folder = _short(build.store_dir)
+    is_first = build.ownership.history().newest.number <= 1
+    if not store.is_encrypted(build.store_dir):
+        if build.has_store_in_site:
+            return f"git does not have the cluster's keys in {folder}. Run doit in a terminal to add an encrypted copy."
+        return f"Keep {folder} safe and secret: it contains the cluster's keys." if is_first else ""
+    key = build.new_key_file or (build.key.site_file() if is_first else None)
+    if key is None:
+        return ""
+    return (
+        f"\nThe key of the secret store is {key}\n"
+        "It is the one thing to save, for example in a password manager, and it never changes.\n"
+        f"Commit the site with {folder}. A clone and that key can then build the next update."
+    )
 
 
 def disk_needs(build: Build, nodes: Sequence[Node]) -> str:
@@ -289,7 +306,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
         steps.insert(0, f"{', '.join(revoked)}: run doit node:NAME, and install the tarball with nodebake apply")
     lines = [table([("NEW KEYS FOR", "CERTIFICATES", "TOKEN", "INSTALL BY"), *rows]), "", "Next:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-    lines.append(f"Back up {_short(build.store_dir)} again, and commit {_short(build.ownership.history_path)}.")
+    lines.append(f"Commit {_short(build.ownership.history_path)} together with the secret store.")
     if any(build.cluster.node(name).has_generation for name in revoked):
         lines.append(f"The old ISOs control the cluster until you have replaced all shared keys: {_REVOKE_AN_ISO}")
     if WORKER_FILES in kinds:
@@ -330,6 +347,8 @@ def cluster(build: Build) -> str:
     pairs.append(("generation", f"{history.newest.number} ({history.newest.digest or 'not built'})"))
     pairs.append(("base of updates", f"generation {history.base.newest.number}"))
     lines = [table(pairs), "", _install_by(build, cluster.nodes), _signing_key(build)]
+    if key := build.key.site_file():
+        lines.append(f"The key of the secret store is {key}")
     lines += ["", table([("COMPONENT", "VERSION", "SOURCE"), *_components(build)])]
     lines += ["", table([("CREDENTIAL", "OWNER", "EXPIRES"), *_credentials(build)])]
     return "\n".join(lines)

@@ -25,7 +25,7 @@ ARGUMENTS = (
         "Default: the site's, or the sample in Nodebake's checkout",
     ),
     Option("secrets", "DIR", "the secret store, if it is not next to the cluster file"),
-    Option("key", "FILE", "the passphrase or the key of an encrypted secret store"),
+    Option("key", "FILE", "the key or passphrase of the secret store, if the site key is not in your data directory"),
     Option("source", "release|modules", "download the components, or build them from Go modules"),
     Option(
         "mirror", "URL-or-DIR", "one file tree in place of all hosts: `https://HOST/PATH` becomes `MIRROR/HOST/PATH`"

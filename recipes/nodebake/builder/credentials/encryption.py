@@ -278,7 +278,7 @@ def _open_files(directory: Path, key: Key) -> PlainFiles:
                 where=directory / name,
                 remedy="find out which of the two belongs to the cluster, and move the other file to another directory",
             )
-    _remove(plain, leftovers)
+    _remove(plain, [*leftovers, _RECIPIENTS])
     return encrypted
 
 

@@ -44,6 +44,12 @@ class Key:
         """Return True if the user types the passphrase on the terminal."""
         return self.file is None
 
+    def site_file(self) -> Path | None:
+        """Return the site key's file if that key has opened the store, because the user has given no other."""
+        if self.site is None or self.file or self._passphrase:
+            return None
+        return next((file for file in self.site.find() if file in self._contents), None)
+
     def decrypt(self, data: bytes, where: Path) -> bytes:
         """Decrypt data in the age format.
 

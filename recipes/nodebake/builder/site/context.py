@@ -139,8 +139,12 @@ class Build:
         An existing store waits for a person, who can save the key and commit. A store elsewhere is the operator's task.
         """
         is_attended = sys.stderr.isatty() and not in_ci_job()
-        is_in_site = self.store_dir.resolve() == store.default_directory(self.cluster.file).resolve()
-        return is_in_site and (is_attended or not store.has_secrets(self.store_dir))
+        return self.has_store_in_site and (is_attended or not store.has_secrets(self.store_dir))
+
+    @property
+    def has_store_in_site(self) -> bool:
+        """Whether the secret store is next to the cluster file."""
+        return self.store_dir.resolve() == store.default_directory(self.cluster.file).resolve()
 
     def _recipient(self, cluster_id: str) -> str:
         """Return the recipient of key=FILE, or else that of the site key, which is generated if necessary."""
