@@ -7,7 +7,7 @@ cluster file as the default. The docstring of a task is its help.
 
 from functools import partial
 
-from nodebake.builder.commands.arguments import argument, is_update, read_build, requested_machines
+from nodebake.builder.commands.arguments import argument, command_line, is_update, read_build, requested_machines
 from nodebake.builder.commands.lab import LabCommands
 from nodebake.builder.tasks.debian_versions import lock_debian_versions
 from nodebake.builder.tasks.doit_plugin.site import ensure_main
@@ -26,6 +26,7 @@ from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.tasks.steps.settings import NetplanCheck, SettingsCheck
 from nodebake.builder.tasks.steps.sources import Binaries, Images, Packages
 from nodebake.builder.tasks.steps.update import UpdateBundle, iso_tasks
+from nodebake.builder.tasks.stops import check_stops
 from nodebake.builder.util.installation import RECIPES
 
 ensure_main()
@@ -63,10 +64,16 @@ def task__store() -> Task:
     return {"actions": [action(build.examine_host), action(prepare_build, build, is_update())], "uptodate": [False]}
 
 
+def task__stops() -> Task:
+    """stop at a loss, a leak or a certain failure that acknowledgedWarnings does not name"""
+    checks = [f"charts:{charts.name(key)}" for key in charts.keys()]  # noqa: SIM118 - not a dictionary
+    return {"actions": [action(check_stops, build)], "task_dep": ["_store", *checks], "uptodate": [False]}
+
+
 def task__debian() -> Task:
     """choose the versions of Debian's packages, for the operating system and all payloads together"""
     choose = action(lock_debian_versions, build, is_update())
-    return {"actions": [choose], "task_dep": ["_store"], "uptodate": [False]}
+    return {"actions": [choose], "task_dep": ["_stops"], "uptodate": [False]}
 
 
 def task__check() -> Tasks:
@@ -107,7 +114,7 @@ def task__isos() -> Task:
 
 def task_binaries() -> Tasks:
     """download or build the components"""
-    return tasks(binaries, after=["_store"])
+    return tasks(binaries, after=["_stops"])
 
 
 def task_packages() -> Tasks:
@@ -117,7 +124,8 @@ def task_packages() -> Tasks:
 
 def task_charts() -> Tasks:
     """download the Helm charts, and check them and extraObjects with the real Helm and API server"""
-    return tasks(charts, after=["_store", "_settings"])
+    yield {"name": None, "task_dep": ["_stops"], "doc": task_charts.__doc__}  # doit's group of the subtasks
+    yield from tasks(charts, after=["_store", "_settings"])
 
 
 def task_images() -> Tasks:
@@ -174,7 +182,8 @@ def task_boot() -> Tasks:
 
 def task_admin() -> Task:
     """write the administrators' files: admin.conf, kubectl-nodebake, trust.tar.gz, known_hosts"""
-    return task(AdminFiles(build), after=["_store"])
+    is_alone = list(command_line.tasks) == ["admin"]  # in an emergency, no stop may withhold a kubeconfig
+    return task(AdminFiles(build), after=["_store" if is_alone else "_stops"])
 
 
 def task_report() -> Task:

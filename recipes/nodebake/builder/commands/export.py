@@ -22,11 +22,11 @@ from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.debian.versions import security_status
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
-from nodebake.builder.tasks import debian_versions
+from nodebake.builder.tasks import debian_versions, stops
 from nodebake.builder.tasks.steps.charts import needed_programs, obtain_and_check
 from nodebake.builder.tasks.steps.settings import native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
-from nodebake.builder.util.errors import BakeError, os_errors
+from nodebake.builder.util.errors import BakeError, BakeErrors, os_errors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import pieces
@@ -62,6 +62,7 @@ def write_export(build: Build, base: str | None = None, sites: Sequence[Build] =
     nodebake = hashlib.sha256(wheels.own_wheel()).hexdigest()
     with host.cache.temporary_folder() as folder:
         downloads = {file.name: file for site in sites for file in _downloads(site)}
+        _report_warnings(sites)
         needed = sorted([nodebake, *downloads])
         files = {export_file.DOWNLOADS + name: file for name, file in downloads.items() if name not in carriers}
         if nodebake not in carriers:  # all wheels or none, because pip installs from one export
@@ -80,14 +81,25 @@ def write_export(build: Build, base: str | None = None, sites: Sequence[Build] =
         digest = export_file.write(path, manifest, blobs, host, max_file_size)
     title = f"{_date(build.now)}: {path.name}, SHA-256 {digest}"
     StateFile(records / digest).replace({_CARRIERS: dict.fromkeys(needed, title) | manifest.omitted})
-    # The connected host runs no build, and inside the air gap another version would cost another trip.
-    for site in sites:
-        for warning in (*advisories.warnings(site.cluster), *secret_files.warnings(site)):
-            host.progress.warn(warning)
     print(f"Wrote {path} ({split.describe(path)}). {security_status(host.choices)}")
     if max_file_size:
         print(f"Copy all pieces and {path.name}{export_file.CHECKSUMS} into one directory, and import the first piece.")
     print(f"Transfer its SHA-256 separately from the file: {digest}")
+
+
+def _report_warnings(sites: Sequence[Build]) -> None:
+    """Print warnings, and raise BakeErrors with the stops of all sites.
+
+    The connected host runs no build, and inside the air gap another version would cost another trip.
+    """
+    errors = []
+    for site in sites:
+        of_file = [warning for warning in site.cluster.warnings if warning.stops]
+        for warning in (*of_file, *advisories.warnings(site.cluster), *secret_files.warnings(site)):
+            site.host.progress.warn(warning)
+        errors += stops.as_errors(site.cluster, site.host.progress.warning_log.stops())
+    if errors:
+        raise BakeErrors(errors)
 
 
 def _carriers(folder: Path, base: str) -> dict[str, str]:

@@ -19,9 +19,10 @@ from nodebake.builder.sources import binaries, charts, definitions
 from nodebake.builder.sources.components import components_of, used_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import stops
 from nodebake.builder.tasks.steps.charts import examine, needed_programs, obtain_materials
 from nodebake.builder.tasks.steps.settings import native_programs
-from nodebake.builder.util.errors import BakeError, printable, single_errors
+from nodebake.builder.util.errors import BakeError, BakeErrors, printable, single_errors
 from nodebake.builder.util.progress import warning_line
 from nodebake.builder.util.warnings import BakeWarning, WarningLog
 from nodebake.protocol.tables import table
@@ -148,7 +149,10 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
             names = check.programs(build)
             programs = _cached(build, names)
             missing = [name for name in names if name not in programs]
-            log.entries += check.run(build, programs)
+            found = WarningLog(log.acknowledged_names, list(check.run(build, programs)))
+            log.entries += found.entries
+            if found.stops():
+                raise BakeErrors(stops.as_errors(build.cluster, found.stops()))
             status = "skipped" if missing else "passed"
         except BakeError as error:
             errors |= {str(single): single for single in single_errors(error)}
@@ -162,7 +166,11 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
     if skipped := [check for check, outcome in zip(checks, outcomes, strict=True) if outcome["missing_programs"]]:
         lines += [f"Not checked: {check.unchecked}." for check in skipped]
         lines.append("To download the missing files and check everything, run: doit validate --fetch")
-    document = {"checks": outcomes, "warnings": [printable(str(warning)) for warning in warnings]}
+    document = {
+        "checks": outcomes,
+        "warnings": [printable(str(warning)) for warning in warnings],
+        "stops": [printable(stop.name) for stop in log.stops()],
+    }
     return Result("\n".join(lines), document, list(errors.values()))
 
 

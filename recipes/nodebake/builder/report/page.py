@@ -33,6 +33,7 @@ def render(
     security: str,
     warnings: Sequence[str],
     acknowledged: Sequence[str],
+    stops: Sequence[str],
     history: History,
 ) -> str:
     """Return the report. The same arguments give the same text.
@@ -41,7 +42,8 @@ def render(
         secrets: Provides the dates. The templates do not get this object.
         secret_kinds: The kinds of secrets that the cluster has.
         security: A sentence about Debian's security fixes.
-        acknowledged: The warnings that the cluster file acknowledges. `warnings` has the others.
+        acknowledged: The acknowledged warnings that would let a build pass anyway. `warnings` has the open ones.
+        stops: The acknowledged warnings that would otherwise stop a build.
     """
     environment = Environment(
         loader=FileSystemLoader(TEMPLATES),
@@ -85,6 +87,7 @@ def render(
         security=security,
         warnings=list(map(printable, warnings)),
         acknowledged=list(map(printable, acknowledged)),
+        stops=list(map(printable, stops)),
         parent=history.parent.newest,
         record=history.records[-1],
         changes=facts.between(history.parent.facts, history.facts),

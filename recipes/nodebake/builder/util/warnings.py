@@ -68,12 +68,20 @@ class WarningLog:
     is_deferred: bool = False
 
     def add(self, warning: BakeWarning) -> bool:
-        """Record a warning. Return whether to print it, because it is not deferred, repeated or acknowledged."""
+        """Record a warning. Return whether to print it now. A stop is printed later, as an error."""
         is_new = warning not in self.entries
         self.entries.append(warning)
-        return is_new and not self.is_deferred and not warning.matches(self.acknowledged_names)
+        return is_new and not (self.is_deferred or warning.stops or warning.matches(self.acknowledged_names))
 
     def select(self, *, acknowledged: bool) -> list[BakeWarning]:
-        """Return the acknowledged warnings or the others, each once, sorted by name."""
+        """Return the acknowledged warnings, or the open ones that let the build pass."""
+        return [entry for entry in self._sorted(acknowledged) if acknowledged or not entry.stops]
+
+    def stops(self) -> list[BakeWarning]:
+        """Return the open warnings that stop the build."""
+        return [entry for entry in self._sorted(acknowledged=False) if entry.stops]
+
+    def _sorted(self, acknowledged: bool) -> list[BakeWarning]:
+        """Return each warning once, sorted by name."""
         selected = {entry for entry in self.entries if entry.matches(self.acknowledged_names) == acknowledged}
         return sorted(selected, key=lambda entry: (entry.name, entry.text))

@@ -108,6 +108,16 @@ def test_an_export_fits_the_smallest_limit_of_all_sites(outside: Build, monkeypa
     assert limits == [2 << 30]
 
 
+def test_each_site_stops_an_export_unless_its_own_file_acknowledges_the_problem(outside: Build) -> None:
+    root = outside.cluster.file.parent
+    audit = "kubernetes: {apiServer: {auditPolicy: {rules: [{level: Request, resources: [{group: ''}]}]}}}\n"
+    files = many_sites.write(root, audit, ams1="acknowledgedWarnings: [logged-credentials]", fra1="", lon1="")
+    sites = [Host(root).create_build(file) for file in files]
+    with pytest.raises(BakeError, match=r"(?s)fra1\.yaml.*lon1\.yaml") as caught:
+        export.write_export(sites[0], None, sites)
+    assert "ams1.yaml" not in str(caught.value) and not list(root.glob("build/*.tar"))
+
+
 def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) -> None:
     host = Host(outside.cluster.file.parent)
     host.file(".gitignore", "/build/\n")

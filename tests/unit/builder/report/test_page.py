@@ -174,6 +174,15 @@ def test_warnings_are_text_without_paths_of_the_build_host(tmp_path: Path) -> No
     assert not re.search(r'<script|<link|src=|url\(|@import|href="[^#]', build.paths.report.read_text())
 
 
+def test_an_acknowledged_stop_stands_out(tmp_path: Path) -> None:
+    build = write(tmp_path, f"{ZONES}acknowledgedWarnings: [no-backup-target]\n")
+    build.host.progress.warning_log.acknowledged_names = build.cluster.acknowledged_warnings
+    build.host.progress.warn(BakeWarning(Kind.NO_BACKUP_TARGET, "no backup", "shop/data"))
+    Report(build).run(None)
+    line = "Acknowledged, or the build would stop: no backup [no-backup-target:shop/data]"
+    assert f'<p class="warning">{line}</p>' in build.paths.report.read_text()
+
+
 def test_a_secret_or_a_changed_bill_of_materials_fails_the_build(tmp_path: Path) -> None:
     build = write(tmp_path, ZONES)
     token = build.secrets.tokens["gpu-1"].bearer

@@ -27,6 +27,7 @@ class Report(ClusterStep):
             "images": images_of_charts(build),
             "templates": digest_of_files(page.TEMPLATES.iterdir(), page.TEMPLATES),
             "warnings": [self._warnings(acknowledged=False), self._warnings(acknowledged=True)],
+            "stops": self._warnings(acknowledged=True, stops=True),
         }
 
     def outputs(self, key: None) -> Sequence[Path]:
@@ -47,14 +48,16 @@ class Report(ClusterStep):
             security=security_status(build.host.choices),
             warnings=self._warnings(acknowledged=False),
             acknowledged=self._warnings(acknowledged=True),
+            stops=self._warnings(acknowledged=True, stops=True),
             history=history.recorded(build),
         ).encode()
         build.audit.payload([File(f"/{build.paths.report.name}", data=html)], "the report")
         atomic.write(build.paths.report, html)
 
-    def _warnings(self, *, acknowledged: bool) -> list[str]:
+    def _warnings(self, *, acknowledged: bool, stops: bool = False) -> list[str]:
         build = self.build
-        warnings = map(str, build.host.progress.warning_log.select(acknowledged=acknowledged))
+        selected = build.host.progress.warning_log.select(acknowledged=acknowledged)
+        warnings = [str(warning) for warning in selected if warning.stops == stops]
         # The report must not depend on where the site is checked out.
         files = (build.cluster.file, build.cluster.base_file or build.cluster.file)
         site = Path(os.path.commonpath([file.parent for file in files]))

@@ -1,0 +1,44 @@
+"""Stop a build at a loss, a leak or a certain failure that the operator has not acknowledged."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable
+
+from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.site import history
+from nodebake.builder.site.context import Build
+from nodebake.builder.util.errors import BakeError, BakeErrors
+from nodebake.builder.util.installation import with_installed_paths
+from nodebake.builder.util.warning_kinds import Kind
+from nodebake.builder.util.warnings import BakeWarning
+
+
+def check_stops(build: Build) -> None:
+    """Raise BakeErrors with all stops. The checks of the site's files, objects and charts must have run before."""
+    if build.scratch:  # a rehearsal harms nothing, and its earlier state cannot be edited
+        return
+    log = build.host.progress.warning_log
+    log.acknowledged_names = [*log.acknowledged_names, *_accepted_upgrades(build)]
+    if errors := as_errors(build.cluster, log.stops()):
+        raise BakeErrors(errors)
+
+
+def as_errors(cluster: Cluster, stops: Iterable[BakeWarning]) -> list[BakeError]:
+    """Return an error for each stop, with the line that acknowledges it."""
+    file = os.path.relpath(cluster.file)
+    remedy = f"To accept this instead, add the next line to the list `acknowledgedWarnings:` in {file}"
+    return [
+        BakeError(with_installed_paths(stop.text), remedy=f"{remedy}\n  - {json.dumps(stop.name, ensure_ascii=False)}")
+        for stop in stops
+    ]
+
+
+def _accepted_upgrades(build: Build) -> list[str]:
+    """Return a name for each change that `accept=` has permitted since the base, so that nobody decides twice."""
+    records = history.with_base(build, build.ownership.history()).after_base
+    accepted = build.host.accepted.union(*(record.accepted for record in records))
+    # The name for accept= has no namespace if the manifest has none.
+    in_default = {name.replace("/", "/default/") for name in accepted if name.count("/") == 1}
+    return [f"{Kind.REJECTED_UPGRADE}:{name}" for name in sorted(accepted | in_default)]

@@ -1,0 +1,131 @@
+"""A loss, a leak or a certain failure stops a build until the cluster file acknowledges it."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from dataclasses import replace
+
+import pyrage
+import pytest
+
+from nodebake.builder.commands.validate import run_checks
+from nodebake.builder.credentials import encryption
+from nodebake.builder.credentials.encryption import Key
+from nodebake.builder.site import secret_files
+from nodebake.builder.tasks.prepare import prepare_build
+from nodebake.builder.tasks.stops import check_stops
+from nodebake.builder.util.errors import BakeErrors
+from nodebake.builder.util.warning_kinds import Kind
+from nodebake.builder.util.warnings import BakeWarning
+from tests.support.build_host import FILE, Host
+
+pytestmark = pytest.mark.needs("git")
+REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
+AUDIT = "kubernetes: {apiServer: {auditPolicy: {rules: [{level: Request, resources: [{resources: [secrets]}]}]}}}\n"
+JOB = "{apiVersion: batch/v1, kind: Job, metadata: {name: a}, spec: {template: {spec: {containers: [{image: %s}]}}}}"
+
+
+@pytest.fixture
+def host(tmp_path):
+    host = Host(tmp_path / "site")
+    host.root.mkdir()
+    git(host, "init")
+    host.file("password", "hunter2\n")
+    return host
+
+
+def git(host, *words):
+    subprocess.run(["git", *words], cwd=host.root, check=True, capture_output=True)
+
+
+def stops_in_git(build):
+    return [warning.name for warning in secret_files.warnings(build) if warning.stops]
+
+
+def test_all_stops_are_listed_with_lines_that_acknowledge_them(host):
+    git(host, "add", "password")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY + AUDIT))
+    prepare_build(build)
+    with pytest.raises(BakeErrors) as caught:
+        check_stops(build)
+    lines = [str(error).splitlines()[-1] for error in caught.value.errors]
+    assert lines == ['  - "logged-credentials:auditPolicy/secrets"', '  - "secret-in-git:password"']
+    assert "hunter2" not in str(caught.value)
+
+    pasted = "\n".join(["acknowledgedWarnings:", *lines])
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY + AUDIT + pasted))
+    prepare_build(build)
+    check_stops(build)
+
+
+def test_validate_fails_and_names_the_stops(host):
+    file = host.file("ha.yaml", FILE + REGISTRY)
+    assert not run_checks(host.create_build(file)).errors, "git only might track the file"
+    git(host, "add", "password")
+    result = run_checks(host.create_build(file))
+    assert result.document["stops"] == ["secret-in-git:password"] and len(result.errors) == 1
+    assert result.document["checks"][0]["status"] == "failed"
+    assert "[low-redundancy:etcd]" in result.text and "git tracks" not in result.text
+
+
+def test_a_rehearsal_does_not_stop(host):
+    build = host.create_build(host.file("ha.yaml"), scratch=host.root / "lab")
+    build.host.progress.warn(BakeWarning(Kind.NO_BACKUP_TARGET, "no backup", "shop/data"))
+    check_stops(build)
+
+
+def test_a_change_that_was_accepted_does_not_stop_later_builds(host):
+    def check(subject, **arguments):
+        build = host.create_build(file, **arguments)
+        build.host.progress.warn(BakeWarning(Kind.REJECTED_UPGRADE, "rejected", subject))
+        check_stops(build)
+
+    file = host.file("ha.yaml", f"{FILE}extraObjects: [job.yaml]\n")
+    host.file("job.yaml", JOB % "old")
+    host.build(file)
+    host.file("job.yaml", JOB % "new")
+    check("Job/default/a", accept="Job/a")
+    host.build(file, accept="Job/a")
+    check("Job/default/a")
+    with pytest.raises(BakeErrors):
+        check("Job/default/other")
+    with pytest.raises(BakeErrors):
+        check("Job/default/a", since=2)
+
+
+def test_a_tracked_plain_store_stops_despite_the_name_for_password_files(host):
+    file = host.file("ha.yaml", f"{FILE}acknowledgedWarnings: [secret-in-git]\n")
+    build = host.record(file)
+    git(host, "add", "--all")
+    assert stops_in_git(build) == []
+    (build.store_dir / "signing.key").touch()
+    git(host, "add", "--force", build.store_dir)
+    [warning] = secret_files.warnings(build)
+    assert warning.name == "cluster-keys-in-git:ha.yaml.secrets" and not warning.matches(["secret-in-git"])
+
+
+def test_the_encrypted_store_may_be_tracked_but_not_its_key(host, tmp_path):
+    key = tmp_path / "key"
+    key.write_text(f"# created today\n{pyrage.x25519.Identity.generate()}\n")
+    key.chmod(0o600)
+    file = host.file("ha.yaml")
+    build = host.record(file, key=Key(key))
+    encryption.encrypt(build.store_dir, build.key, [])
+    host.file("unrelated.txt", f"{pyrage.x25519.Identity.generate()}\n")
+    git(host, "add", "--all")
+    git(host, "ls-files", "--error-unmatch", build.store_dir / encryption.ENCRYPTED)
+    assert stops_in_git(build) == []
+
+    copy = shutil.copy(key, host.root / "copy.txt")
+    git(host, "add", copy)
+    assert stops_in_git(host.create_build(file)) == ["cluster-keys-in-git:copy.txt"]
+    assert stops_in_git(replace(build, key=Key(copy))) == ["secret-in-git:copy.txt"]
+
+
+def test_a_tracked_kubeconfig_is_found_from_a_subdirectory(host):
+    (host.root / "clusters").mkdir()
+    build = host.create_build(host.file("clusters/ha.yaml"))
+    (host.root / "build/ha").mkdir(parents=True, exist_ok=True)
+    git(host, "add", "--force", host.file("build/ha/admin.conf", "key"))
+    assert stops_in_git(build) == ["cluster-keys-in-git:admin.conf"]
