@@ -82,9 +82,9 @@ def renew_keys_and_install_two_workers(operator: Operator) -> None:
     def add_worker() -> None:
         write_cluster(lab.cluster.file, "control-1", "worker-1", "worker-2")
 
+    operator.project.doit("rekey", "control-1", f"cluster={lab.cluster.file}")
     operator.follow_together(
         Procedure("replace-an-expired-iso", {"NAME": "worker-1"}, {3: lambda: power_on(lab, "worker-1")}),
-        Procedure("renew-certificates", {"NAME": "control-1"}),
         Procedure("revoke-a-kubeconfig", {"NAME": "admin"}),
         Procedure("add-a-worker", {"NAME": "worker-2"}, {1: add_worker, 3: lambda: power_on(lab, "worker-2")}),
     )
