@@ -22,7 +22,7 @@ from nodebake.builder.commands import main
 from nodebake.builder.credentials import encryption, site_key, store
 from nodebake.builder.credentials.encryption import ENCRYPTED, PlainFiles
 from nodebake.builder.credentials.store_key import Key
-from nodebake.builder.site import history
+from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import ROOT
@@ -184,6 +184,16 @@ def test_git_does_not_destroy_keys_that_were_not_committed(site: Site, habit: st
     site.shell(habit)
     site.follow()
     assert site.build().secrets == shipped
+
+
+def test_a_rule_that_keeps_the_store_out_of_git_stops_the_build(site: Site) -> None:
+    assert secret_files.warnings(site.build()) == []
+    site.shell("echo '*.secrets/' >>.gitignore")
+    [warning] = secret_files.warnings(site.open())
+    assert warning.stops and warning.name == "store-not-in-git"
+    assert "*.secrets/" in site.shell(re.findall("`(.*?)`", warning.text)[0])
+    site.shell("echo ha.id >>.gitignore")
+    assert secret_files.warnings(site.open()) == []
 
 
 def test_sites_with_the_same_name_have_different_keys(site: Site, keys: Path, tmp_path: Path) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import tempfile
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
+from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.site import tracked_keys
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
@@ -40,7 +42,22 @@ def warnings(build: Build) -> list[BakeWarning]:
                 "to .gitignore"
             )
             found.append(BakeWarning(Kind.SECRET_NOT_IGNORED, text, path.name))
-    return found
+    return found + _ignored_store(build, tracked)
+
+
+def _ignored_store(build: Build, tracked: set[Path]) -> list[BakeWarning]:
+    """Return a warning if git takes the cluster's ID, but not its encrypted store. A sample has neither in git."""
+    file = (build.store_dir / ENCRYPTED).resolve()
+    if not build.has_store_in_site or not file.exists() or file in tracked or _would_be_committed(file, build):
+        return []
+    if not _would_be_committed(build.ownership.id_path.resolve(), build):
+        return []
+    text = (
+        f"git ignores {build.store_dir}, so the repository lacks the cluster's keys. Remove the rule that "
+        f"`git check-ignore -v {shlex.quote(str(build.store_dir))}` shows. The store's own .gitignore admits only "
+        "encrypted keys"
+    )
+    return [BakeWarning(Kind.STORE_NOT_IN_GIT, text)]
 
 
 def check_image_folders(build: Build) -> None:
@@ -63,6 +80,7 @@ def _secret_files(build: Build) -> dict[Path, str]:
     files |= {entry.password_file: f"the password for {entry.host}" for entry in build.cluster.download_hosts}
     if target := build.cluster.backup_target:
         files[target.password_file] = f"the password for {target.host}"
+    files[build.site_key.path()] = "the site key"
     files[build.key.file] = "the key of the secret store"
     if build.cluster.public_certificate:
         files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"

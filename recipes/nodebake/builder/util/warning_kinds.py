@@ -67,6 +67,13 @@ class Kind(StrEnum):
         "the API server [rejects the change](helm-charts.md#rejected-upgrades) since the base generation or the last "
         "build",
     )
+    STORE_NOT_IN_GIT = (
+        "store-not-in-git",
+        Group.STOP,
+        "",
+        "git ignores the encrypted [secret store](secrets.md#the-secret-store), so `git clean` or a lost disk loses "
+        "the cluster's keys",
+    )
     MULTUS_TOKEN = (
         "multus-token",
         Group.STOP,
