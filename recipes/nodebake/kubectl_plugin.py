@@ -29,7 +29,7 @@ from tempfile import TemporaryDirectory
 from textwrap import shorten
 from typing import IO, Any
 
-COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "restore", "images")
+COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "restore", "free", "images")
 CONTROLS = ("rollback", "reapply", "pause", "resume", "abort")
 FLAGS = ("--cluster", "--json", "--dry-run", "--yes", "--force", "--empty", "--debug", "--help")
 OPTIONS = ("--without", "--accept-loss", "--accept-unstable", "--batch", "--timeout", "--canary", "--copy", "--as")
@@ -398,7 +398,7 @@ class Request:
         self.download: Path | None = None
         self.control = next((word for word in CONTROLS if self.words == ["update", word]), "")
         self.may_ask = arguments.command in ("update", "reboot", "restore") and self.control not in ("pause", "abort")
-        self.may_ask |= self.words == ["backup", "start-over"]
+        self.may_ask |= arguments.command == "free" or self.words == ["backup", "start-over"]
         self._uploads: dict[str, Path] = {}
         if self.words == ["restore", "site"]:
             raise PluginError(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import subprocess
 import sys
@@ -28,9 +29,22 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
-from nodebake.agent.volumes import catalog, node, repository, restore, save, tree, watch
+from nodebake.agent.volumes import (
+    catalog,
+    expiry,
+    listing,
+    node,
+    proofs,
+    repository,
+    restore,
+    save,
+    set_aside,
+    tree,
+    watch,
+)
 from nodebake.agent.volumes.directory import Directory
 from nodebake.agent.volumes.repository import Copy
+from nodebake.builder.addons.storage import objects
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -117,6 +131,31 @@ class Site:
         target = self.system.path(f"/pods/{pod['metadata']['uid']}/volumes/kubernetes.io~local-volume/{claim}")
         subprocess.run(["mount", "--mkdir", "--bind", self.directory(claim), target], check=True)
         return target
+
+    def join(self) -> None:
+        """Give the node the permissions of its kubelet."""
+        now = datetime.now(UTC)
+        day = timedelta(days=1)
+        pem = issue(self.stand.authority, f"system:node:{NODE}", "system:nodes", now - day, now + day)
+        write_atomic(self.system.path(paths.KUBELET_CERTIFICATE), pem)
+        write_atomic(self.system.path(paths.KUBERNETES_CA), self.stand.authority.certificate.read_bytes())
+        write_atomic(self.system.path(paths.KUBE_PROXY_KUBECONFIG), f'    server: "{self.stand.server}"\n')
+
+    def deleted_claim(self, name: str, last_text: str = "saved") -> Copy:
+        """Copy an earlier claim with this name, change its file unless `last_text` is "saved", and delete it."""
+        uid = str(uuid.uuid4())
+        directory = self.directory(f"pvc-{uid}_shop_{name}")
+        write_atomic(directory / "file", "saved")
+        archive = subprocess.check_output(tree.pack_command(directory, ()))
+        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE, "uid": uid}
+        repository.of_keys(self.system)[-1].save([archive], repository.file_name(f"shop/{name}"), tags)
+        if last_text != "saved":
+            (directory / "file").write_text(last_text)
+        set_aside.remember(self.system, f"/srv/claims/{directory.name}")
+        subprocess.run(["sh", "-c", objects._TEARDOWN], env={**os.environ, "VOL_DIR": str(directory)}, check=True)
+        self.join()
+        listing.Publisher(self.system, NODE).reconcile()
+        return self.last_good(name)
 
     def text(self, claim: str) -> str:
         return (self.directory(claim) / "file").read_text()
@@ -255,12 +294,7 @@ def test_a_damaged_repository_changes_nothing(site: Site) -> None:
 def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None:
     """The node has only the permissions of its kubelet."""
     system = site.system
-    now = datetime.now(UTC)
-    day = timedelta(days=1)
-    pem = issue(site.stand.authority, f"system:node:{NODE}", "system:nodes", now - day, now + day)
-    write_atomic(system.path(paths.KUBELET_CERTIFICATE), pem)
-    write_atomic(system.path(paths.KUBERNETES_CA), site.stand.authority.certificate.read_bytes())
-    write_atomic(system.path(paths.KUBE_PROXY_KUBECONFIG), f'    server: "{site.stand.server}"\n')
+    site.join()
     changes: list[None] = []
     watcher = watch.Watcher(system, NODE, lambda: changes.append(None))
 
@@ -304,3 +338,67 @@ def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(s
     threading.Thread(target=unmount_when_deleted, daemon=True).start()
     assert "The replaced data is on worker-1" in restore.restore_lost(site.stand.admin, copy)
     assert site.text("interim") == "saved"
+
+
+@pytest.mark.parametrize("listed", [100, 0])
+def test_the_operator_chooses_between_a_copy_and_the_data_of_a_deleted_claim(
+    site: Site, monkeypatch: pytest.MonkeyPatch, listed: int
+) -> None:
+    """If the Node does not list all entries, its node is asked."""
+    monkeypatch.setattr(listing, "_MAX_ENTRIES", listed)
+    name = f"mistake-{listed}"
+    copy = site.deleted_claim(name, "newer")
+    with pytest.raises(AgentError, match="only you can choose") as refusal:
+        run(f"shop/{name}", "--yes")
+    deleted, at_target = re.findall(r"--copy (\S+)", refusal.value.remedy)
+    assert at_target == copy.id
+    with pytest.raises(AgentError, match="the claim has no deleted-"):
+        run(f"default/{name}", f"--copy={deleted}", "--yes")
+    run(f"shop/{name}", f"--copy={deleted}", "--yes")
+    assert site.text(name) == "newer"
+
+
+def test_a_restore_does_not_pass_over_the_data_on_a_node_that_is_off(site: Site) -> None:
+    copy = site.claim("waiting")
+    site.stand.register("worker-off", ready=False)
+    site.provision(site.stand.admin, "released", "worker-off")
+    volume = site.stand.admin.call("GET", "/api/v1/persistentvolumes/released")["spec"]
+    volume["local"]["path"] = f"/srv/claims/pvc-{uuid.uuid4()}_shop_waiting"
+    volume |= {"persistentVolumeReclaimPolicy": "Delete", "claimRef": {**volume["claimRef"], "uid": "gone"}}
+    metadata = {"name": "off", "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}}
+    site.stand.admin.call("POST", "/api/v1/persistentvolumes", {"metadata": metadata, "spec": volume})
+    path = "/api/v1/persistentvolumes/off"
+    eventually(lambda: site.stand.admin.call("GET", path)["status"]["phase"] == "Released", "it is released")
+    with pytest.raises(AgentError, match=f"(?s)worker-off has not set aside.*--copy {copy.id}"):
+        run("shop/waiting", "--yes")
+
+
+def test_a_short_disk_loses_a_deleted_claim_only_while_a_control_plane_proves_its_copy(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api = site.stand.admin
+    source = repository.of_keys(site.system)[-1]
+    data = site.system.path(f"/site/{source.name}/data")
+    site.deleted_claim("same")
+    site.deleted_claim("outdated", "newer")
+    earlier = set(data.glob("*/*"))
+    site.deleted_claim("unreadable")
+    for pack in set(data.glob("*/*")) - earlier:
+        pack.write_bytes(bytes(pack.stat().st_size))
+    monkeypatch.setattr(expiry.headroom, "is_short", lambda *_: True)
+
+    def remaining() -> set[str]:
+        expiry.Expiry(site.system, NODE, set, lambda: proofs.digests(site.system, NODE)).reconcile()
+        return {entry.claim.removeprefix("shop/") for entry in set_aside.scan(site.system)}
+
+    everything = remaining()
+    assert everything >= {"same", "outdated", "unreadable"}
+    proofs.renew(api, source)
+    with monkeypatch.context() as patch:
+        patch.setattr(proofs, "_VALID_S", 0)
+        assert remaining() == everything
+    proofs.withdraw(api)
+    assert remaining() == everything
+    proofs.renew(api, source)
+    assert remaining() == everything - {"same"}
+    assert expiry.problems(site.system)

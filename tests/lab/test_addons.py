@@ -136,7 +136,7 @@ def keep_data_after_its_pod(operator: Operator) -> None:
     checks.wait_phase(lab, "reader", "Succeeded")
     assert lab.kubectl("logs", "reader").stdout == machine.run("cat /srv/volumes/claims/*/file").stdout == "kept\n"
     lab.kubectl("delete", "pod/reader", "pvc/data")
-    machine.wait(lambda: not machine.run("ls /srv/volumes/claims").stdout, 120, "the volume's folder is deleted")
+    machine.wait(lambda: not machine.run("ls /srv/volumes/claims").stdout, 120, "the volume's folder is set aside")
 
 
 def move_an_address_when_its_node_dies(operator: Operator) -> None:

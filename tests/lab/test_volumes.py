@@ -54,12 +54,12 @@ def restore_and_return(operator: Operator) -> None:
     refusal = run(operator, "! kubectl nodebake restore default/disk --yes")
     assert "kubectl -n default scale deployment/files --replicas=0" in refusal, refusal
 
-    words = {"NAMESPACE": "default", "CLAIM": "disk", "WORKLOAD": "deployment/files", "REPLICAS": "1"}
-    output = operator.follow("restore-a-volume", "control-1", {}, **words)
+    scale = "kubectl scale deployment/files --replicas"
+    by_hand = {2: lambda: run(operator, f"{scale}=0"), 4: lambda: run(operator, f"{scale}=1")}
+    output = operator.follow("restore-a-volume", "control-1", by_hand, NAMESPACE="default", CLAIM="disk")
     assert in_pod(operator, "busybox cat /data/disk/file") == "saved\n"
 
     [way_back] = re.findall("To get it back: (.*)", output)
-    scale = "kubectl scale deployment/files --replicas"
     run(operator, f"{scale}=0; {way_back} --yes; {scale}=1")
     assert in_pod(operator, "busybox cat /data/disk/file") == "changed\n"
 

@@ -12,7 +12,7 @@ import re
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from nodebake.protocol import deadlines
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
 from nodebake.protocol.target import Position
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
 from ..host import generations
@@ -30,6 +31,8 @@ from ..kube.client import ApiError
 from ..kube.resources import NODES
 from ..status.target import finished_generation, next_bundle_advice, pause_warnings
 from ..update.command import machine_list
+from ..volumes import listing
+from ..volumes.listing import Listing
 from .requirements import local_content_service
 
 log = logging.getLogger(__name__)
@@ -60,6 +63,7 @@ class MachineRow:
     kubelet: str | None
     position: Position = Position.UNKNOWN
     reason: str = ""
+    set_aside: Listing = field(default_factory=Listing)
 
     @property
     def needs_attention(self) -> bool:
@@ -144,12 +148,17 @@ def _row(name: str, role: str | None, problem: str | None, nodes: Mapping[str, J
         health = ReportedHealth.NOT_HEALTHY if problem else ReportedHealth.HEALTHY
     states = []
     kubelet = None
+    set_aside = Listing()
     if nodes and name in nodes:
         states = _node_states(nodes[name])
         kubelet = nodes[name]["status"]["nodeInfo"]["kubeletVersion"]
+        try:
+            set_aside = listing.of_node(nodes[name])
+        except UnreadableRecord as error:
+            log.warning("%s: %s", name, error)
     elif role in _KUBELET_ROLES:
         states = ["unknown" if nodes is None else "missing"]
-    return MachineRow(name, role, health, problem or "", states, kubelet)
+    return MachineRow(name, role, health, problem or "", states, kubelet, set_aside=set_aside)
 
 
 def _node_states(node: Json) -> list[str]:
@@ -170,6 +179,8 @@ def text(rows: Sequence[MachineRow]) -> str:
     paragraphs = [table([("MACHINE", "ROLE", "HEALTH", "NODE", "KUBELET", "POSITION"), *cells])]
     if problems := [(row.name, row.problem) for row in rows if row.problem]:
         paragraphs.append(f"problems\n{table(problems, indent=2)}")
+    if amounts := [(row.name, row.set_aside.describe(row.name)) for row in rows if row.set_aside.count]:
+        paragraphs.append(f"set aside\n{table(amounts, indent=2)}")
     reasons: dict[str, list[str]] = {}
     for row in rows:
         reasons.setdefault(row.reason, []).append(row.name)

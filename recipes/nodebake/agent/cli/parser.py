@@ -67,6 +67,7 @@ def build() -> argparse.ArgumentParser:
     _add_images_commands(commands)
     _add_etcd_commands(commands)
     _add_restore_command(commands)
+    _add_free_command(commands)
     _add_address_command(commands)
     _add_disk_commands(commands)
     _add_retire_command(commands)
@@ -329,19 +330,20 @@ def _add_restore_command(commands: _Commands) -> None:
         "restore",
         "cli.restore:restore",
         "restore the data",
-        help="on a control plane: restore a claim's volume, or a lost site, from the backup target",
+        help="on a control plane: restore a claim's volume, a deleted claim, or a lost site",
         description="Show a plan, prompt, and replace the data of a claim. The replaced data is set aside on its node."
         " With `site`, bring back the generation, etcd, added images and volumes on newly installed machines.",
     )
     add = restore.add_argument
-    add("subject", metavar="NAMESPACE/CLAIM|site", help="a name from `nodebake backup list`, or `site`")
+    add("subject", metavar="NAMESPACE/CLAIM|site", help="the claim, which may have been deleted, or `site`")
     source = restore.add_mutually_exclusive_group().add_argument
     source(
         "--copy",
         dest="copy_id",
         default="",
         metavar="ID",
-        help="default: the newest copy that is not empty. With site: the name of a backup of etcd",
+        help="a copy, or set-aside data. Default: the data of the deleted claim, or the newest copy that is not empty."
+        " With site: the name of a backup of etcd",
     )
     source("--empty", action="store_true", help="continue with an empty volume")
     place = restore.add_mutually_exclusive_group().add_argument
@@ -351,6 +353,20 @@ def _add_restore_command(commands: _Commands) -> None:
     add("--without", dest="absent", action="append", default=[], metavar="NAME", help="with site: leave out a machine")
     add("--dry-run", action="store_true", help="show the plan, but change nothing")
     add("--yes", action="store_true", help="continue without asking")
+
+
+def _add_free_command(commands: _Commands) -> None:
+    add = commands.add(
+        "free",
+        "cli.free:free",
+        "free the space",
+        help="list or delete the data that was set aside on this machine",
+        description="List the data of deleted claims and the data that restores have replaced on this machine, prompt,"
+        " and delete that data.",
+    ).add_argument
+    add("names", nargs="*", metavar="NAME", help="NAMESPACE/CLAIM, or a name from the list (default: all)")
+    add("--dry-run", action="store_true", help="show the list, but delete nothing")
+    add("--yes", action="store_true", help="delete without asking")
 
 
 def _add_address_command(commands: _Commands) -> None:
@@ -494,7 +510,14 @@ def _add_volume_programs(commands: _Commands) -> None:
         if verb == "replace":
             add("--end-mark", default="", help="read an archive from standard input, followed by this text")
             add("--subdirectory", default="", help="the part of the volume that the archive replaces")
-            add("--earlier", default="", help="bring back the replaced data with this name")
+            add("--earlier", default="", help="bring back the set-aside data with this name")
+            add("--origin", default="", help="the directory of the earlier claim's volume that has this data")
+    listing = commands.add_program("list-set-aside", "volumes.on_node:list_set_aside", "list a claim's set-aside data")
+    listing.add_argument("claim", help="NAMESPACE/CLAIM")
+    add = commands.add_program("send-set-aside", "volumes.on_node:send_set_aside", "send set-aside data").add_argument
+    add("path", help="the directory of the volume that had the data")
+    add("name", help="the name of the data")
+    add("end_mark", help="the text that follows the archive")
 
 
 def _unit_folder(variable: str) -> Path:

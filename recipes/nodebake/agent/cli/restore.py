@@ -16,11 +16,13 @@ from ..host.log import printable
 from ..host.system import System
 from ..kube.client import Api, get_object
 from ..update.command.control import ask
-from ..volumes import catalog, repository, tree
+from ..volumes import node, recall, repository, tree
 from ..volumes import restore as volumes
 from ..volumes.directory import EXISTING
+from ..volumes.recall import Kept
 from ..volumes.repository import Copy
-from ..volumes.swap import REPLACED
+from ..volumes.restore import Source, VolumeState
+from . import restore_source
 from .requirements import local_content_service
 from .update import exit_on_signals
 
@@ -61,42 +63,44 @@ def _restore_claim(
 ) -> None:
     if not re.fullmatch(f"{_NAME}/{_NAME}", subject) or not re.fullmatch(f"({_NAME})?", other_name):
         raise UsageError("the claim's name is invalid", "Write NAMESPACE/CLAIM, and only CLAIM after --as")
-    is_earlier = copy_id.startswith((REPLACED, EXISTING))
-    if (empty or is_earlier) and (other_name or output):
-        raise UsageError("--as and --output need a copy from the backup target", "Remove the option")
+    if (empty or copy_id == EXISTING) and other_name:
+        raise UsageError("--as needs a copy, or data that was set aside", "Remove the option")
+    if (empty or restore_source.is_on_a_node(copy_id)) and output:
+        raise UsageError("--output needs a copy from the backup target", "Remove the option")
     local_content_service()
     from ..kube import masters  # these modules need `cryptography`, which only control planes have
     from ..volumes import save
 
     system = System()
-    name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
-    source: Copy | str | None = copy_id or None
-    needs_copy = is_earlier and system.exists(paths.BACKUP_TARGET)
-    if not (empty or is_earlier):
-        if not system.exists(paths.BACKUP_TARGET):
-            raise AgentError("this cluster has no backup target", _without_data(subject))
-        found = catalog.read(system)
-        source = _choose_copy(found, subject, copy_id)
-        needs_copy = repository.last_good(found.copies, name) not in (None, source)
-    if output and isinstance(source, Copy):
-        _write_archive(source, output, dry_run=dry_run)
+    if output:
+        _write_archive(restore_source.at_target(system, subject, copy_id)[0], output, dry_run=dry_run)
         return
+    name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
     with masters.connect(system, "nodebake:restore") as api:
         claim = get_object(api, volumes.claim_path(name))
-        if not claim and not other_name:
+        state = volumes.inspect(api, claim) if volumes.is_bound(claim) else None
+        source: Source = None if empty else restore_source.on_nodes(system, api, subject, copy_id, state)
+        needs_copy = source is not None and system.exists(paths.BACKUP_TARGET)
+        if source is None and not empty:
+            source, found = restore_source.at_target(system, subject, copy_id)
+            needs_copy = repository.last_good(found.copies, name) not in (None, source)
+        if not claim and not other_name and not isinstance(source, Kept):
             remedy = "Create the claim first"
             if isinstance(source, Copy):
                 remedy += f", or let this command create it: add --as {name.partition('/')[2]}"
             raise AgentError(f"the claim {name} does not exist", remedy)
-        print(f"Plan for the claim {name}", *(f"  {line}" for line in _plan(api, claim, source)), sep="\n")
+        plan = _plan(api, name, claim, state, source)
+        print(f"Plan for the claim {name}", *(f"  {line}" for line in plan), sep="\n")
         if dry_run:
             return
         if not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
             raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
-        if not claim and isinstance(source, Copy):
-            claim = _create_claim(api, name, source)
+        if not claim:
+            claim = _create_claim(api, name, _size_of(source))
         if not volumes.is_bound(claim):
-            claim = volumes.bind(api, claim, source.node if isinstance(source, Copy) else "")
+            if isinstance(source, Kept):
+                recall.attract(api, claim, source)
+            claim = volumes.bind(api, claim, source.node if isinstance(source, Copy | Kept) else "")
         report = volumes.replace(api, claim, source)
     print(f"The claim {name} is {'empty' if empty else 'restored'}.", *report, sep="\n")
     if needs_copy:
@@ -117,46 +121,25 @@ def _copy_again(system: System, name: str) -> None:
             log.warning("WARNING: when the application works, run: kubectl nodebake backup volumes %s", name)
 
 
-def _without_data(name: str) -> str:
-    return f"Read {volumes.PAGE}. To continue without the data, run: kubectl nodebake restore {name} --empty"
-
-
-def _choose_copy(found: catalog.Catalog, name: str, copy_id: str) -> Copy:
-    for problem in found.problems:
-        log.warning("WARNING: %s", problem)
-    copies = [copy for copy in found.copies if copy_id in ("", copy.id)]
-    if copy := repository.last_good(copies, name):
-        if not copy_id and found.may_hide_better(copy):
-            raise AgentError(
-                f"the newest copy of {name} may be among those that cannot be read",
-                f"Remove the cause. Or, to restore the copy {copy.describe()}, add: --copy {copy.id}",
-            )
-        # An application fills a new claim at once, so the newest copy may have only its initial files.
-        if earlier := repository.last_good([other for other in copies if other.uid != copy.uid], name):
-            print(
-                f"warning: an earlier claim with this name has the copy {earlier.describe()}."
-                f" To restore that copy instead, add: --copy {earlier.id}"
-            )
-        return copy
-    problem = f"{name} has no readable copy {copy_id}".strip()
-    raise AgentError(problem, f"See `kubectl nodebake backup list`. {_without_data(name)}")
-
-
-def _plan(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
+def _plan(api: Api, name: str, claim: Json, state: VolumeState | None, source: Source) -> list[str]:
     """Return the plan. Raise AgentError if it cannot work."""
     lines = [f"new data: {source or 'none. The volume becomes EMPTY'}"]
+    if isinstance(source, Kept):
+        node.require_ready(api, source.node)
+        lines = [f"new data: {source.describe()}"]
     if isinstance(source, Copy):
         lines = [f"new data: the copy {source.describe()}, {source.size / 1e6:.0f} MB"]
         if not source.is_consistent:
             lines.append("warning: a pod could write during this copy. A database in it may be corrupt")
-        if source.directory:
-            lines.append(f"replaces only the directory {printable(source.directory)} in the volume")
-    if not volumes.is_bound(claim):
+    if isinstance(source, Copy | Kept) and source.directory:
+        lines.append(f"replaces only the directory {printable(source.directory)} in the volume")
+    if not claim and not get_object(api, _namespace_path(name)):
+        lines.append("namespace: a new one, without the labels and the objects that it had")
+    if state is None:
         if isinstance(source, str):
             raise AgentError("the claim has no volume", "Choose a copy from `kubectl nodebake backup list`")
         origin = "" if claim else ", for a new claim of the default StorageClass"
-        return [*lines, f"volume: a new one, preferably on the copy's node{origin}"]
-    state = volumes.inspect(api, claim)
+        return [*lines, f"volume: a new one, preferably on the data's node{origin}"]
     volumes.require_stopped(api, state.pods)
     if source == EXISTING and state.is_inherited:
         return [
@@ -164,18 +147,32 @@ def _plan(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
         ]
     if isinstance(source, str) and source not in state.replaced:
         raise AgentError(f"the volume has no {source}", f"It has: {', '.join(state.replaced) or 'no replaced data'}")
-    if isinstance(source, Copy) and (missing_bytes := source.size - state.usable_bytes) > 0:
+    is_moved = isinstance(source, Kept) and source.can_move_to(state.volume)
+    if not is_moved and (missing_bytes := _size_of(source) - state.usable_bytes) > 0:
         remedy = f"Free {missing_bytes / 1e6 + 1:.0f} MB there. The replaced data stays on the disk"
         raise AgentError(f"the disk of {state.volume.path} on {state.volume.node} is too full", remedy)
     lines.append(f"volume: {state.volume.path} on {state.volume.node}")
     is_gone = state.is_lost and not state.is_inherited
     lines.append("old data: gone. Any remains are set aside" if is_gone else "old data: set aside on that node")
-    return lines + [f"set aside earlier: {name}" for name in state.replaced]
+    return lines + [f"set aside earlier: {entry}" for entry in state.replaced]
 
 
-def _create_claim(api: Api, name: str, copy: Copy) -> Json:
+def _size_of(source: Source) -> int:
+    """Return the bytes that a transfer of the new data needs, as far as they are known."""
+    if isinstance(source, Kept):
+        return source.entry.size or 0
+    return source.size if isinstance(source, Copy) else 0
+
+
+def _namespace_path(name: str) -> str:
+    return f"/api/v1/namespaces/{name.partition('/')[0]}"
+
+
+def _create_claim(api: Api, name: str, size: int) -> Json:
+    if not get_object(api, _namespace_path(name)):
+        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": name.partition("/")[0]}})
     collection, _, claim = volumes.claim_path(name).rpartition("/")
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": f"{(copy.size >> 30) + 1}Gi"}}}
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": f"{(size >> 30) + 1}Gi"}}}
     return dict(api.call("POST", collection, {"metadata": {"name": claim}, "spec": spec}))
 
 

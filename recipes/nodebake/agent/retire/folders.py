@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 from collections.abc import Container
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,7 @@ from nodebake.protocol.daemons import FIRST_BOOT_UNIT
 
 from ..host import data_disks, files, systemd
 from ..host.system import System, run, run_checked
-from ..volumes import directory
+from ..volumes import directory, set_aside
 
 log = logging.getLogger(__name__)
 
@@ -98,9 +97,7 @@ def plan(system: System, backup_target: str | None) -> FolderErasure:
 def _volumes(system: System) -> list[str]:
     """Return the folders of local volumes, and of the data that restores have set aside."""
     static = directory.declared(system)
-    replaced = [str(directory.work_beside(Path(name))) for name in static]
-    provisioned = system.text("/etc/tmpfiles.d/nodebake-worker.conf") or ""
-    return static + replaced + re.findall(r"(?m)^d (\S+/claims) 0700 ", provisioned)
+    return static + set_aside.configured_directories(system) + set_aside.homes(system)
 
 
 def _mounts() -> dict[Path, str]:

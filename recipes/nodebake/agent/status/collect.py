@@ -22,7 +22,8 @@ from ..host.slots import RunningOs
 from ..host.system import System
 from ..host.systemd import Unit
 from ..kube import api_servers
-from ..volumes import watch
+from ..volumes import expiry, listing, watch
+from ..volumes.listing import Listing
 from . import addons, apparmor, certificates, cluster_objects, endpoints, etcd_disk, first_boot, health, target
 from .addons import Addon
 from .certificates import Certificate
@@ -58,6 +59,7 @@ class Status:
         backups: On machines that back up etcd, the state of the backups.
         backup_target: On machines with a backup target, the state of the uploads.
         volumes: On control planes of a cluster with claims, the state of their copies.
+        set_aside: The data of deleted claims and the replaced data on this machine.
         operating_system: The running image, or None if the machine has its own Linux.
         boot_mirror: The RAID 1 of the boot disks, or None if the machine has one boot disk.
         nodebake_version: The version of the agent.
@@ -81,6 +83,7 @@ class Status:
     backups: str = ""
     backup_target: str = ""
     volumes: str = ""
+    set_aside: Listing = field(default_factory=Listing)
     operating_system: RunningOs | None = None
     boot_mirror: Mirror | None = None
     nodebake_version: str = NODEBAKE_VERSION
@@ -111,7 +114,8 @@ def gather(system: System, now: datetime | None = None) -> Status:
     if "kubelet.service" in unit_names:
         status.warnings += apparmor.warnings(system)
         status.warnings += data_disks.warnings(system)
-        status.problems += watch.problems(system)
+        status.problems += watch.problems(system) + expiry.problems(system)
+        status.set_aside = listing.of_machine(system)
     _check_etcd(system, status, unit_names)
     _check_cluster_objects(system, status)
     status.target, deviations = target.state(system)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodebake.protocol import paths
 
 from ..host.system import System
-from ..volumes import watch
+from ..volumes import expiry, watch
 from . import health, rejected_token
 from .console import Console
 
@@ -35,7 +35,7 @@ class HealthMonitor:
         """Check the health, and return the seconds until the next call."""
         is_installed = bool(self._system.exists(paths.INSTALLED))
         problems = health.find_problems(self._system) if is_installed else ["the installation has not finished"]
-        self.problems = problems + watch.problems(self._system)
+        self.problems = problems + watch.problems(self._system) + expiry.problems(self._system)
         if self._console and is_installed:
             self._console.show(self.problems, is_installed=True)
         elif self._console:  # first boot's messages may be hours old when somebody looks at the console

@@ -79,6 +79,8 @@ def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetim
         page.add_list("backup target", [status.backup_target])
     if status.volumes:
         page.add_list("volume copies", [status.volumes])
+    if status.set_aside.count:
+        page.add_list("set aside", [status.set_aside.describe(status.machine.node)])
     if status.healthy or not summarize:  # an add-on that needs attention is also a warning
         page.add_table("add-ons", [_Row([addon.key, addon.state]) for addon in status.addons])
         page.add_table("Helm releases", [_release_row(release) for release in status.releases])

@@ -23,6 +23,9 @@ from ..kube.backoff import RetryLoop
 from ..metrics.snapshot import Snapshot
 from ..status.console import Console
 from ..status.monitor import HealthMonitor
+from ..volumes import proofs
+from ..volumes.expiry import Expiry
+from ..volumes.listing import Publisher
 from ..volumes.watch import Watcher
 from .machine.catch_up import check_etcd_machine
 from .machine.follower import Follower
@@ -46,7 +49,11 @@ def main() -> None:
     rollout_loops = {"check for cluster updates": Follower(system, machine, monitor).reconcile}
     loops = {"check and show this machine's health": monitor.refresh}
     if machine.role in ("control-plane", "worker"):
-        loops["check the volumes of this machine's pods"] = Watcher(system, machine.node, monitor.refresh).reconcile
+        watcher = Watcher(system, machine.node, monitor.refresh)
+        expiry = Expiry(system, machine.node, lambda: watcher.awaited, partial(proofs.digests, system, machine.node))
+        loops["check the volumes of this machine's pods"] = watcher.reconcile
+        loops["look after the data that was set aside"] = expiry.reconcile
+        loops["list the data that was set aside"] = Publisher(system, machine.node).reconcile
     loops["collect this machine's metrics"] = Snapshot(system, monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":

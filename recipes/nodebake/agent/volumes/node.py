@@ -10,8 +10,8 @@ import json
 import os
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import IO, cast
 
 from nodebake import kubectl_plugin
@@ -34,48 +34,64 @@ KUBECTL = (
 _ANSWER_S = 120  # for all programs except `replace`
 
 
+def command(api: Api, volume: LocalVolume, program: str, *options: str) -> AbstractContextManager[list[str]]:
+    """Return started() for a program that works on a volume: "inspect", "hold", "pack" or "replace"."""
+    words = [f"{program}-volume", *options, "--", volume.name, volume.path, str(volume.bound_at)]
+    return started(api, volume.node, words)
+
+
 @contextmanager
-def command(api: Api, volume: LocalVolume, program: str, *options: str) -> Iterator[list[str]]:
-    """Start a pod on the volume's node, and yield the command that runs a program there.
+def started(api: Api, node_name: str, words: Sequence[str]) -> Iterator[list[str]]:
+    """Start a pod on a node, and yield the command that runs a program there.
 
     Start the command at once. The pod ends itself when the program has ended, even if this process was killed.
 
     Args:
         api: A client with all permissions.
-        volume: The volume.
-        program: "inspect", "hold", "pack" or "replace".
-        options: The program's options.
+        node_name: The node.
+        words: The arguments of `nodebake`.
 
     Raises:
         AgentError: The node is not Ready, or the pod does not start.
     """
-    node = get_object(api, f"{NODES}/{volume.node}")
-    if not is_ready(node):
-        raise AgentError(f"the volume's node {volume.node} is not Ready", "See: kubectl nodebake status --cluster")
+    node = require_ready(api, node_name)
     name = f"nodebake-volume-{os.urandom(5).hex()}"
     running = {"labelSelector": f"job-name={name}", "fieldSelector": "status.phase=Running"}
     with job(api, NAMESPACE, kubectl_plugin.job(name, node, pause_image(api))):
         pod = wait_for(lambda: next(api.items(f"/api/v1/namespaces/{NAMESPACE}/pods", **running), {}))
         if not pod:
-            raise AgentError(
-                f"no pod has started on {volume.node}", f"See: kubectl -n {NAMESPACE} events | grep {name}"
-            )
+            raise AgentError(f"no pod has started on {node_name}", f"See: kubectl -n {NAMESPACE} events | grep {name}")
         unit = ["/usr/bin/systemd-run", f"--unit={name}", "--quiet", "--collect", "--pipe", "--property=MemoryMax=2G"]
-        words = [f"{program}-volume", *options, "--", volume.name, volume.path, str(volume.bound_at)]
         unit += [paths.NODEBAKE, *(word.replace("$", "$$") for word in words)]  # systemd expands variables
         in_pod = [*KUBECTL, f"--namespace={NAMESPACE}", "exec", "--stdin", pod["metadata"]["name"], "--"]
-        if program == "replace":  # kubectl sends its input twice as fast with SPDY (measured with 1.37)
+        if words[0] == "replace-volume":  # kubectl sends its input twice as fast with SPDY (measured with 1.37)
             in_pod = ["env", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false", *in_pod]
         yield [*in_pod, *kubectl_plugin.ON_HOST, *unit]
 
 
+def require_ready(api: Api, name: str) -> Json:
+    """Return a Node, or raise AgentError unless it is Ready."""
+    node = get_object(api, f"{NODES}/{name}")
+    if not is_ready(node):
+        raise AgentError(f"the volume's node {name} is not Ready", "See: kubectl nodebake status --cluster")
+    return node
+
+
 def run(api: Api, volume: LocalVolume, program: str, *options: str, chunks: Iterable[bytes] = ()) -> Json:
-    """Run a program with `chunks` as its input, and return its result. See command()."""
+    """Run a program on a volume with `chunks` as its input, and return its result. See command()."""
+    with command(api, volume, program, *options) as words:
+        return _result(words, volume.node, program, chunks)
+
+
+def ask(api: Api, node_name: str, program: str, *arguments: str) -> Json:
+    """Run a program that needs no volume, and return its result. See started()."""
+    with started(api, node_name, [program, "--", *arguments]) as words:
+        return _result(words, node_name, program.partition("-")[0], ())
+
+
+def _result(words: Sequence[str], node_name: str, program: str, chunks: Iterable[bytes]) -> Json:
     pipe = subprocess.PIPE  # they are read only at the end, so a compromised node cannot send more than a pipe holds
-    with (
-        command(api, volume, program, *options) as words,
-        subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe) as process,
-    ):
+    with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe) as process:
         try:
             with suppress(BrokenPipeError), cast(IO[bytes], process.stdin) as stdin:  # the program says why it ended
                 stdin.writelines(chunks)
@@ -84,12 +100,12 @@ def run(api: Api, volume: LocalVolume, program: str, *options: str, chunks: Iter
                 process.wait(None if program == "replace" else _ANSWER_S)  # after an error in `chunks`, it cleans up
             except subprocess.TimeoutExpired:
                 process.kill()
-                raise AgentError(f"{volume.node} has not answered", f"Check the disk of {volume.path} there") from None
+                raise AgentError(f"{node_name} has not answered", "Check the disks of its volumes") from None
         with suppress(ValueError):  # kubectl's exit code can be 0 after a broken connection
             return dict(json.load(cast(IO[bytes], process.stdout)))
         lines = cast(IO[bytes], process.stderr).read().decode(errors="replace").splitlines()
     reasons = [line.partition(": ")[2] for line in lines if line.startswith(f"cannot {program} ")] or lines[-1:]
-    raise AgentError(f"on {volume.node}: {printable(' '.join(reasons) or 'the connection has ended', 500)}")
+    raise AgentError(f"on {node_name}: {printable(' '.join(reasons) or 'the connection has ended', 500)}")
 
 
 @contextmanager

@@ -9,14 +9,17 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 from nodebake.protocol.errors import AgentError
 
 from ..host.log import abbreviate, printable
 from ..host.system import System, run_checked
-from . import swap, tree
+from . import expiry, set_aside, swap, tree
 from .directory import EXISTING, RESERVED, BusyError, Directory, declared, pods_with, without_links
+from .listing import Listing
+from .set_aside import Entry
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +84,27 @@ def pack(name: str, path: str, bound_at: int, *, idle: bool) -> None:
         raise AgentError("files have changed during the copy, although no pod writes to the claim")
 
 
-def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: str, earlier: str) -> None:
+def list_set_aside(claim: str) -> None:
+    """Print the listing of the set-aside data that belongs to NAMESPACE/CLAIM."""
+    print(json.dumps(asdict(Listing.of([entry for entry in expiry.entries(System()) if entry.claim == claim]))))
+
+
+def send_set_aside(path: str, name: str, end_mark: str) -> None:
+    """Write set-aside data to standard output as a tar archive, followed by `end_mark`. Then wait for the reader."""
+    system = System()
+    entry = Entry(path, name)
+    if not entry.claim or entry not in set_aside.scan(system):
+        raise AgentError(f"{printable(name)} no longer exists")
+    with set_aside.taken(system, entry) as data:
+        if subprocess.run(tree.pack_command(data, ()), check=False).returncode:
+            raise AgentError(f"tar could not read all of {data}")
+    print(end_mark, end="", flush=True)
+    sys.stdin.buffer.read()
+
+
+def replace(
+    name: str, path: str, bound_at: int, subdirectory: str, end_mark: str, earlier: str, origin: str = ""
+) -> None:
     """Replace the volume's data, and print where the old data is.
 
     Args:
@@ -90,10 +113,13 @@ def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: st
         bound_at: The time of its binding.
         subdirectory: The part of the volume that the archive replaces, or "".
         end_mark: The text that follows the archive on standard input, or "" if there is no archive.
-        earlier: The name of replaced data that returns, EXISTING, or "". Without this and an archive, the volume
+        earlier: The name of set-aside data that returns, EXISTING, or "". Without this and an archive, the volume
             becomes empty.
+        origin: The directory of the volume that has `earlier`, if that was the volume of an earlier claim.
     """
-    directory = Directory(System(), path)
+    system = System()
+    directory = Directory(system, path)
+    set_aside.remember(system, path)
     left_out = []
 
     def create(new: Path) -> None:
@@ -103,6 +129,8 @@ def replace(name: str, path: str, bound_at: int, subdirectory: str, end_mark: st
             _create_top(directory, new)
 
     with directory.locked():
+        if origin:
+            set_aside.hand_over(system, Entry(origin, earlier), path)
         if earlier != EXISTING:
             replaced = _replace(
                 directory, name, bound_at, swap.subdirectory_of(earlier) or subdirectory, earlier, create

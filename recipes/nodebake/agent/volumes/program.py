@@ -24,6 +24,7 @@ class Program:
         environment: All variables, or None for those of this process.
         descriptors: Open files that the program inherits.
         fatal: The program is ended when its standard error matches.
+        has_input: Standard input is empty, but ends only with close().
 
     Attributes:
         output: Standard output.
@@ -36,11 +37,12 @@ class Program:
         *,
         descriptors: Sequence[int] = (),
         fatal: re.Pattern[bytes] | None = None,
+        has_input: bool = False,
     ) -> None:
         log.debug("running %s", " ".join(command))
         self._process = subprocess.Popen(
             command,
-            stdin=subprocess.DEVNULL,
+            stdin=subprocess.PIPE if has_input else subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env=environment,
@@ -69,6 +71,8 @@ class Program:
     def close(self) -> None:
         """End the program if it still runs. It gets a moment to clean up."""
         self.output.close()
+        if self._process.stdin:
+            self._process.stdin.close()
         self._process.terminate()
         try:
             self._process.wait(10)

@@ -1,4 +1,4 @@
-"""Bring a copy back into a claim's volume, from a control plane. on_node.py does the work on the volume's node."""
+"""Bring data back into a claim's volume, from a control plane. on_node.py does the work on the volume's node."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import os
 import re
 import shlex
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
+from itertools import chain
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -18,11 +19,14 @@ from nodebake.protocol.types import Json
 
 from ..host.log import printable
 from ..kube.client import Api, get_object, try_call
-from . import node, repository, tree
+from . import node, recall, repository, tree
 from .directory import LocalVolume
+from .recall import Kept
 from .repository import Copy
 
 log = logging.getLogger(__name__)
+
+Source = Copy | Kept | str | None  # str: a name in VolumeState.replaced, or EXISTING. None: an empty volume
 
 PAGE = f"{paths.RUNBOOK}/restore-a-volume.md"
 _PROGRESS_S = 5
@@ -31,6 +35,8 @@ _PATCHES = {  # the kind of a workload without replicas -> the patches that stop
     "DaemonSet": (_PARKED % '"true"', _PARKED % "null"),
     "Job": ('{"spec":{"suspend":true}}', '{"spec":{"suspend":false}}'),
 }
+_SCALE_DOWN = re.compile(r"kubectl -n ([a-z0-9-]+) scale statefulset/([a-z0-9.-]+) --replicas=0")
+_WHEN_SCALED = '{"spec":{"persistentVolumeClaimRetentionPolicy":{"whenScaled":"%s"}}}'
 _WORKLOAD_GROUPS = {
     "Deployment": "apps",
     "ReplicaSet": "apps",
@@ -50,7 +56,7 @@ class VolumeState:
         is_inherited: It counts as lost, but has the data of another claim from before the machine's installation.
         pods: The pods that have it mounted, and are not ending.
         usable_bytes: The free space for new data.
-        replaced: The names of the data that earlier restores have set aside.
+        replaced: The names of the data that earlier restores have set aside, or that an interrupted one has taken.
     """
 
     volume: LocalVolume
@@ -77,7 +83,7 @@ def inspect(api: Api, claim: Json) -> VolumeState:
     return VolumeState(volume, facts["is_lost"], facts["is_inherited"], users, facts["usable_bytes"], replaced)
 
 
-def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
+def replace(api: Api, claim: Json, source: Source) -> list[str]:
     """Replace the data of a bound claim, and return a report.
 
     The node first waits for pods that are ending, and keeps new pods from starting until the data is complete.
@@ -85,14 +91,17 @@ def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
     Args:
         api: A client with all permissions.
         claim: The claim.
-        source: A copy, a name in VolumeState.replaced, EXISTING, or None for an empty volume.
+        source: The new data.
     """
     volume = _volume_of(api, claim)
     log.info("replacing the data on %s, as soon as no pod has the volume mounted", volume.node)
-    if isinstance(source, Copy):
+    if isinstance(source, Kept) and source.can_move_to(volume):
+        origin = [] if source.entry.volume == volume.path else [f"--origin={source.entry.volume}"]
+        result = node.run(api, volume, "replace", f"--earlier={source.entry.name}", *origin)
+    elif isinstance(source, Copy | Kept):
         end_mark = os.urandom(16).hex()
         options = (f"--subdirectory={source.directory}", f"--end-mark={end_mark}")
-        result = node.run(api, volume, "replace", *options, chunks=chunks_of(source, end_mark.encode()))
+        result = node.run(api, volume, "replace", *options, chunks=chain(_archive_of(api, source), [end_mark.encode()]))
     else:
         result = node.run(api, volume, "replace", f"--earlier={source or ''}")
     lines = []
@@ -102,8 +111,9 @@ def replace(api: Api, claim: Json, source: Copy | str | None) -> list[str]:
     for path in result["replaced"]:
         replaced = printable(path, 1000)
         lines.append(f"The replaced data is on {volume.node} in {replaced}")
-        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {shlex.quote(Path(replaced).name)}")
-        lines.append(f"  To delete it, run on {volume.node}: sudo rm -r {shlex.quote(replaced)}")
+        entry = shlex.quote(Path(replaced).name)
+        lines.append(f"  To get it back: kubectl nodebake restore {name} --copy {entry}")
+        lines.append(f"  To delete it: kubectl nodebake free --node {volume.node} {entry}")
     return lines
 
 
@@ -135,18 +145,27 @@ def restore_lost(api: Api, copy: Copy) -> str:
     return "\n".join([f"{copy.name}: restored the copy {copy.describe()}", *replace(api, claim, copy)])
 
 
-def chunks_of(copy: Copy, end_mark: bytes = b"") -> Iterator[bytes]:
-    """Yield a copy's archive and show the progress. Then yield `end_mark`, if restic has verified all of the data."""
+def chunks_of(copy: Copy) -> Iterator[bytes]:
+    """Yield a copy's archive and show the progress. Raise an error at the end unless restic has verified the data."""
+    with repository.read(copy) as stream:
+        yield from _with_progress(iter(lambda: stream.read(tree.CHUNK_BYTES), b""), copy.name, copy.size)
+
+
+def _archive_of(api: Api, source: Copy | Kept) -> Iterator[bytes]:
+    if isinstance(source, Copy):
+        return chunks_of(source)
+    return _with_progress(recall.chunks_of(api, source), source.entry.claim, source.entry.size or 0)
+
+
+def _with_progress(chunks: Iterable[bytes], name: str, size: int) -> Iterator[bytes]:
     done = 0
     shown_at = time.monotonic()
-    with repository.read(copy) as stream:
-        while chunk := stream.read(tree.CHUNK_BYTES):
-            yield chunk
-            done += len(chunk)
-            if time.monotonic() - shown_at > _PROGRESS_S:
-                log.info("%s: %.0f of %.0f MB", copy.name, done / 1e6, copy.size / 1e6)
-                shown_at = time.monotonic()
-    yield end_mark
+    for chunk in chunks:
+        yield chunk
+        done += len(chunk)
+        if time.monotonic() - shown_at > _PROGRESS_S:
+            log.info("%s: %.0f of %.0f MB", name, done / 1e6, max(size, done) / 1e6)
+            shown_at = time.monotonic()
 
 
 def is_bound(claim: Json) -> bool:
@@ -215,7 +234,21 @@ def stop_commands(api: Api, pods: Sequence[Json]) -> tuple[list[str], list[str]]
             if kind == "StatefulSet" and workload["spec"]["replicas"] > 1:  # its first pod runs until the others end
                 stop.append(f"{kubectl} wait {name} --for=jsonpath={{.status.replicas}}=0 --timeout=1h")
             start.append(f"{kubectl} scale {name} --replicas={workload['spec']['replicas']}")
-    return list(dict.fromkeys(stop)), list(dict.fromkeys(start))
+    return keeping_claims(api, list(dict.fromkeys(stop)), list(dict.fromkeys(start)))
+
+
+def keeping_claims(api: Api, stop: Sequence[str], start: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Extend the commands of stop_commands(), so that scaling down deletes no claim of a StatefulSet as it is now."""
+    before = []
+    after = []
+    for match in filter(None, map(_SCALE_DOWN.fullmatch, stop)):
+        namespace, name = match.groups()
+        spec = get_object(api, f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}").get("spec", {})
+        if spec.get("persistentVolumeClaimRetentionPolicy", {}).get("whenScaled") == "Delete":
+            patch = f"kubectl -n {namespace} patch statefulset/{name} --patch '{_WHEN_SCALED}'"
+            before.append(patch % "Retain")
+            after.append(patch % "Delete")
+    return list(dict.fromkeys([*before, *stop])), list(dict.fromkeys([*start, *after]))
 
 
 def _workload_of(api: Api, item: Json) -> Json:

@@ -15,7 +15,7 @@ from ..host import generations
 from ..host.system import System
 from ..kube import masters
 from ..kube.client import Api
-from . import node, session, survey, transfer, upkeep
+from . import node, proofs, session, survey, transfer, upkeep
 from .directory import LocalVolume
 from .repository import Copy, Kind, Repository, RepositoryError
 from .survey import Claim, Record, Result
@@ -102,6 +102,7 @@ def save_due(system: System) -> Iterator[Outcome]:
             yield from _save_each(api, destination, due, None)
         finally:
             upkeep.run_if_due(api, destination)  # this may also free a full target
+        proofs.renew(api, destination)
 
 
 def _covered(api: Api) -> list[Claim]:

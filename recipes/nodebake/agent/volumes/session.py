@@ -22,7 +22,7 @@ from ..host.system import System
 from ..kube import masters
 from ..kube.client import MERGE, Api, ApiError, get_object, try_call
 from ..kube.resources import CONFIG_MAPS, NAMESPACE
-from . import repository, survey
+from . import proofs, repository, survey
 from .repository import Repository, RepositoryError
 from .survey import RECORD, RECORD_NAME, Record, Result
 
@@ -58,6 +58,7 @@ def writing(system: System) -> Iterator[tuple[Api, Repository]]:
 def start_over(system: System) -> str:
     """Set the target's backups aside, and forget their repositories. Return the new name of their directory."""
     with masters.connect(system, USER) as api, _turn(system, api):
+        proofs.withdraw(api)
         name = backup_target.set_aside(system, datetime.now(UTC))
         note(api, repositories={}, problem="", damage="", checked=0)
         for claim in survey.read(api, True):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
+import subprocess
 import tarfile
 from collections.abc import Sequence
+from io import BufferedReader
 from pathlib import Path
 from typing import IO, cast
 from urllib.parse import unquote
@@ -34,6 +37,13 @@ def pack_command(directory: Path, excluded: Sequence[str]) -> list[str]:
     options += ["--xattrs", *(f"--xattrs-include={prefix}*" for prefix in _ATTRIBUTES)]
     options += ["--anchored", *(f"--exclude=./{name}" for name in excluded)]
     return ["tar", "--create", "--file=-", *options, f"--directory={directory}", "."]
+
+
+def digest_of(directory: Path) -> str:
+    """Return the SHA-256 of a directory's archive, or "" if the directory cannot be read completely."""
+    with subprocess.Popen(pack_command(directory, ()), stdout=subprocess.PIPE) as tar:
+        digest = hashlib.file_digest(cast(BufferedReader, tar.stdout), "sha256")
+    return "" if tar.returncode else digest.hexdigest()
 
 
 def usable_bytes(directory: Path) -> int:

@@ -11,15 +11,18 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
+from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
 from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..host.files import write_atomic
 from ..host.system import System
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError, Connection
+from . import set_aside
 from .directory import EXISTING, BusyError, Directory, LocalVolume
 
 log = logging.getLogger(__name__)
@@ -27,6 +30,14 @@ log = logging.getLogger(__name__)
 _PAUSE_S = 2
 _RETRY_S = 10
 _IDLE_S = 300
+
+
+class _Use(NamedTuple):
+    """A pod's need for the claim NAMESPACE/CLAIM. `is_ephemeral`: the pod declares an ephemeral volume."""
+
+    pod_uid: str
+    claim: str
+    is_ephemeral: bool
 
 
 def problems(system: System) -> list[str]:
@@ -41,6 +52,9 @@ class Watcher:
         system: This machine.
         node: The name of its Node.
         on_change: Called after the result of problems() has changed.
+
+    Attributes:
+        awaited: The directories of the lost volumes that pods wait for. Other threads may read it.
     """
 
     def __init__(self, system: System, node: str, on_change: Callable[[], object]) -> None:
@@ -49,7 +63,8 @@ class Watcher:
         self._node = node
         self._pods_changed_at = 0
         self._due = 0.0
-        self._volumes: dict[tuple[str, str], LocalVolume | None] = {}  # (a pod's UID, its claim) -> volume
+        self._volumes: dict[_Use, LocalVolume | None] = {}
+        self.awaited: set[str] = set()
 
     def reconcile(self) -> float:
         """Check the volumes if necessary, and return the seconds until the next call."""
@@ -76,15 +91,34 @@ class Watcher:
             self._volumes = {use: self._volumes[use] for use in uses if use in self._volumes}
             for use in set(uses) - set(self._volumes):
                 with suppress(ApiError, LookupError):  # the claim is missing or not bound yet
-                    self._volumes[use] = _volume_of(connection, use[1])
-        # A tenant can send a pod to any node. There, the path of its volume may belong to somebody else.
-        volumes = {use[1]: volume for use, volume in self._volumes.items() if volume and volume.node == self._node}
+                    self._volumes[use] = self._look_up(connection, use)
+        volumes = {use.claim: volume for use, volume in self._volumes.items() if volume}
         now = clock_offset + time.monotonic()
-        lines = [line for claim, volume in sorted(volumes.items()) if (line := self._problem(claim, volume, now))]
+        lost = {claim: line for claim in sorted(volumes) if (line := self._problem(claim, volumes[claim], now))}
+        self.awaited = {volumes[claim].path for claim in lost}
+        lines = list(lost.values())
         if "".join(lines) != (self._system.text(paths.LOST_VOLUMES) or ""):
             write_atomic(self._system.path(paths.LOST_VOLUMES), "".join(lines), mode=0o644)
             self._on_change()
         return not lines and set(uses) == set(self._volumes)
+
+    def _look_up(self, connection: Connection, use: _Use) -> LocalVolume | None:
+        """Return a claim's volume if it is on this node. Raise ApiError or LookupError unless the claim is bound."""
+        namespace, _, name = use.claim.partition("/")
+        claim = _get_bound(connection, f"namespaces/{namespace}/persistentvolumeclaims/{name}")
+        volume = LocalVolume.of(_get_bound(connection, f"persistentvolumes/{claim['spec']['volumeName']}"))
+        # A tenant can send a pod to any node. There, the path of its volume may belong to somebody else.
+        if volume is None or volume.node != self._node:
+            return None
+        # The owner alone proves nothing: a StatefulSet also gives a claim to its pod in order to delete both.
+        owners = [owner["uid"] for owner in claim["metadata"].get("ownerReferences", ())]
+        try:
+            set_aside.remember(self._system, volume.path)
+            is_ephemeral = use.is_ephemeral and use.pod_uid in owners
+            set_aside.mark_ephemeral(self._system, volume.path, is_ephemeral=is_ephemeral)
+        except (AgentError, OSError) as error:  # a full disk must not keep pods from their volumes
+            log.warning("cannot record the volume %s: %s", volume.path, error)
+        return volume
 
     def _problem(self, claim: str, volume: LocalVolume, now: float) -> str:
         """Review a volume, and return a line if pods cannot have it."""
@@ -111,29 +145,26 @@ class Watcher:
         return ""
 
 
-def _claims_of(pod: Json) -> list[tuple[str, str]]:
-    """Return the pod's UID with NAMESPACE/CLAIM, for each claim that the pod still needs."""
+def _claims_of(pod: Json) -> list[_Use]:
+    """Return each claim that the pod still needs."""
     metadata = pod["metadata"]
     if pod["status"].get("phase") in ("Succeeded", "Failed") or "deletionTimestamp" in metadata:
         return []
-    names = []
+    uses = []
     for volume in pod["spec"].get("volumes", ()):
         if "persistentVolumeClaim" in volume:
-            names.append(volume["persistentVolumeClaim"]["claimName"])
+            name = volume["persistentVolumeClaim"]["claimName"]
         elif "ephemeral" in volume:
-            names.append(f"{metadata['name']}-{volume['name']}")
-    return [(metadata["uid"], f"{metadata['namespace']}/{name}") for name in names]
+            name = f"{metadata['name']}-{volume['name']}"
+        else:
+            continue
+        uses.append(_Use(metadata["uid"], f"{metadata['namespace']}/{name}", "ephemeral" in volume))
+    return uses
 
 
-def _volume_of(connection: Connection, claim: str) -> LocalVolume | None:
-    """Return a claim's volume if it is local. Raise ApiError or LookupError unless the claim is bound."""
-
-    def get(path: str) -> Json:
-        item = dict(json.loads(connection.exchange("GET", f"/api/v1/{quote(path)}").checked()))
-        if item["status"]["phase"] != "Bound":
-            raise LookupError(path)
-        return item
-
-    namespace, _, name = claim.partition("/")
-    volume_name = get(f"namespaces/{namespace}/persistentvolumeclaims/{name}")["spec"]["volumeName"]
-    return LocalVolume.of(get(f"persistentvolumes/{volume_name}"))
+def _get_bound(connection: Connection, path: str) -> Json:
+    """Return a claim or a PersistentVolume. Raise ApiError or LookupError unless it is bound."""
+    item = dict(json.loads(connection.exchange("GET", f"/api/v1/{quote(path)}").checked()))
+    if item["status"]["phase"] != "Bound":
+        raise LookupError(path)
+    return item

@@ -10,6 +10,7 @@ import pytest
 from nodebake.agent.cli import cluster_status
 from nodebake.agent.status import deleted_objects
 from nodebake.agent.update.command import machine_list
+from nodebake.agent.volumes.listing import ANNOTATION
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.types import Json
 from tests.support.generations import target_after
@@ -20,7 +21,7 @@ ROLES = {"worker-10": "worker", "worker-9": "worker", "etcd-1": "etcd", "control
 def node(*conditions: str, cordoned: bool = False) -> Json:
     true_conditions = [{"type": name, "status": "True"} for name in conditions]
     status = {"conditions": true_conditions, "nodeInfo": {"kubeletVersion": "v1.37.1"}}
-    return {"spec": {"unschedulable": cordoned}, "status": status}
+    return {"metadata": {}, "spec": {"unschedulable": cordoned}, "status": status}
 
 
 @pytest.fixture
@@ -54,6 +55,15 @@ def test_each_machine_has_a_row(cluster: Mock, capsys: pytest.CaptureFixture[str
         "",
         "Run sudo nodebake status on: old, etcd-1, worker-10",
     ]
+
+
+def test_the_space_of_set_aside_data_is_shown(cluster: Mock, capsys: pytest.CaptureFixture[str]) -> None:
+    cluster.nodes["worker-9"]["metadata"]["annotations"] = {ANNOTATION: '{"count": 2, "size": 3000000000}'}
+    cluster.nodes["worker-10"]["metadata"]["annotations"] = {ANNOTATION: '{"count": "damaged"}'}
+    assert cluster_status.show(as_json=False) == 0
+    assert "set aside\n  worker-9  3.0 GB in 2 directories." in capsys.readouterr().out
+    cluster_status.show(as_json=True)
+    assert [row["set_aside"]["count"] for row in json.loads(capsys.readouterr().out)["machines"]] == [0, 0, 2, 0]
 
 
 def test_pressure_is_a_failure_and_a_cordon_is_not(cluster: Mock) -> None:

@@ -20,6 +20,7 @@ def test_a_claim_that_was_copied_during_its_restore_is_due_again(monkeypatch: py
     copy.name = claim.name = "shop/db"
     for name in ("System", "local_content_service", "get_object", "volumes", "_plan"):
         monkeypatch.setattr(command, name, MagicMock())
+    monkeypatch.setattr(command.restore_source, "on_nodes", lambda *_: None)
     monkeypatch.setattr(masters, "connect", MagicMock())
     monkeypatch.setattr(catalog, "read", lambda _: catalog.Catalog(copies=[copy]))
     monkeypatch.setattr(survey, "read", lambda *_: [claim])

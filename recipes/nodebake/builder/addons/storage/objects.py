@@ -12,7 +12,26 @@ from nodebake.builder.util.compact_json import Object
 NAME = "local-path-provisioner"
 HOME = "nodebake-storage"
 STORAGE_CLASS = "local-path"
-HELPER = "volume-helper"  # the image that creates and deletes the folders of volumes
+HELPER = "volume-helper"  # the image that creates the folders of volumes, and sets them aside
+
+# A deleted claim's folder is renamed, and agent/volumes/set_aside.py takes over. The script can be repeated.
+_TEARDOWN = """\
+set -eu
+name=${VOL_DIR##*/}
+work=${VOL_DIR%/*}/.nodebake/$name
+data=$VOL_DIR
+# An interrupted restore has the data in `held`.
+[ -e "$data" ] || data=$work/held
+if [ -e "$work/ephemeral" ]; then
+  rm -rf -- "$data"
+elif [ -e "$data" ] && ! rmdir -- "$data" 2>/dev/null; then
+  mkdir -p -m 700 -- "${work%/*}" "$work"
+  mv -T -- "$data" "$work/deleted-$(date -u +%Y%m%dT%H%M%SZ)-$(echo "$name" | cut -c 5-12)"
+  sync -- "$work" "${VOL_DIR%/*}"
+fi
+rm -rf -- "$work/ephemeral" "$work/swap" "$work/new"
+rmdir -- "$work" 2>/dev/null || true
+"""
 
 
 def is_replaced_by(item: Object) -> bool:
@@ -68,5 +87,5 @@ def _configuration(inputs: Inputs) -> dict[str, str]:
         "helperPod.yaml": json.dumps(resource("v1", "Pod", "helper", spec=helper)),
         # Pods may have any user. On the node, only root can enter the folder above.
         "setup": 'mkdir -p "$VOL_DIR" && chmod a=rwx "$VOL_DIR"\n',
-        "teardown": 'rm -rf -- "$VOL_DIR"\n',
+        "teardown": _TEARDOWN,
     }

@@ -1,0 +1,120 @@
+"""Choose the data that `nodebake restore` brings into a claim: a copy at the backup target, or set-aside data."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+
+from ..host.log import printable
+from ..host.system import System
+from ..kube.client import Api
+from ..volumes import catalog, recall, repository
+from ..volumes.directory import EXISTING
+from ..volumes.recall import Kept
+from ..volumes.repository import Copy
+from ..volumes.restore import PAGE, VolumeState
+from ..volumes.set_aside import DELETED
+from ..volumes.swap import REPLACED
+
+log = logging.getLogger(__name__)
+
+
+def is_on_a_node(copy_id: str) -> bool:
+    """Return whether the value of --copy names data on a node, and not at the backup target."""
+    return copy_id.startswith((DELETED, REPLACED, EXISTING))
+
+
+def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeState | None) -> Kept | str | None:
+    """Return the data on a node that a restore uses, or None if it uses the backup target.
+
+    Args:
+        system: This control plane.
+        api: A client with all permissions.
+        name: NAMESPACE/CLAIM of the claim that had the data.
+        copy_id: The value of --copy, or "".
+        state: The volume that gets the data, or None if its claim is missing or not bound.
+
+    Raises:
+        AgentError: The named data does not exist, or the operator has to choose.
+    """
+    own = state.replaced if state else []
+    if copy_id == EXISTING or copy_id in own:
+        return copy_id
+    if copy_id and not is_on_a_node(copy_id):
+        return None
+    found, doubts = recall.find(api, name)
+    if copy_id:
+        return _named(found, copy_id, own, doubts)
+    deleted: dict[str, Kept | str] = {entry: entry for entry in own if entry.startswith(DELETED)}
+    choices = {entry: f"{entry}, which an interrupted restore has taken" for entry in deleted}
+    for kept in found:
+        if kept.entry.is_deleted:
+            deleted[kept.entry.name] = kept
+            choices[kept.entry.name] = f"the data of a deleted claim: {kept.describe()}"
+    if not deleted and not doubts:
+        return None
+    if system.exists(paths.BACKUP_TARGET):
+        try:
+            contents = catalog.read(system)
+            doubts += contents.problems
+            choices |= {copy.id: f"the copy {copy.describe()}" for copy in _last_of_each_claim(contents, name)}
+        except AgentError as error:
+            doubts.append(error.problem)
+    if len(choices) == 1 and not doubts:
+        return next(iter(deleted.values()))
+    lines = [*doubts, *(f"For {text}, add: --copy {option}" for option, text in choices.items())]
+    raise AgentError(f"only you can choose the data for {name}", "\n  ".join(["Nothing was changed.", *lines]))
+
+
+def at_target(system: System, name: str, copy_id: str) -> tuple[Copy, catalog.Catalog]:
+    """Return the copy of NAMESPACE/CLAIM that a restore uses, and the contents of the backup target."""
+    if not system.exists(paths.BACKUP_TARGET):
+        problem = f"this cluster has no backup target, and no node reports data of a deleted claim {name}"
+        raise AgentError(problem, _without_data(name))
+    found = catalog.read(system)
+    return _choose_copy(found, name, copy_id), found
+
+
+def _named(found: Sequence[Kept], copy_id: str, own: Sequence[str], doubts: Sequence[str]) -> Kept:
+    matches = [kept for kept in found if kept.entry.name == copy_id]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        places = ", ".join(kept.node for kept in matches)
+        raise AgentError(f"{copy_id} exists more than once, on {places}", f"Read {PAGE}")
+    names = ", ".join(sorted({*own, *(kept.entry.name for kept in found)})) or "no set-aside data"
+    raise AgentError(f"the claim has no {printable(copy_id)}", "\n  ".join([f"It has: {names}", *doubts]))
+
+
+def _last_of_each_claim(contents: catalog.Catalog, name: str) -> list[Copy]:
+    uids = dict.fromkeys(copy.uid for copy in contents.copies if copy.name == name)
+    series = ([copy for copy in contents.copies if copy.uid == uid] for uid in uids)
+    return list(filter(None, (repository.last_good(copies, name) for copies in series)))
+
+
+def _without_data(name: str) -> str:
+    return f"Read {PAGE}. To continue without the data, run: kubectl nodebake restore {name} --empty"
+
+
+def _choose_copy(found: catalog.Catalog, name: str, copy_id: str) -> Copy:
+    for problem in found.problems:
+        log.warning("WARNING: %s", problem)
+    copies = [copy for copy in found.copies if copy_id in ("", copy.id)]
+    if copy := repository.last_good(copies, name):
+        if not copy_id and found.may_hide_better(copy):
+            raise AgentError(
+                f"the newest copy of {name} may be among those that cannot be read",
+                f"Remove the cause. Or, to restore the copy {copy.describe()}, add: --copy {copy.id}",
+            )
+        # An application fills a new claim at once, so the newest copy may have only its initial files.
+        if earlier := repository.last_good([other for other in copies if other.uid != copy.uid], name):
+            print(
+                f"warning: an earlier claim with this name has the copy {earlier.describe()}."
+                f" To restore that copy instead, add: --copy {earlier.id}"
+            )
+        return copy
+    problem = f"{name} has no readable copy {copy_id}".strip()
+    raise AgentError(problem, f"See `kubectl nodebake backup list`. {_without_data(name)}")

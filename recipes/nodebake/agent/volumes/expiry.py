@@ -1,0 +1,183 @@
+"""Delete the data of deleted claims after seven days, or earlier if its disk runs short and a copy has the same data.
+
+The days are counted while this program runs, with the monotonic clock. So no date, right or wrong, can shorten them.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections.abc import Callable, Container
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
+
+from ..host.files import write_atomic
+from ..host.system import System
+from . import headroom, set_aside, tree
+from .directory import Directory
+from .set_aside import Entry
+
+log = logging.getLogger(__name__)
+
+AGES = "/var/lib/nodebake/set-aside.json"
+_PROBLEMS = f"{paths.VOLUME_RUNTIME}/short-disks"
+_DAY_S = 24 * 3600
+_KEPT_S = 7 * _DAY_S
+_PAUSE_S = 10
+_LONGEST_STEP_S = 600  # the monotonic clock can jump too, when a virtual machine continues after a pause
+_SAVE_S = 600  # a crash prolongs the term by at most this
+_MEASURING_S = 10  # in one round, so that a disk that runs short does not wait for thousands of sizes
+
+
+@dataclass
+class _Account:
+    """The known facts of an entry: the seconds for which it has been kept, and its bytes."""
+
+    age_s: float = 0
+    size: int | None = None
+
+
+_ACCOUNTS = Reader(dict[str, _Account], AGES, "The seven days begin again")
+
+
+def entries(system: System) -> list[Entry]:
+    """Return this node's entries with their sizes and terms, the oldest first."""
+    accounts = _read(system)
+    return [_described(entry, accounts.get(entry.key, _Account())) for entry in set_aside.scan(system)]
+
+
+def problems(system: System) -> list[str]:
+    """Return one line for each disk that runs short, and still has data that was set aside."""
+    return (system.text(_PROBLEMS) or "").splitlines()
+
+
+class Expiry:
+    """Counts the age of this node's entries, measures them, and deletes those that may go.
+
+    Args:
+        system: This machine.
+        node: The name of its Node.
+        awaited: Returns the directories of the lost volumes that pods wait for. After a restore of etcd, a deleted
+            claim can be back, and its data must then stay.
+        digests: Returns a claim's UID -> the result of tree.digest() for its verified copy.
+    """
+
+    def __init__(
+        self, system: System, node: str, awaited: Callable[[], Container[str]], digests: Callable[[], dict[str, str]]
+    ) -> None:
+        self._system = system
+        self._node = node
+        self._awaited = awaited
+        self._digests = digests
+        self._accounts = _read(system)
+        self._counted_at = time.monotonic()
+        self._saved_at = time.monotonic()
+        self._saved: list[Entry] = []
+        self._own_digests: dict[str, str] = {}  # Entry.key -> digest, so that differing data is read only once
+
+    def reconcile(self) -> float:
+        """Do one round, and return the seconds until the next one."""
+        set_aside.finish_freeing(self._system)
+        found = set_aside.scan(self._system)
+        self._count(found)
+        kept = []
+        for entry in found:
+            is_expired = entry.is_deleted and self._accounts[entry.key].age_s >= _KEPT_S
+            if not (is_expired and self._free(entry, "it has been kept for seven days")):
+                kept.append(entry)
+        self._relieve_disks(kept)
+        self._measure(kept)
+        self._save([_described(entry, self._accounts[entry.key]) for entry in kept])
+        return _PAUSE_S
+
+    def _count(self, found: list[Entry]) -> None:
+        now = time.monotonic()
+        step_s = min(now - self._counted_at, _LONGEST_STEP_S)
+        self._counted_at = now
+        for account in self._accounts.values():
+            account.age_s += step_s
+        self._accounts = {entry.key: self._accounts.get(entry.key, _Account()) for entry in found}
+        for entry in found:
+            if entry.volume in self._awaited():
+                self._accounts[entry.key].age_s = 0
+
+    def _relieve_disks(self, kept: list[Entry]) -> None:
+        """Remove from the disks, and from `kept`, what they can lose. Report the disks that stay short."""
+        disks: dict[int, Path] = {}
+        by_disk: dict[int, list[Entry]] = {}
+        for entry in kept:
+            directory = Directory(self._system, entry.volume)
+            place = directory.path if directory.is_mount else directory.path.parent
+            device = place.stat().st_dev
+            disks[device] = place
+            by_disk.setdefault(device, []).append(entry)
+        lines = []
+        for device, place in disks.items():
+            digests = self._digests() if headroom.is_short(self._system, place) else {}
+            for entry in [entry for entry in by_disk[device] if entry.is_deleted and entry.uid in digests]:
+                if headroom.is_short(self._system, place) and self._free_if_copied(entry, digests[entry.uid]):
+                    by_disk[device].remove(entry)
+                    kept.remove(entry)
+            if by_disk[device] and headroom.is_short(self._system, place):
+                lines.append(
+                    f"the disk of {place} runs short, and has set-aside data that may be the only copy."
+                    f" To see and delete that data: kubectl nodebake free --node {self._node}\n"
+                )
+        if "".join(lines) != (self._system.text(_PROBLEMS) or ""):
+            write_atomic(self._system.path(_PROBLEMS), "".join(lines), mode=0o644)
+
+    def _free_if_copied(self, entry: Entry, digest: str) -> bool:
+        if entry.volume in self._awaited() or self._own_digests.get(entry.key, digest) != digest:
+            return False
+        self._own_digests[entry.key] = tree.digest_of(Directory(self._system, entry.volume).work / entry.name)
+        reason = "its disk runs short, and the backup target has the same data"
+        return self._own_digests[entry.key] == digest and self._free(entry, reason)
+
+    def _free(self, entry: Entry, reason: str) -> bool:
+        try:
+            set_aside.free(self._system, entry)
+        except (AgentError, OSError) as error:
+            log.warning("cannot delete the data of the deleted claim %s: %s", entry.claim, error)
+            return False
+        log.info("deleted %s of the claim %s, because %s", entry.name, entry.claim, reason)
+        return True
+
+    def _measure(self, kept: list[Entry]) -> None:
+        deadline = time.monotonic() + _MEASURING_S
+        for entry in kept:
+            account = self._accounts[entry.key]
+            if account.size is None and time.monotonic() < deadline:
+                try:
+                    account.size = set_aside.measure(self._system, entry)
+                except (AgentError, OSError) as error:  # a restore may have taken the entry
+                    log.debug("cannot measure %s: %s", entry.key, error)
+
+    def _save(self, described: list[Entry]) -> None:
+        if described != self._saved or (described and time.monotonic() - self._saved_at > _SAVE_S):
+            accounts = {entry.key: asdict(self._accounts[entry.key]) for entry in described}
+            try:
+                write_atomic(self._system.path(AGES), json.dumps(accounts))
+            except OSError as error:  # the disk may be full
+                log.warning("cannot record the age of the data that was set aside: %s", error)
+            self._saved = described
+            self._saved_at = time.monotonic()
+
+
+def _described(entry: Entry, account: _Account) -> Entry:
+    days_left = max(0, math.ceil((_KEPT_S - account.age_s) / _DAY_S)) if entry.is_deleted else None
+    return replace(entry, size=account.size, days_left=days_left)
+
+
+def _read(system: System) -> dict[str, _Account]:
+    """Return Entry.key -> account. Without the record, data is only kept for longer."""
+    try:
+        return _ACCOUNTS.parse(system.text(AGES, 1 << 28) or "{}")
+    except UnreadableRecord as error:
+        log.warning("%s", error)
+        return {}

@@ -1,0 +1,119 @@
+"""Find a claim's set-aside data on all nodes, and read it from there. This runs on a control plane."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+from nodebake.protocol import claims
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.types import Json
+
+from ..kube.as_node import is_ready
+from ..kube.client import MERGE, Api, ApiError
+from ..kube.resources import NODES
+from . import listing, node, swap, tree
+from .directory import LocalVolume
+from .program import Program
+from .set_aside import Entry, claim_of
+from .survey import VOLUMES
+
+log = logging.getLogger(__name__)
+
+_SELECTED_NODE = "volume.kubernetes.io/selected-node"
+_STORAGE_CLASS = "local-path"
+
+
+@dataclass(frozen=True)
+class Kept:
+    """An entry, and the node that has it."""
+
+    node: str
+    entry: Entry
+
+    @property
+    def directory(self) -> str:
+        """The place of the data, relative to the top of the volume. "" is the top."""
+        return swap.subdirectory_of(self.entry.name)
+
+    def describe(self) -> str:
+        """Return the name, the node and the size."""
+        return f"{self.entry.name} on {self.node}, {listing.describe_size(self.entry.size)}"
+
+    def can_move_to(self, volume: LocalVolume) -> bool:
+        """Return whether a rename brings the data into a volume. A claim with another name gets a copy."""
+        is_beside = volume.path.rpartition("/")[0] == self.entry.volume.rpartition("/")[0]
+        return volume.node == self.node and is_beside and claim_of(volume.path) == self.entry.claim
+
+
+def find(api: Api, claim: str) -> tuple[list[Kept], list[str]]:
+    """Return the set-aside data of all claims that were named NAMESPACE/CLAIM, and why there may be more, if so."""
+    nodes = {item["metadata"]["name"]: item for item in api.items(NODES)}
+    lagging = {volume.node for volume in _being_deleted(api, claim)} & nodes.keys()
+    if lagging and all(is_ready(nodes[name]) for name in lagging):
+        log.info("waiting until the data of the deleted claim is set aside")
+        node.wait_for(lambda: {} if _being_deleted(api, claim) else {"is_done": True})
+    doubts = [
+        f"{volume.node} has not set aside the data of a deleted claim yet. Start that machine, and wait until"
+        f" `kubectl get pv` no longer lists {volume.name}"
+        for volume in _being_deleted(api, claim)
+        if volume.node in nodes
+    ]
+    found = []
+    for name, item in nodes.items():
+        entries, is_complete = _published(item)
+        if not is_complete or (name in lagging and is_ready(item)):
+            try:
+                entries = listing.convert(node.ask(api, name, "list-set-aside", claim)).entries
+            except AgentError as error:
+                doubts.append(f"cannot list the set-aside data of {name}: {error}")
+        found += [Kept(name, entry) for entry in entries if entry.claim == claim]
+    return sorted(found, key=lambda kept: kept.entry.name), doubts
+
+
+def attract(api: Api, claim: Json, kept: Kept) -> None:
+    """Have an unbound claim of the default class provisioned next to the data, even if that node is cordoned."""
+    if claim["spec"].get("storageClassName") == _STORAGE_CLASS and _SELECTED_NODE not in claims.annotations_of(claim):
+        path = "/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}".format(**claim["metadata"])
+        with suppress(ApiError):  # on any other node, the claim gets a copy of the data
+            api.call("PATCH", path, {"metadata": {"annotations": {_SELECTED_NODE: kept.node}}}, kind=MERGE)
+
+
+def chunks_of(api: Api, kept: Kept) -> Iterator[bytes]:
+    """Yield the data as a tar archive. Raise AgentError at the end unless the node has confirmed that it is whole."""
+    end_mark = os.urandom(16).hex()
+    words = ["send-set-aside", "--", kept.entry.volume, kept.entry.name, end_mark]
+    # `kubectl exec` loses the end of a stream if its program ends first. So the program waits for its input to end.
+    with node.started(api, kept.node, words) as command, closing(Program(command, has_input=True)) as sender:
+        tail = b""
+        while tail != end_mark.encode():
+            chunk = os.read(sender.output.fileno(), tree.CHUNK_BYTES)
+            if not chunk:
+                sender.wait()
+                raise AgentError(f"on {kept.node}: {sender.last_errors() or 'the connection has ended'}")
+            pending = tail + chunk
+            tail = pending[-len(end_mark) :]
+            yield pending[: -len(end_mark)]
+
+
+def _published(item: Json) -> tuple[list[Entry], bool]:
+    """Return the entries on a Node, and whether they are all that the node has."""
+    try:
+        published = listing.of_node(item)
+    except UnreadableRecord:
+        return [], False
+    return published.entries, published.count <= len(published.entries)
+
+
+def _being_deleted(api: Api, claim: str) -> list[LocalVolume]:
+    volumes = [LocalVolume.of(item) for item in api.items(VOLUMES) if _is_being_deleted(item)]
+    return [volume for volume in volumes if volume and claim_of(volume.path) == claim]
+
+
+def _is_being_deleted(volume: Json) -> bool:
+    is_released = volume.get("status", {}).get("phase") == "Released"
+    return bool(is_released and volume["spec"].get("persistentVolumeReclaimPolicy") == "Delete")

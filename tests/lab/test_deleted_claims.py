@@ -1,0 +1,127 @@
+"""The data of deleted claims comes back without a backup target, with the real provisioner."""
+
+from __future__ import annotations
+
+import json
+import re
+
+from tests.lab import checks, workload
+from tests.lab.operators import Operator
+from tests.lab.scenario import Baker, install, run_steps, switched_on
+from tests.lab.test_volumes import run
+
+SHOP = "kubectl -n shop"
+FILL = "busybox head -c 30000000 /dev/urandom >/data/file; busybox sha256sum /data/file"
+SUM = "busybox sha256sum /data/file"
+
+
+def test_deleted_claims_are_set_aside_restored_and_freed(bake: Baker) -> None:
+    with switched_on(bake, "deleted") as lab:
+        install(lab)
+        operator = Operator(lab, bake.project, has_plugin=True)
+        run_steps(operator, scale_down, delete_the_namespace, stop_as_printed, end_a_pod_with_scratch_space, free)
+
+
+def deploy(operator: Operator, node: str, replicas: int) -> None:
+    labels = {"app": "db"}
+    pod = workload.pod(
+        "exec busybox sleep 100000",
+        mounts=[{"name": "data", "mountPath": "/data"}],
+        nodeSelector={"kubernetes.io/hostname": node},
+    )
+    spec = {
+        "replicas": replicas,
+        "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": pod},
+        "volumeClaimTemplates": workload.claim(None),
+        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+    }
+    metadata = {"name": "db", "namespace": "shop"}
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}
+    checks.apply(
+        operator.lab, namespace, {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata, "spec": spec}
+    )
+
+
+def in_pod(operator: Operator, pod: str, script: str) -> str:
+    run(operator, f"{SHOP} wait --for=create pod/{pod}; {SHOP} wait --for=condition=Ready --timeout=150s pod/{pod}")
+    return run(operator, f"{SHOP} exec {pod} -- sh -c '{script}'")
+
+
+def set_aside(operator: Operator) -> dict[str, list[str]]:
+    """Return a machine's name -> the kinds of its measured entries, as the cluster's status shows them."""
+    status = json.loads(operator.lab.machine("control-1").run("nodebake status --cluster --json", check=False).stdout)
+    return {
+        row["name"]: sorted(entry["name"].partition("-")[0] for entry in row["set_aside"]["entries"] if entry["size"])
+        for row in status["machines"]
+    }
+
+
+def scale_down(operator: Operator) -> None:
+    deploy(operator, "worker-1", 2)
+    written = in_pod(operator, "db-1", FILL)
+    run(operator, f"{SHOP} scale statefulset/db --replicas=1; {SHOP} wait --for=delete --timeout=90s pvc/data-db-1")
+    output = run(operator, "kubectl nodebake restore shop/data-db-1 --yes")  # at once, so it may have to wait
+    assert "new data: deleted-" in output, output
+    run(operator, f"{SHOP} scale statefulset/db --replicas=2")
+    assert in_pod(operator, "db-1", SUM) == written
+
+
+def delete_the_namespace(operator: Operator) -> None:
+    """One claim returns before its namespace does. The other has been created again, on another node."""
+    lab = operator.lab
+    written = {pod: in_pod(operator, pod, FILL) for pod in ("db-0", "db-1")}
+    run(operator, "kubectl delete namespace shop")
+    lab.wait(lambda: set_aside(operator)["worker-1"] == ["deleted"] * 2, 90, "status shows both claims")
+    assert "61 MB in 2 directories" in run(operator, "kubectl nodebake status --cluster || true")
+    assert "61 MB in 2 directories" in lab.machine("worker-1").run("nodebake status", check=False).stdout
+    assert "no node reports" in run(operator, "! kubectl nodebake restore default/data-db-1 --yes")
+
+    assert "namespace: a new one" in run(operator, "kubectl nodebake restore shop/data-db-1 --yes")
+    assert lab.machine("worker-1").run("sha256sum /srv/volumes/claims/*/file").stdout[:64] == written["db-1"][:64]
+
+    deploy(operator, "control-1", 1)
+    in_pod(operator, "db-0", "echo initial >/data/file")
+    follow_the_refusal(operator, "kubectl nodebake restore shop/data-db-0 --yes")
+    assert in_pod(operator, "db-0", SUM) == written["db-0"]
+
+
+def follow_the_refusal(operator: Operator, command: str) -> str:
+    """Run a restore between the commands that its first attempt prints, and return its output."""
+    refusal = run(operator, f"! {command}")
+    stop, start = ("; ".join(re.findall(r"(?m)^ +(kubectl .*)", part)) for part in refusal.split("After the restore"))
+    return run(operator, f"set -e; {stop}; {command}; {start}")
+
+
+def stop_as_printed(operator: Operator) -> None:
+    """The printed commands keep the claim, and leave the StatefulSet as it was."""
+    state = f"{SHOP} get pvc/data-db-0 statefulset/db -o jsonpath='{{..uid}} {{..whenScaled}}'"
+    before = run(operator, state)
+    [replaced] = re.findall(r"replaced-\w+", run(operator, "kubectl nodebake free --node control-1 --dry-run"))
+    follow_the_refusal(operator, f"kubectl nodebake restore shop/data-db-0 --copy {replaced} --yes")
+    assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"
+    assert run(operator, state) == before
+
+
+def end_a_pod_with_scratch_space(operator: Operator) -> None:
+    lab = operator.lab
+    pod = workload.pod_with_claim("scratch", "echo x >/data/file; busybox sleep 3")
+    template = {"spec": workload.claim(None)[0]["spec"]}
+    pod["spec"]["volumes"] = [{"name": "data", "ephemeral": {"volumeClaimTemplate": template}}]
+    pod["spec"]["nodeSelector"] = {"kubernetes.io/hostname": "worker-1"}
+    checks.apply(lab, pod)
+    checks.wait_phase(lab, "scratch", "Succeeded", 120)
+    lab.kubectl("delete", "pod/scratch")
+    lab.wait(lambda: "scratch" not in lab.kubectl("get", "pv").stdout, 90, "the volume is deleted")
+    assert "scratch" not in lab.machine("worker-1").run("find /srv/volumes/claims").stdout
+
+
+def free(operator: Operator) -> None:
+    lab = operator.lab
+    assert set_aside(operator) == {"control-1": ["replaced"], "worker-1": ["deleted"]}
+    assert "not confirmed" in run(operator, "! echo n | kubectl nodebake free --node worker-1")
+    for name in ("worker-1", "control-1"):
+        run(operator, f"echo y | kubectl nodebake free --node {name}")
+        assert not lab.machine(name).run("ls /srv/volumes/claims/.nodebake/*/", check=False).stdout
+    lab.wait(lambda: not any(set_aside(operator).values()), 60, "status shows no set-aside data")
+    assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"
