@@ -66,7 +66,7 @@ def target_of(system: System, confirmed: ClusterTarget | None = None) -> Cluster
 
 
 def finish(system: System, number: int) -> Finished:
-    finished = Finished(build(number).generation, Keys([], []), VERSIONS)
+    finished = Finished(build(number).generation, Keys(), VERSIONS)
     synchronize(system, change=lambda record: record.merge(ClusterRecord(finished=finished)))
     return finished
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import json
 import random
+import re
 import shutil
 import string
+import subprocess
 import uuid
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -23,6 +25,7 @@ from nodebake.agent.controller.recorded_apply import RecordedApply
 from nodebake.agent.etcd.client import API_SERVER, Credentials, Etcd
 from nodebake.agent.etcd.member import removal
 from nodebake.agent.host.system import System
+from nodebake.agent.kube import client_certificates
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.status import deleted_objects
@@ -45,6 +48,7 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rollout import CONFIG_MAP, Rollout, Trigger
 from nodebake.protocol.rotation import Keys
 from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 from tests.support import samples
 from tests.support.layout import IMAGES, on_loopback
@@ -422,10 +426,26 @@ def test_objects_that_return_after_a_rollback_exist_but_no_job_runs_again(plane:
     assert not exists(plane, f"{JOBS}/finished")
 
 
-def test_a_damaged_record_deletes_and_resets_nothing(plane: Stand) -> None:
+def test_an_unreadable_record_stops_changes_until_an_administrator_deletes_it(
+    plane: Stand, binaries: Path, tmp_path: Path
+) -> None:
     apply(plane, 1, secret("changed"), secret("forgotten"))
     plane.admin.call("PATCH", f"{CORE}/secrets/changed", {"data": {"password": "bmV3"}}, kind=MERGE)
     plane.control_plane.call("PATCH", OBJECT_RECORD, {"binaryData": {"objects.json.gz": "eA=="}}, kind=MERGE)
+    for action in (lambda: apply(plane, 2, secret("changed"), secret("early")), lambda: plan(plane)):
+        with pytest.raises(UnreadableRecord, match="nodebake-objects") as raised:
+            action()
+    assert not exists(plane, f"{CORE}/secrets/early")
+    assert plane.admin.call("GET", OBJECT_RECORD)["binaryData"] == {"objects.json.gz": "eA=="}
+
+    [command] = re.findall(r"run: kubectl (.+?)\. Then", raised.value.remedy)
+    certificate = client_certificates.Identity(plane.authority, tmp_path / "admin.pem", "alice", "system:masters")
+    certificate.renew_if_due()
+    login = [f"--client-{part}={certificate.file}" for part in ("certificate", "key")]
+    server = [f"--server={plane.server}", f"--certificate-authority={plane.authority.certificate}"]
+    kubectl = [binaries / "kubectl", *login, *server, f"--cache-dir={tmp_path}"]
+    assert subprocess.run([*kubectl, *command.split()[2:]], capture_output=True).returncode, "the policy protects it"
+    subprocess.run([*kubectl, *command.split()], check=True)
     apply(plane, 2, secret("changed"))
     carry_out(plane, plan(plane))
     assert plane.admin.call("GET", f"{CORE}/secrets/changed")["data"] == {"password": "bmV3"}

@@ -139,7 +139,7 @@ class Site:
     def _checkpoint(self, _: object, build: Build) -> Mock:
         records = self.records.setdefault(build.number, {})
         return Mock(
-            read=lambda kind: records,
+            read=lambda kind, reader: {title: reader.convert(content) for title, content in records.items()},
             save=lambda kind, title, content: records.setdefault(title, content),
             forget_all=lambda kind: records.clear(),
         )

@@ -77,12 +77,7 @@ def read(folder: Path) -> Seed:
         key = claimed_key(signed)
         manifest = verify(signed, ManifestKind.SEED, key)
         documents = media.read_documents(folder, manifest)
-    try:
-        settings = Settings.parse(manifest.fields["installer"])
-    except (LookupError, TypeError, ValueError) as error:
-        raise AgentError(
-            "cannot use the seed: it was not built for this installer", "use a seed and a boot.iso of the same build"
-        ) from error
+    settings = Settings.parse(manifest.fields.get("installer", ""))
     return Seed(manifest, key, documents, settings, folder / media.TARBALL)
 
 

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 from nodebake.protocol.interfaces import Interface
 
+from .typed_json import Reader, UnreadableRecord
+
 _DISKS = "var/lib/nodebake/chosen-disks.json"
 REPLACED = "var/lib/nodebake/replaced-hardware"  # Choices.replaced, one on each line
 _DROP_IN = "etc/systemd/network/10-netplan-{}.network.d/nodebake-choice.conf"
@@ -53,6 +55,29 @@ class SiteAddress(NamedTuple):
         return ", ".join(f"{name} {value}" for name, value in values.items() if value)
 
 
+class ChosenDisks(NamedTuple):
+    """The part of Choices that concerns disks."""
+
+    disks: Mapping[str, str]
+    system_disks: Sequence[str]
+
+
+SITE_FILE = Reader(SiteAddress, f"/{SITE}", "Choose the machine's address again with `sudo nodebake address`")
+DISKS_FILE = Reader(
+    ChosenDisks, f"/{_DISKS}", f"Make sure that the cluster file names this machine's disks, and run: sudo rm /{_DISKS}"
+)
+
+
+def read_site(root: Path) -> SiteAddress | None:
+    """Return the chosen site address, if any. Raise UnreadableRecord or OSError."""
+    return SITE_FILE.read(root / SITE)
+
+
+def read_disks(root: Path) -> ChosenDisks:
+    """Return the chosen disks. Raise UnreadableRecord or OSError."""
+    return DISKS_FILE.read(root / _DISKS) or ChosenDisks({}, ())
+
+
 class Choices(NamedTuple):
     """The differences between a machine and its entry in the cluster file.
 
@@ -72,7 +97,10 @@ class Choices(NamedTuple):
 
     @classmethod
     def read(cls, root: Path) -> Choices:
-        """Return the choices of the machine at `root`. A damaged file counts as no choice."""
+        """Return the choices of the machine at `root`. Leave out a choice that is unreadable.
+
+        The machine has to boot nevertheless. read_site() and read_disks() raise an error instead.
+        """
         interfaces = {}
         for file in sorted(root.glob(_DROP_IN.format("*"))):
             name = file.parent.name.removeprefix("10-netplan-").removesuffix(".network.d")
@@ -82,19 +110,19 @@ class Choices(NamedTuple):
         with suppress(OSError, ValueError):
             replaced = (root / REPLACED).read_text().splitlines()
         site = None
-        with suppress(OSError, ValueError, TypeError):
-            site = SiteAddress(**json.loads((root / SITE).read_bytes()))
-        try:
-            return cls(interfaces, replaced=replaced, site=site, **json.loads((root / _DISKS).read_bytes()))
-        except (OSError, ValueError, TypeError):
-            return cls(interfaces, replaced=replaced, site=site)
+        with suppress(OSError, UnreadableRecord):
+            site = read_site(root)
+        disks = ChosenDisks({}, ())
+        with suppress(OSError, UnreadableRecord):
+            disks = read_disks(root)
+        return cls(interfaces, disks.disks, disks.system_disks, replaced, site)
 
     def files(self) -> dict[str, bytes]:
         """Return path below the root directory -> content, in the order in which to write them."""
         texts = dict(_WAIT_FOR_ANY) if self.interfaces else {}
         texts |= {_DROP_IN.format(name): f"{_RESET_MATCH}{selector}\n" for name, selector in self.interfaces.items()}
         if self.disks or self.system_disks:
-            texts[_DISKS] = json.dumps({"disks": self.disks, "system_disks": self.system_disks}, indent=1)
+            texts[_DISKS] = json.dumps(ChosenDisks(self.disks, self.system_disks)._asdict(), indent=1)
         if self.replaced:
             texts[REPLACED] = "".join(f"{value}\n" for value in self.replaced)
         return {path: text.encode() for path, text in texts.items()}

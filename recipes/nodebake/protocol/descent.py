@@ -7,17 +7,17 @@ because two clones of a repository count independently.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from functools import lru_cache
-from typing import Any
+from typing import Annotated, Any
 
 from . import facts, paths, rotation, versions
 from .errors import InstallError
 from .exit_codes import ExitCode
 from .facts import FIXED, LOGINS, REVOKED, Facts, Topic
 from .generation import Generation, Lineage
+from .typed_json import APPLY_AGAIN, CHECK_VERSIONS, INLINE, Reader, parse_cached
 
 MAX_BYTES = 64 << 20  # of a serialized head
 PROMPT = "To accept this plan, type the ID of the generation in the warning: "
@@ -60,7 +60,7 @@ class Head:
         facts: Its facts, with all known revocations. Workers and load balancers have none.
     """
 
-    lineage: Lineage
+    lineage: Annotated[Lineage, INLINE]
     facts: Facts = field(default_factory=dict)
 
     @property
@@ -107,27 +107,28 @@ class Head:
         return json.dumps(self.document(), sort_keys=True)
 
     @classmethod
-    def from_document(cls, fields: Mapping[str, Any]) -> Head:
-        """Parse the result of document(). Raise ValueError, LookupError or TypeError if it is damaged."""
-        return cls(Lineage.parse(fields), dict(fields.get("facts", {})))
-
-    @classmethod
-    @lru_cache(maxsize=8)  # several loops read the same files, which have the facts of up to 5,000 machines
-    def parse(cls, text: str | bytes | None) -> Head | None:
-        """Parse the result of to_json() or of Lineage.to_json(). Return None if the text is missing or damaged."""
-        try:
-            return cls.from_document(json.loads(text or ""))
-        except (ValueError, LookupError, TypeError, RecursionError):
-            return None
+    def parse(cls, text: str | bytes) -> Head | None:
+        """Parse what another machine has sent: to_json(), Lineage.to_json(), or "". Raise UnreadableRecord."""
+        return parse_cached(HEAD, text) if text else None
 
     @classmethod
     def from_files(cls, read: Callable[[str], bytes | None]) -> Head | None:
-        """Return the head in a machine's node files, or None if they are damaged. `read` returns a file by its path."""
-        head = cls.parse(read(paths.GENERATION))
-        try:
-            return replace(head, facts=dict(json.loads(read(paths.FACTS) or ""))) if head else None
-        except (ValueError, TypeError):
-            return head
+        """Return the head in a machine's node files, if they have one. `read` returns a file by its path.
+
+        Raises:
+            UnreadableRecord: The generation or the facts are damaged.
+        """
+        generation = read(paths.GENERATION)
+        if generation is None:
+            return None
+        head = GENERATION_FILE.parse(generation)
+        listed = read(paths.FACTS)
+        return head if listed is None else replace(head, facts=FACTS_FILE.parse(listed))
+
+
+HEAD = Reader(Head, "the generation that another machine has sent", CHECK_VERSIONS)
+GENERATION_FILE = HEAD.at(paths.GENERATION, APPLY_AGAIN)
+FACTS_FILE = Reader(dict[str, dict[str, str]], paths.FACTS, APPLY_AGAIN)
 
 
 def for_0_3(generation: Generation) -> Generation:

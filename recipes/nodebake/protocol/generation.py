@@ -7,7 +7,6 @@ objects and payloads. Signed node files and signed manifests contain its generat
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -54,9 +53,3 @@ class Lineage:
     def to_json(self) -> str:
         """Return the content of paths.GENERATION."""
         return json.dumps(self.document()) + "\n"
-
-    @classmethod
-    def parse(cls, fields: Mapping[str, Any]) -> Lineage:
-        """Parse the result of document(). Raise ValueError, LookupError or TypeError if it is damaged."""
-        number, digest = fields["generation"]
-        return cls(Generation(int(number), str(digest)), frozenset(fields["ancestors"]), frozenset(fields["adopted"]))

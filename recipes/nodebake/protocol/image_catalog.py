@@ -12,6 +12,8 @@ from collections.abc import Collection, Container, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple, cast
 
+from .typed_json import APPLY_AGAIN, Reader
+
 FILE = "images.json"  # in the payload
 
 
@@ -67,16 +69,14 @@ class Catalog(NamedTuple):
         return path.open("rb") if path.name == digest else cast(IO[bytes], gzip.open(path))
 
 
+CATALOG = Reader(Catalog, f"the payload's file {FILE}", APPLY_AGAIN, required=Catalog._fields)
+
+
 def parse(content: bytes) -> Catalog:
-    """Parse the content of FILE."""
-    document = json.loads(content)
-    blobs = {digest: BakedBlob(*fields) for digest, fields in document["blobs"].items()}
-    return Catalog(document["architectures"], document["names"], document["pinned"], blobs, document["public"])
+    """Parse the content of FILE, or raise UnreadableRecord."""
+    return CATALOG.parse(content)
 
 
 def read(path: Path) -> Catalog:
     """Return the catalog in a file, or an empty catalog if the file does not exist."""
-    try:
-        return parse(path.read_bytes())
-    except FileNotFoundError:
-        return Catalog()
+    return CATALOG.read(path) or Catalog()

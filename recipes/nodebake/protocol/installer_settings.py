@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 from nodebake.protocol import os_image
 
+from .typed_json import Reader
+
 ARCHIVE = "installer.img"
 BOOT_FILES = (*os_image.SLOT_FILES, ARCHIVE)  # GRUB or /init puts them into the root folder of the initrd
 SMALLEST_DISK = 8 << 30  # bytes
@@ -97,6 +99,8 @@ class Settings(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Settings:
-        """Parse the result of to_json()."""
-        fields = json.loads(text)
-        return cls(**fields | {"rule": DiskRule(**fields["rule"])})
+        """Parse the result of to_json(), or raise UnreadableRecord."""
+        return SETTINGS.parse(text)
+
+
+SETTINGS = Reader(Settings, "the installer's settings in the seed", "use a seed and a boot.iso of the same build")

@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from . import paths
+from .typed_json import Reader
 from .types import Json
 
 LISTINGS = (paths.SETTINGS, paths.NODE_SETTINGS, paths.MACHINE_SETTINGS)
@@ -49,16 +50,20 @@ class PartDescription(NamedTuple):
 
     @classmethod
     def parse(cls, text: str | None) -> PartDescription:
-        """Parse the result of encode(). A missing or damaged file gives an empty description."""
-        try:
-            fields = json.loads(text or "")
-            return cls(dict(fields["needs"]), dict(fields["joined"]), list(fields["permits"]))
-        except (ValueError, LookupError, TypeError):
-            return cls()
+        """Parse the result of encode(). A missing file gives an empty description. Raise UnreadableRecord."""
+        return cls() if text is None else DESCRIPTION.parse(text)
 
     def permitted_beyond(self, other: PartDescription) -> list[str]:
         """Return the texts of what these settings permit and the other settings do not, sorted."""
         return sorted({entry.partition("\t")[0] for entry in self.permits if entry not in other.permits})
+
+
+DESCRIPTION = Reader(
+    PartDescription,
+    f"{paths.SETTINGS_PART} or {paths.IDENTITY_PART} of a generation",
+    "To take the generation from the cluster, run on a control plane: sudo nodebake update rollback",
+    required=("needs", "joined", "permits"),
+)
 
 
 def fill_placement(form: Json, taints: Mapping[str, Sequence[str]]) -> Json:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from . import paths
 from .descent import Head, Relation, combine, relation
 from .generation import Generation
-from .rotation import Keys, RotationStep
+from .rotation import Keys
 from .target import ClusterTarget, latest
+from .typed_json import Reader, parse_cached
 from .versions import Versions
 
 
@@ -86,22 +87,15 @@ class ClusterRecord:
         return json.dumps(vars(self) | {"newest": newest, "target": target}, sort_keys=True)
 
     @classmethod
-    @lru_cache(maxsize=4)  # several loops read the same record, which has the facts of up to 5,000 machines
-    def parse(cls, text: str | bytes | None) -> ClusterRecord:
-        """Parse the result of to_json(), without unknown fields. A missing or damaged record is empty."""
-        try:
-            fields = json.loads(text or "")
-            return cls(
-                Head.from_document(fields["newest"]) if fields["newest"] else None,
-                ClusterTarget.parse(fields["target"]),
-                _finished(fields["finished"]) if fields["finished"] else None,
-                {name: Generation(*values) for name, values in fields["installed_by_hand"].items()},
-                bool(fields.get("is_abandoned")),
-            )
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            return cls()
+    def parse(cls, text: str | bytes) -> ClusterRecord:
+        """Parse a machine's copy, which is the result of to_json(). Raise UnreadableRecord."""
+        return parse_cached(RECORD_FILE, text)
 
 
-def _finished(values: Any) -> Finished:
-    generation, (rotations, kinds, step, *_), versions, *_ = values
-    return Finished(Generation(*generation), Keys(rotations, kinds, RotationStep(step)), versions)
+RECORD_FILE = Reader(
+    ClusterRecord,
+    paths.CLUSTER_RECORD,
+    "The machine replaces this copy when it reaches the cluster. If the cluster is gone, run:"
+    f" sudo rm {paths.CLUSTER_RECORD}",
+    required=("newest", "target", "finished", "installed_by_hand"),
+)

@@ -26,6 +26,7 @@ from typing import NamedTuple
 from . import netplan, paths, versions
 from .daemons import BALANCER, CONTENT, CONTROLLER, METRICS, NETWORK_POLICIES, enabled_units
 from .parts import LISTINGS, PartDescription
+from .typed_json import UnreadableRecord
 
 # In paths.PROGRAM_DIGESTS, these keys have the IDs of two layers. Processes keep loading files from both layers.
 AGENT = f"{paths.CURRENT_PAYLOAD}/nodebake"
@@ -240,7 +241,7 @@ def impact(before: Files, after: Files) -> Impact:
         needs_drain=_needs_drain(before, after),
         host_files=tuple(sorted(path for path in changed_files if path in listed or _matches(path, _HOST_SETTINGS))),
         host_digest=hashlib.sha256(repr(contents).encode()).hexdigest()[:8] if contents else "",
-        loosened=tuple(_settings_part(after).permitted_beyond(_settings_part(before))),
+        loosened=tuple(_loosened(before, after)),
     )
 
 
@@ -282,8 +283,16 @@ def _listed(files: Files) -> dict[str, list[str]]:
     return listed_files(files.get(paths.MACHINE_SETTINGS, Content("")).text)
 
 
+def _loosened(before: Files, after: Files) -> list[str]:
+    try:
+        installed = _settings_part(before)
+    except UnreadableRecord:  # everything counts as newly permitted, and the change repairs the file
+        installed = PartDescription()
+    return _settings_part(after).permitted_beyond(installed)
+
+
 def _settings_part(files: Files) -> PartDescription:
-    return PartDescription.parse(files.get(paths.SETTINGS_PART, Content("")).text)
+    return PartDescription.parse(files[paths.SETTINGS_PART].text if paths.SETTINGS_PART in files else None)
 
 
 def _needs_drain(before: Files, after: Files) -> bool:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from .target import ClusterTarget
+from .typed_json import CHECK_VERSIONS, Key, Reader
 from .types import Json
 from .update_round import title
 
@@ -215,7 +216,7 @@ class Rollout:
     batch_percent: int
     timeout: int
     canary_time: int = 0
-    state: RolloutState = RolloutState.OFFERED
+    state: Annotated[RolloutState, Key("step")] = RolloutState.OFFERED
     rounds: Sequence[str] = ()
     keys_begun: int = 0
     keys_finished: int = 0
@@ -260,26 +261,8 @@ class Rollout:
 
     @classmethod
     def parse(cls, fields: Json) -> Rollout:
-        """Return the rollout in a JSON object from a control plane.
-
-        Raises:
-            ValueError: A value of an enum is unknown.
-            KeyError: A field is missing.
-        """
-        rollout = cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
-        return replace(
-            rollout,
-            state=RolloutState(fields["step"]),
-            rounds=tuple(rollout.rounds),
-            assignments={name: Assignment(value) for name, value in rollout.assignments.items()},
-            tried_impacts=tuple(rollout.tried_impacts),
-            upcoming=tuple(rollout.upcoming),
-            blocked_drains=tuple(rollout.blocked_drains),
-            waiting_for=WaitingFor(rollout.waiting_for),
-            target=ClusterTarget.parse(fields["target"]),
-            absent=tuple(rollout.absent),
-            pace=Pace(*rollout.pace),
-        )
+        """Return the rollout in a JSON object from a control plane, or raise UnreadableRecord."""
+        return ROLLOUT.convert(fields)
 
     @property
     def attempt_id(self) -> str:
@@ -436,33 +419,19 @@ class MachineReport:
 
     @classmethod
     def parse(cls, fields: Json) -> MachineReport:
-        """Return the report in an untrusted JSON object, with texts that are safe to print.
-
-        Raises:
-            ValueError: The phase is unknown.
-            KeyError: A field is missing.
-            TypeError: The JSON is not an object.
-        """
-        try:
-            phase = Phase(fields["phase"])
-        except ValueError:
-            raise ValueError("the machine's update report has an unknown phase") from None
-        return cls(
-            attempt_id=_printable(fields["attempt_id"]),
-            phase=phase,
-            reason=_printable(fields["reason"]),
-            health_problem=_printable(fields["health_problem"]),
-            needs_drain=bool(fields["needs_drain"]),
-            impact=_printable(fields["impact"]),
-            restarts_nothing=bool(fields["restarts_nothing"]),
-            needs_reboot=bool(fields["needs_reboot"]),
-            is_optional=bool(fields["is_optional"]),
-            overwrites_way_back=bool(fields.get("overwrites_way_back")),
-            is_downloading=bool(fields.get("is_downloading")),
-            loosened=_printable(fields["loosened"]),
-        )
+        """Return the report in an untrusted JSON object, with texts that are safe to print. Raise UnreadableRecord."""
+        report = REPORT.convert(fields)
+        unsafe = {name: value for name, value in vars(report).items() if type(value) is str and not _is_safe(value)}
+        return replace(report, **{name: _printable(text) for name, text in unsafe.items()}) if unsafe else report
 
 
-def _printable(value: object) -> str:
-    text = str(value)[:_MAX_TEXT]
-    return text if text.isprintable() else "".join(character if character.isprintable() else " " for character in text)
+ROLLOUT = Reader(Rollout, "the rollout that a control plane has sent", CHECK_VERSIONS, required=("step", "target"))
+REPORT = Reader(MachineReport, "a machine's update report", CHECK_VERSIONS, required=("attempt_id", "phase"))
+
+
+def _is_safe(text: str) -> bool:
+    return len(text) <= _MAX_TEXT and text.isprintable()
+
+
+def _printable(text: str) -> Any:
+    return "".join(character if character.isprintable() else " " for character in text[:_MAX_TEXT])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import NamedTuple
 
 from . import paths
 from .errors import UpdateError
+from .typed_json import APPLY_AGAIN, Reader
 
 # The kinds of shared keys, as named in `doit rekey`
 CA = "ca"
@@ -83,7 +83,9 @@ class Keys(NamedTuple):
         return None
 
 
+KEYS = Reader(Keys, paths.KEY_STATE, APPLY_AGAIN)
+
+
 def read(file: Path = Path(paths.KEY_STATE)) -> Keys:
     """Read the state of the keys from the node files. Workers do not have it."""
-    keys = Keys(**json.loads(file.read_text()))
-    return keys._replace(step=RotationStep(keys.step))
+    return KEYS.parse(file.read_bytes())

@@ -10,11 +10,11 @@ import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from . import versions
 from .generation import Generation
-from .types import Json
+from .typed_json import CHECK_VERSIONS, Reader
 
 REAPPLY = "sudo nodebake update reapply"  # confirms the target again
 
@@ -140,16 +140,8 @@ class ClusterTarget:
         """Serialize the target."""
         return json.dumps(asdict(self))
 
-    @classmethod
-    def parse(cls, source: Json | str | bytes | None) -> ClusterTarget | None:
-        """Parse to_json() or its JSON object, without unknown fields. Return None if it is missing or damaged."""
-        try:
-            fields = json.loads(source) if isinstance(source, str | bytes) else source or {}
-            raw = cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
-            previous = _build(raw.previous) if raw.previous else None
-            return replace(raw, build=_build(raw.build), confirmed=_build(raw.confirmed), previous=previous)
-        except (ValueError, TypeError, AttributeError):
-            return None
+
+TARGET = Reader(ClusterTarget, "the target that a control plane has sent", CHECK_VERSIONS)
 
 
 def latest(copies: Iterable[ClusterTarget | None]) -> ClusterTarget | None:
@@ -165,8 +157,3 @@ def latest(copies: Iterable[ClusterTarget | None]) -> ClusterTarget | None:
         is_restored=any(target.is_restored for target in same),
         keys_begun=max(target.keys_begun for target in targets),
     )
-
-
-def _build(values: Any) -> Build:
-    (number, digest), bundle, kubernetes, *_ = values
-    return Build(Generation(int(number), str(digest)), str(bundle), str(kubernetes))

@@ -13,11 +13,27 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from datetime import datetime
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
+from itertools import count
+from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Generic, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 from .errors import AgentError
 
@@ -37,9 +53,23 @@ _JSON_NAMES = {
 }
 _LONGEST_FIELD = 200  # characters in an error message. Keys can be untrusted input
 
+# Remedies that several records share
+APPLY_AGAIN = "Copy this machine's current node.tar to a directory on the machine, and run: sudo nodebake apply DIR"
+CHECK_VERSIONS = "Run `sudo nodebake status` on both machines, and bring the one with the older Nodebake up to date"
+
 
 class UnreadableRecord(AgentError, ValueError):
     """A record exists, but it is damaged or has a format that this version does not know."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Key:
+    """The key of a field whose name differs in JSON, as in `token_id: Annotated[str, Key("tokenId")]`."""
+
+    name: str
+
+
+INLINE = Key("")  # the field is a record whose keys are in the enclosing object
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,19 +92,31 @@ class Reader(Generic[_T]):
         """Return the record in a JSON text, or raise UnreadableRecord."""
         return self.convert(self._loads(text, "it"))
 
+    def read(self, file: Path) -> _T | None:
+        """Return the record in a file, or None if the file does not exist. Raise UnreadableRecord or OSError."""
+        try:
+            return self.parse(file.read_bytes())
+        except FileNotFoundError:
+            return None
+
     def parse_values(self, data: Mapping[str, str]) -> _T:
         """Return the record in a ConfigMap's data, where each key is a field and each value is JSON."""
-        known = data.keys() & _fields(cast(Any, self.kind))
+        known = data.keys() & fields_of(cast(Any, self.kind))
         return self.convert({key: self._loads(data[key], f"the field {key}") for key in known})
 
     def convert(self, value: object) -> _T:
         """Return the record in parsed JSON, or raise UnreadableRecord."""
         try:
-            if self.required:
-                _require(self.required, _checked(value, dict))
+            for key in self.required:
+                if key not in _checked(value, dict):
+                    raise _Mismatch("is missing", key)
             return cast(_T, _converter(cast(Any, self.kind))(value))
         except _Mismatch as mismatch:
             raise self.error(mismatch.describe()) from None
+
+    def at(self, name: str, remedy: str) -> Reader[_T]:
+        """Return the reader for the same kind of record in another place."""
+        return dataclasses.replace(self, name=name, remedy=remedy)
 
     def error(self, reason: str) -> UnreadableRecord:
         """Return the error for a defect that the caller has found, for example in the record's compression."""
@@ -85,6 +127,14 @@ class Reader(Generic[_T]):
             return json.loads(text)
         except (ValueError, RecursionError):
             raise self.error(f"{subject} is not valid JSON") from None
+
+
+def parse_cached(reader: Reader[_T], text: str | bytes) -> _T:
+    """Like reader.parse(), for a large record that several loops read. Callers must not change the result."""
+    return cast(_T, _cached_parse(reader, text))
+
+
+_cached_parse = lru_cache(maxsize=16)(Reader.parse)
 
 
 class _Mismatch(Exception):
@@ -99,6 +149,31 @@ class _Mismatch(Exception):
         return f"the field {ascii(field[:_LONGEST_FIELD])[1:-1]} {self}" if field else f"it {self}"
 
 
+class Field(NamedTuple):
+    """A field of a record."""
+
+    name: str
+    kind: Any
+    is_required: bool
+
+
+@cache
+def fields_of(kind: Any) -> dict[str, Field]:
+    """Return key in JSON -> field for a dataclass or a named tuple, in order."""
+    if issubclass(kind, tuple):
+        defaults = cast(Any, kind)._field_defaults
+        is_required = {name: name not in defaults for name in cast(Any, kind)._fields}
+    else:
+        missing = dataclasses.MISSING
+        is_required = {item.name: item.default is item.default_factory is missing for item in dataclasses.fields(kind)}
+    hints = get_type_hints(kind, include_extras=True)
+    fields = {}
+    for name in is_required:
+        hint, key = get_args(hints[name]) if get_origin(hints[name]) is Annotated else (hints[name], Key(name))
+        fields[key.name] = Field(name, hint, is_required[name])
+    return fields
+
+
 @cache
 def _converter(kind: Any) -> _Convert:
     """Return the function that converts parsed JSON to a type."""
@@ -106,122 +181,114 @@ def _converter(kind: Any) -> _Convert:
     arguments = get_args(kind)
     if kind is Any:
         return lambda value: value
+    if origin is None:
+        return _class_converter(kind)
     if origin in (Union, UnionType):
         [inner] = set(arguments) - {NoneType}  # only X | None is supported
         convert = _converter(inner)
         return lambda value: None if value is None else convert(value)
-    if origin is None:
-        return _class_converter(kind)
+    if origin is Literal:
+        return _choice_converter({choice: choice for choice in arguments})
     if issubclass(origin, Mapping):
         return _mapping_converter(arguments[1])
-    if origin is tuple and ... not in arguments:
-        return _tuple_converter(arguments)
     return _array_converter(origin if origin in (list, set, frozenset) else tuple, arguments[0])
 
 
 def _class_converter(kind: Any) -> _Convert:
     if issubclass(kind, Enum):
-        return lambda value: _member(kind, value)
+        return _choice_converter({member.value: member for member in kind})
     if dataclasses.is_dataclass(kind) or issubclass(kind, tuple):
         return _record_converter(kind)
+    if kind is datetime:
+        return _time
+    if kind is Path:
+        return lambda value: Path(_checked(value, str))
     accepted = _SCALARS[kind]
     return lambda value: value if type(value) is kind else _checked(value, *accepted)
 
 
 def _record_converter(kind: Any) -> _Convert:
-    converters = {name: _converter(hint) for name, hint in _fields(kind).items()}
-    required = _without_default(kind)
+    fields = fields_of(kind)
+    readers = {key: (field.name, _converter(field.kind)) for key, field in fields.items()}
+    inline = readers.pop(INLINE.name, None)
+    required = {key: field.name for key, field in fields.items() if field.is_required}
     shapes = (dict, list, tuple) if issubclass(kind, tuple) else (dict,)
 
     def convert(value: Any) -> Any:
-        if type(value) is kind:  # the caller has read this part with another reader
-            return value
         is_object = isinstance(_checked(value, *shapes), dict)
-        fields = {}
+        values = {inline[0]: inline[1](value)} if inline else {}
         try:
-            for name, item in value.items() if is_object else zip(converters, value, strict=False):
-                if name in converters:
-                    fields[name] = converters[name](item)
+            for key, item in value.items() if is_object else zip(readers, value, strict=False):
+                if key in readers:
+                    name, convert_item = readers[key]
+                    values[name] = convert_item(item)
         except _Mismatch as mismatch:
-            mismatch.path.insert(0, name)
+            mismatch.path.insert(0, key)
             raise
-        if len(fields) < len(converters):
-            _require(required, fields)
-        return kind(**fields)
+        for key, name in required.items():
+            if name not in values:
+                raise _Mismatch("is missing", key)
+        return kind(**values)
 
     return convert
 
 
 def _mapping_converter(item_kind: Any) -> _Convert:
-    convert_item = _converter(item_kind)
+    convert_items = _items_converter(item_kind)
 
     def convert(value: Any) -> dict[str, Any]:
         items = _checked(value, dict)
-        return dict(zip(items, _each(convert_item, items.items()), strict=True))
+        return dict(zip(items, convert_items(items, items.values()), strict=True))
 
     return convert
 
 
 def _array_converter(collection: Any, item_kind: Any) -> _Convert:
-    convert_item = _converter(item_kind)
-    return lambda value: collection(_each(convert_item, enumerate(_checked(value, list, tuple))))
+    convert_items = _items_converter(item_kind)
+    return lambda value: collection(convert_items(count(), _checked(value, list, tuple)))
 
 
-def _tuple_converter(kinds: tuple[Any, ...]) -> _Convert:
-    converters = [_converter(kind) for kind in kinds]
+def _items_converter(kind: Any) -> Callable[[Iterable[str | int], Collection[Any]], Iterable[Any]]:
+    """Return a function that gets the keys or indexes of a collection and its items, and converts the items."""
+    convert_item = _converter(kind)
+    unchanged = frozenset(_SCALARS.get(kind, ()))
 
-    def convert(value: Any) -> tuple[Any, ...]:
-        if len(_checked(value, list, tuple)) < len(kinds):
-            raise _Mismatch("is missing", len(value))
-        return tuple(_each(lambda pair: pair[0](pair[1]), enumerate(zip(converters, value, strict=False))))
+    def convert(steps: Iterable[str | int], items: Collection[Any]) -> Iterable[Any]:
+        if unchanged.issuperset(map(type, items)):  # several times faster for the texts about thousands of machines
+            return items
+        converted = []
+        for step, item in zip(steps, items, strict=False):
+            try:
+                converted.append(convert_item(item))
+            except _Mismatch as mismatch:
+                mismatch.path.insert(0, step)
+                raise
+        return converted
 
     return convert
 
 
-def _each(convert: _Convert, items: Iterable[tuple[str | int, Any]]) -> list[Any]:
-    """Convert the values of (key or index, value) pairs."""
-    converted = []
-    for step, item in items:
-        try:
-            converted.append(convert(item))
-        except _Mismatch as mismatch:
-            mismatch.path.insert(0, step)
-            raise
-    return converted
+def _choice_converter(choices: Mapping[Any, Any]) -> _Convert:
+    kind = type(next(iter(choices)))
+
+    def convert(value: Any) -> Any:
+        if _checked(value, kind) not in choices:
+            raise _Mismatch("has a value that this version of Nodebake does not know")
+        return choices[value]
+
+    return convert
+
+
+def _time(value: Any) -> datetime:
+    with suppress(ValueError):
+        if (time := datetime.fromisoformat(_checked(value, str))).tzinfo:
+            return time
+    raise _Mismatch("must be a time in ISO 8601 with a time zone")
 
 
 def _checked(value: Any, *accepted: type) -> Any:
-    is_number_expected = type(value) is bool and bool not in accepted  # to Python, True is an integer
-    if is_number_expected or not isinstance(value, accepted):
+    is_wrong_bool = type(value) is bool and bool not in accepted  # to Python, True is an integer
+    if is_wrong_bool or not isinstance(value, accepted):
         found = _JSON_NAMES.get(type(value), "of another type")
         raise _Mismatch(f"must be {_JSON_NAMES[accepted[0]]}, but is {found}")
     return value
-
-
-def _member(kind: type[Enum], value: Any) -> Enum:
-    _checked(value, type(next(iter(kind)).value))
-    try:
-        return kind(value)
-    except ValueError:
-        raise _Mismatch("has a value that this version of Nodebake does not know") from None
-
-
-def _require(names: Iterable[str], fields: Mapping[str, Any]) -> None:
-    for name in names:
-        if name not in fields:
-            raise _Mismatch("is missing", name)
-
-
-@cache
-def _fields(kind: Any) -> dict[str, Any]:
-    """Return name -> type for the fields of a dataclass or of a named tuple, in order."""
-    hints = get_type_hints(kind)
-    names = kind._fields if issubclass(kind, tuple) else [field.name for field in dataclasses.fields(kind)]
-    return {name: hints[name] for name in names}
-
-
-def _without_default(kind: Any) -> list[str]:
-    if issubclass(kind, tuple):
-        return [name for name in _fields(kind) if name not in cast(Any, kind)._field_defaults]
-    missing = dataclasses.MISSING
-    return [field.name for field in dataclasses.fields(kind) if field.default is field.default_factory is missing]

@@ -10,15 +10,15 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import starmap
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from . import manifest, os_image
 from .generation import Generation, Lineage
 from .manifest import Manifest, ManifestKind, Part
 from .payload import NODE_FILES, Payload
-from .rotation import Keys, RotationStep
+from .rotation import Keys
+from .typed_json import Reader
 
 BLOBS = "blobs"
 
@@ -115,31 +115,8 @@ class UpdateRound:
 
     @classmethod
     def of(cls, verified: Manifest) -> UpdateRound:
-        """Return the round in a manifest. Values that later versions have added are ignored."""
-        fields = json.loads(verified.fields["round"])
-        rotations, kinds, step, *_ = fields["keys"]
-        return cls(
-            lineage=Lineage.parse(fields["lineage"]),
-            versions=fields["versions"],
-            keys=Keys(rotations, kinds, RotationStep(step)),
-            machines={
-                name: MachineEntry(*values[: len(MachineEntry._fields)]) for name, values in fields["machines"].items()
-            },
-            payloads={
-                name: Payload(tuple(starmap(Part, parts)), entry)
-                for name, (parts, entry, *_) in fields["payloads"].items()
-            },
-            operating_systems={
-                arch: SlotImage(version, tuple(starmap(Part, parts)))
-                for arch, (version, parts, *_) in fields["operating_systems"].items()
-            },
-            included=verified.parts,
-            earlier_rounds=tuple(fields["earlier_rounds"]),
-            base=fields["base"],
-            cluster=verified.cluster,
-            served=tuple(fields["served"]),
-            blob_files={digest: tuple(starmap(Part, parts)) for digest, parts in fields["blob_files"].items()},
-        )
+        """Return the round in a manifest, or raise UnreadableRecord."""
+        return replace(ROUND.parse(verified.fields["round"]), included=verified.parts, cluster=verified.cluster)
 
     def as_manifest(self) -> Manifest:
         """Return the manifest to sign."""
@@ -188,6 +165,14 @@ class UpdateRound:
         image = self.operating_systems.get(self.machines[name].arch)
         content = SlotContent(image, self.machines[name].kernel_args) if image else None
         return content if content and running_version not in ("", content.version) else None
+
+
+ROUND = Reader(
+    UpdateRound,
+    "the manifest of the update bundle",
+    "Build the bundle with the cluster's release of Nodebake, or with the next release",
+    required=("payloads", "operating_systems", "earlier_rounds", "base", "served", "blob_files"),
+)
 
 
 def title(generation: int) -> str:

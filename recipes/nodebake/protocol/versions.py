@@ -5,12 +5,12 @@ Sources: "Version Skew Policy" on kubernetes.io, 1.37; "Upgrade etcd from v3.6 t
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from . import paths
 from .errors import UpdateError
+from .typed_json import APPLY_AGAIN, Reader
 
 NODEBAKE_VERSION = "0.5.0.dev0"
 COMPONENTS = ("kubernetes", "etcd", "runc")
@@ -18,11 +18,12 @@ KUBELET_SKEW = 3  # minor versions by which a kubelet may be older than the API 
 # The API server does not start if it emulates an older version, which lacks admission policies in files (KEP-5793).
 _OLDEST_EMULATED = "1.36"
 Versions = Mapping[str, str]  # name of a component or of a fixed setting -> value
+VERSIONS_FILE = Reader(dict[str, str], paths.VERSIONS, APPLY_AGAIN)
 
 
 def installed(file: Path = Path(paths.VERSIONS)) -> dict[str, str]:
     """Return the versions and fixed settings of the installed payload."""
-    return dict(json.loads(file.read_text()))
+    return VERSIONS_FILE.parse(file.read_bytes())
 
 
 def minor(version: str) -> str:

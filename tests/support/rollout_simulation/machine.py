@@ -118,10 +118,10 @@ class Machine:
         }
         files = SimpleNamespace(
             path=lambda name: SimpleNamespace(
-                read_text=lambda: json.dumps(documents[name]),
+                read_bytes=lambda: json.dumps(documents[name]).encode(),
                 is_symlink=lambda: {paths.HEALTHY_ARTIFACT: not self.disk.is_new}[name],
             ),
-            read=lambda name, limit: {paths.CLUSTER_RECORD: self.disk.record.to_json()}[name],
+            load=lambda name, reader, limit: {paths.CLUSTER_RECORD: self.disk.record}[name],
             exists={paths.NEW_MACHINE: self.disk.is_new}.__getitem__,
         )
         return cast(System, files)

@@ -14,13 +14,14 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.typed_json import UnreadableRecord
 from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, build, target_after
 
 EMPTY = ClusterRecord()
 
 
 def finished(number: int) -> Finished:
-    return Finished(build(number).generation, Keys([], []), {"kubernetes": "v1.37.1"})
+    return Finished(build(number).generation, Keys(), {"kubernetes": "v1.37.1"})
 
 
 def random_copies(seed: int) -> list[ClusterRecord]:
@@ -78,9 +79,10 @@ def test_an_installation_is_finished_once_all_control_planes_have_it_at_the_same
     assert record.with_installation("a", finished(2), "a") == record
 
 
-@pytest.mark.parametrize("text", [None, "", "[]", "{}", "7", ClusterRecord(NEWEST).to_json()[:-1]])
-def test_a_damaged_record_is_empty(text: str | None) -> None:
-    assert ClusterRecord.parse(text) == EMPTY
+@pytest.mark.parametrize("text", ["", "[]", "{}", "7", ClusterRecord(NEWEST).to_json()[:-1]])
+def test_a_damaged_record_is_refused(text: str) -> None:
+    with pytest.raises(UnreadableRecord):
+        ClusterRecord.parse(text)
 
 
 def test_fields_of_later_versions_are_ignored() -> None:

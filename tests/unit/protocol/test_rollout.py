@@ -70,7 +70,7 @@ def test_an_untrusted_report_has_a_known_phase_and_short_printable_texts() -> No
     fields = asdict(MachineReport(reason="a\x1b\n" * 1000))
     reason = MachineReport.parse(fields).reason
     assert reason.isprintable() and len(reason) == 500
-    with pytest.raises(ValueError, match="unknown phase"):
+    with pytest.raises(ValueError, match="the field phase"):
         MachineReport.parse(fields | {"phase": "other"})
 
 
@@ -79,7 +79,7 @@ def test_a_manifest_survives_signing() -> None:
     original = update_round.UpdateRound(
         lineage=Lineage(Generation(7, "ab")),
         versions={"etcd": "v3.6.5"},
-        keys=Keys(["first"], [CA], RotationStep.USE),
+        keys=Keys(("first",), (CA,), RotationStep.USE),
         machines={"w": update_round.MachineEntry("worker", "amd64", "10.0.0.2", "files", 1, 2, 3, 4)},
         payloads={"worker-amd64": Payload(parts, "python agent")},
         operating_systems={"amd64": update_round.SlotImage("6.12", parts)},

@@ -10,7 +10,8 @@ import pytest
 
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.rollout import Rollout, RolloutState
-from nodebake.protocol.target import Build, ClusterTarget, latest
+from nodebake.protocol.target import TARGET, Build, ClusterTarget, latest
+from nodebake.protocol.typed_json import UnreadableRecord
 from tests.support.generations import build, target_after
 
 
@@ -74,10 +75,11 @@ def test_a_target_survives_json_with_fields_of_a_later_version() -> None:
     target = target_after("2 3")
     fields = json.loads(target.to_json()) | {"later": 1}
     fields["build"].append("later")
-    parsed = ClusterTarget.parse(json.dumps(fields))
+    parsed = TARGET.convert(fields)
     assert parsed == target and isinstance(parsed.previous, Build)
 
 
-@pytest.mark.parametrize("text", [None, "", "{", "[]", "null", "{}", '{"build": 1, "confirmed": []}'])
-def test_a_damaged_target_counts_as_none(text: str | None) -> None:
-    assert ClusterTarget.parse(text) is None
+@pytest.mark.parametrize("text", ["", "{", "[]", "null", "{}", '{"build": 1, "confirmed": []}'])
+def test_a_damaged_target_is_refused(text: str) -> None:
+    with pytest.raises(UnreadableRecord):
+        TARGET.parse(text)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import pytest
 
-from nodebake.protocol.typed_json import Reader, UnreadableRecord
+from nodebake.protocol.typed_json import Key, Reader, UnreadableRecord
 
 
 class Color(StrEnum):
@@ -27,7 +28,7 @@ class Drawing:
     title: str
     points: Mapping[str, tuple[Point, ...]] = field(default_factory=dict)
     color: Color | None = None
-    pair: tuple[str, bool] = ("", False)
+    drawn: Annotated[datetime | None, Key("drawnAt")] = None
 
 
 DRAWING = Reader(Drawing, "the drawing", "Draw it again")
@@ -54,7 +55,8 @@ def test_unknown_fields_are_ignored_and_missing_fields_get_their_defaults() -> N
             "the field points.p[0].x must be an integer, but is true or false",
         ),
         ('{"title": "", "points": {"\\u001b": 1}}', "the field points.\\x1b must be an array, but is an integer"),
-        ('{"title": "", "pair": [""]}', "the field pair[1] is missing"),
+        ('{"title": "", "points": {"p": [[]]}}', "the field points.p[0].x is missing"),
+        ('{"title": "", "drawnAt": "2020-01-01"}', "the field drawnAt must be a time in ISO 8601 with a time zone"),
         ('{"title": "", "color": "secret"}', "the field color has a value that this version of Nodebake does not know"),
     ],
 )

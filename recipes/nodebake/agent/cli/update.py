@@ -11,6 +11,7 @@ from pathlib import Path
 from nodebake.protocol.errors import InstallError, UpdateError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 
+from ..host import last_rollout
 from ..host.system import System
 from ..update import progress
 from .requirements import local_content_service
@@ -100,7 +101,7 @@ def exit_on_signals() -> None:
 
 
 def _print_progress(*, as_json: bool) -> None:
-    rollout = progress.last_rollout(System())
+    rollout = last_rollout.read(System())
     if as_json:
         print(json.dumps(progress.as_json(System(), rollout), indent=1))
     else:

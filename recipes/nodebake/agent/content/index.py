@@ -13,6 +13,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader, UnreadableRecord
+from nodebake.protocol.types import Json
+
 from ..host.files import write_atomic
 
 log = logging.getLogger(__name__)
@@ -41,9 +44,20 @@ class Entry(NamedTuple):
     blobs: Mapping[str, int]
 
 
+class _IndexFile(NamedTuple):
+    """One copy. `entries` stays JSON, because the checksum also covers what a later version has added."""
+
+    sha256: str
+    entries: Json
+
+
+_ENTRIES = Reader(dict[str, Entry], "the entries of a content store", CHECK_VERSIONS)
+_INDEX_FILE = Reader(_IndexFile, "the index of the content store", "Run: sudo nodebake status")
+
+
 def parse_entries(text: bytes) -> dict[str, Entry]:
     """Parse the JSON of a store's entries. Return name -> entry."""
-    return {name: Entry(*fields) for name, fields in json.loads(text).items()}
+    return _ENTRIES.parse(text)
 
 
 def bundles_for_catch_up(entries: Mapping[str, Entry]) -> dict[str, str]:
@@ -97,17 +111,16 @@ class Index:
 def _read(path: Path) -> dict[str, Entry] | None:
     """Return the entries in one copy, or None if the copy is damaged or missing."""
     try:
-        document = json.loads(path.read_bytes())
-        if document["sha256"] != _checksum(document["entries"]):
-            raise ValueError("the checksum is wrong")
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError, LookupError, TypeError) as error:
+        stored = _INDEX_FILE.read(path)
+        if stored and stored.sha256 != _checksum(stored.entries):
+            raise _INDEX_FILE.error("the checksum is wrong")
+        return _ENTRIES.convert(stored.entries) if stored else None
+    except (OSError, UnreadableRecord) as error:
+        reason = error.problem if isinstance(error, UnreadableRecord) else error
         log.warning(
-            "ignoring %s, a damaged copy of the list of container images and software payloads: %r", path, error
+            "ignoring %s, a damaged copy of the list of container images and software payloads: %s", path, reason
         )
         return None
-    return {name: Entry(*fields) for name, fields in document["entries"].items()}
 
 
 def _checksum(entries: object) -> str:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
+
+from nodebake.protocol import paths
+from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
 log = logging.getLogger(__name__)
 
@@ -15,6 +18,17 @@ class _UserList(NamedTuple):
     servers: dict[str, str]  # name of a machine that is not a worker -> its role
     workers: dict[str, str]  # ID of a bootstrap token -> name of its worker
     revisions: dict[str, int]  # name of a machine with a revoked ISO -> the lowest valid revision of its certificate
+
+
+class _UsersFile(NamedTuple):
+    nodes: list[str]
+    pools: dict[str, str]  # only for the nodes that have a pool
+    servers: dict[str, str]
+    workers: dict[str, str]
+    revisions: Mapping[str, int] = {}
+
+
+USERS_FILE = Reader(_UsersFile, paths.CONTENT_USERS, APPLY_AGAIN)
 
 
 class NodeUsers:
@@ -55,12 +69,11 @@ class NodeUsers:
             status = self._file.stat()
             stamp = (status.st_ino, status.st_ctime_ns, status.st_size)
             if stamp != cached_stamp:
-                document = json.loads(self._file.read_bytes())
-                pools = {user: document["pools"].get(user, "") for user in document["nodes"]}
-                revisions = dict(document.get("revisions", {}))
-                users = _UserList(pools, dict(document["servers"]), dict(document["workers"]), revisions)
+                listed = USERS_FILE.parse(self._file.read_bytes())
+                pools = {user: listed.pools.get(user, "") for user in listed.nodes}
+                users = _UserList(pools, listed.servers, listed.workers, dict(listed.revisions))
                 self._cached = (stamp, users)
-        except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        except (OSError, UnreadableRecord) as error:
             log.debug("cannot read the list of nodes in %s: %s", self._file, error)
             return _UserList({}, {}, {}, {})
         return users

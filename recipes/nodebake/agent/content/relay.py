@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths, update_round
 from nodebake.protocol.errors import UpdateError
-from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, poll_interval
+from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, ROLLOUT, MachineReport, Phase, Rollout, poll_interval
 from nodebake.protocol.target import Position
 from nodebake.protocol.update_round import MachineEntry, UpdateRound
 
@@ -138,7 +138,7 @@ class Relay:
         request.answer_json(self._positions.copy())
 
     def _put_rollout(self, request: Request) -> None:
-        rollout = Rollout.parse(json.loads(request.content()))
+        rollout = ROLLOUT.parse(request.content())
         now = time.monotonic()
         if self._current and self._current.rollout.manifest == rollout.manifest:
             self._current = self._current._replace(rollout=rollout)

@@ -32,6 +32,7 @@ from typing import NoReturn
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
 from ..host.files import write_atomic
@@ -254,7 +255,7 @@ class Applier:
         try:
             with self._config.connect(self._masters, _TIMEOUT_S) as masters:
                 return pending_removals.describe(self._api, masters, record.deployed)
-        except (ApiError, TimeoutError) as error:  # the objects must be applied nevertheless
+        except (ApiError, TimeoutError, UnreadableRecord) as error:  # the objects must be applied nevertheless
             return [f"cannot list the pending removals: {short_reason(error)}"]
 
     def _load_artifact(self) -> DesiredState:
@@ -306,6 +307,7 @@ class Applier:
                     f"the cluster already uses a different build, which has generation {record.generation}"
                 )
             if record is not None and record.inventory is None:
+                deployment.check_replacement(api, self._config.target, inventory, record)
                 log.warning(
                     "replacing the ConfigMap %s, because its content is damaged",
                     inventory_configmap.NAME,

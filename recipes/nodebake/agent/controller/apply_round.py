@@ -65,7 +65,8 @@ class ApplyRound:
         client = ServerSideApply(api)
         # On first use, so that a webhook which refuses undo records delays no credential.
         checkpoint = cache(lambda: Checkpoint.begin(api, self._plan.target) if self._deploys else None)
-        recorded = RecordedApply(api, self._local, self._plan, checkpoint)
+        # Credentials need no record of objects, so an unreadable record delays them only while a plan runs.
+        recorded = RecordedApply(api, self._local, self._plan, checkpoint) if self._deploys else None
         refused = {}
         checked_at = time.monotonic()
         is_complete = False
@@ -84,15 +85,16 @@ class ApplyRound:
             is_complete = self._deploys and read_plan() == self._plan
         finally:
             checkpoint()  # it saves the records that change now
-            recorded.save(is_complete=is_complete)
+            if recorded:
+                recorded.save(is_complete=is_complete)
         while (record := inventory_configmap.get(api)) and record.inventory and read_plan() == self._plan:
             result = self._with_results(record, refused)
             if result == record or inventory_configmap.put(api, result):
                 return
 
-    def _apply(self, name: str, client: ServerSideApply, recorded: RecordedApply) -> None:
+    def _apply(self, name: str, client: ServerSideApply, recorded: RecordedApply | None) -> None:
         item = self._objects[name]
-        if self._deploys:
+        if recorded:
             if name not in self._superseded or not client.find(item):
                 recorded.apply(name)
         elif not is_recorded(self._local, name) or ADDON_LABEL in client.find(item).get("labels", {}):

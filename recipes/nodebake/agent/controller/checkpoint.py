@@ -4,7 +4,7 @@ The records are Secrets, so etcd replicates, encrypts and backs them up with the
 They have REVISION_LABEL, with which only cluster administrators can write a Secret (charts/records.py).
 
 The first record of a thing wins. A rollback deletes each record that it has carried out, so that the next update saves
-the state of its own time. All methods raise ApiError or OSError.
+the state of its own time. All methods raise ApiError, UnreadableRecord or OSError.
 """
 
 from __future__ import annotations
@@ -15,16 +15,19 @@ import json
 from dataclasses import dataclass
 from enum import StrEnum
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar, overload
 
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ..kube.client import METADATA, Api, get_object, try_call
 from . import inventory, inventory_configmap, object_record
 from .data_objects import holds_data
 from .object_record import AppliedObject
+
+_T = TypeVar("_T")
 
 LABEL = "nodebake.local/checkpoint"
 _KIND_LABEL = "nodebake.local/undo"
@@ -62,6 +65,28 @@ class Base(NamedTuple):
     entries: dict[str, AppliedObject]
 
 
+class _SavedBase(NamedTuple):
+    inventory: str
+    entries: dict[str, AppliedObject]
+
+
+class _Index(NamedTuple):
+    """The thing that an undo record is about, and the names of the Secrets with the record's further parts."""
+
+    title: str
+    others: list[str]
+
+
+def undo_reader(kind: type[_T]) -> Reader[_T]:
+    """Return a reader for Checkpoint.read(), which names the record and the remedy."""
+    return Reader(kind, "an undo record", "Delete the record's Secret")
+
+
+_JSON = undo_reader(Json)
+_SAVED_BASE = undo_reader(_SavedBase)
+_INDEX = undo_reader(_Index)
+
+
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
     """The undo records that lead back to one build. Records of other checkpoints are ignored.
@@ -84,7 +109,7 @@ class Checkpoint:
             if base is None:  # also for an outdated plan, which must not delete the records of its successor
                 return None
             checkpoint._delete_all(f"{LABEL},{LABEL}!={checkpoint._label}")
-            checkpoint.save(Kind.BASE, "", {"inventory": base.inventory.document.decode(), "entries": base.entries})
+            checkpoint.save(Kind.BASE, "", _SavedBase(base.inventory.document.decode(), base.entries)._asdict())
         return checkpoint
 
     def base(self) -> Base | None:
@@ -92,9 +117,9 @@ class Checkpoint:
         # In this order, a concurrent update cannot change the records unnoticed, because it saves them first.
         record = inventory_configmap.get(self.api)
         applied = object_record.get(self.api)
-        if saved := self.read(Kind.BASE).get(""):
-            entries = {name: AppliedObject(*values) for name, values in saved["entries"].items()}
-            return Base(inventory.parse(saved["inventory"].encode()), entries)
+        if saved := self.read(Kind.BASE, _SAVED_BASE).get(""):
+            reader = _located(inventory.INVENTORY_FILE, self._name(Kind.BASE, ""))
+            return Base(inventory.parse(saved.inventory.encode(), reader), saved.entries)
         if record and record.deployed and record.deployed.is_of(self.build):
             return Base(record.deployed, {name: applied.entries[name] for name in applied.wanted})
         return None
@@ -120,7 +145,7 @@ class Checkpoint:
             metadata = {"generateName": f"{name}-", "labels": labels}
             part = {"metadata": metadata, "data": {"content": packed[start : start + _PART_SIZE]}}
             others.append(self.api.call("POST", _SECRETS, part, accept=METADATA)["metadata"]["name"])
-        index = base64.b64encode(json.dumps([title, others]).encode()).decode()
+        index = base64.b64encode(json.dumps(_Index(title, others)).encode()).decode()
         secret = {
             "metadata": {"name": name, "labels": labels},
             "data": {"content": packed[:_PART_SIZE], "index": index},
@@ -133,16 +158,21 @@ class Checkpoint:
         if not keeps_newer_form(title):
             self.save(Kind.OBJECT, title, live)
 
-    def read(self, kind: Kind) -> dict[str, Json]:
-        """Return title -> content of the undo records."""
+    @overload
+    def read(self, kind: Kind) -> dict[str, Json]: ...
+    @overload
+    def read(self, kind: Kind, reader: Reader[_T]) -> dict[str, _T]: ...
+    def read(self, kind: Kind, reader: Reader[Any] = _JSON) -> dict[str, Any]:
+        """Return title -> content of the undo records, or raise UnreadableRecord. `reader` is from undo_reader()."""
         selector = f"{REVISION_LABEL},{LABEL}={self._label},{_KIND_LABEL}={kind}"
         secrets = {item["metadata"]["name"]: item["data"] for item in self.api.items(_SECRETS, labelSelector=selector)}
         records = {}
-        for data in secrets.values():
+        for name, data in secrets.items():
             if "index" in data:
-                title, others = json.loads(base64.b64decode(data["index"]))
-                packed = data["content"] + "".join(secrets[name]["content"] for name in others)
-                records[title] = json.loads(inventory_configmap.unpack(packed))
+                title, others = _located(_INDEX, name).parse(base64.b64decode(data["index"]))
+                packed = "".join(secrets.get(part, {}).get("content", "") for part in (name, *others))
+                located = _located(reader, name)
+                records[title] = located.parse(inventory_configmap.unpack_record(packed, located))
         return records
 
     def forget(self, kind: Kind, title: str) -> None:
@@ -168,3 +198,8 @@ class Checkpoint:
 
     def _delete_all(self, selector: str) -> None:
         self.api.call("DELETE", _SECRETS, query={"labelSelector": selector})
+
+
+def _located(reader: Reader[_T], secret: str) -> Reader[_T]:
+    remedy = f"To roll back without that record, run: kubectl -n {_NAMESPACE} delete secret {secret}"
+    return reader.at(f"the undo record in the Secret {secret}", remedy)

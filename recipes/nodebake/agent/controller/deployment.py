@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget, latest
+from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..kube.client import Api
 from . import stored_consent
 from .inventory import Inventory
-from .inventory_configmap import InventoryRecord
+from .inventory_configmap import REMEDY, InventoryRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,18 @@ def read_plan(api: Api, target_file: Path, local: Inventory, record: InventoryRe
     rollout = stored_consent.rollout(api)
     on_disk = ClusterRecord.parse(target_file.read_bytes()).target if target_file.exists() else None
     return plan_of(rollout, on_disk, local, record)
+
+
+def check_replacement(api: Api, target_file: Path, local: Inventory, damaged: InventoryRecord) -> None:
+    """Raise UnreadableRecord unless a new record may replace a damaged record.
+
+    With a new record the cluster counts as empty, and gets all objects of the target. That would continue an update
+    that an operator has paused or aborted, or change a restored cluster without a plan.
+    """
+    plan = read_plan(api, target_file, local, replace(damaged, deployed=local))
+    is_deployed = plan.target.is_finished and not (plan.target.is_restored or plan.target.keeps_objects)
+    if not (plan.is_running or is_deployed):
+        raise UnreadableRecord(damaged.damage, REMEDY)
 
 
 def plan_of(rollout: Rollout | None, on_disk: ClusterTarget | None, local: Inventory, record: InventoryRecord) -> Plan:

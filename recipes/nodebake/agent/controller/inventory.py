@@ -12,11 +12,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Literal
 
+from nodebake.protocol import paths
 from nodebake.protocol.descent import Relation, relation
 from nodebake.protocol.generation import Lineage
 from nodebake.protocol.target import Build
+from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader
 from nodebake.protocol.types import Json
 
 from ..host import generations
@@ -144,48 +146,60 @@ class DesiredState:
         return f"{self.inventory.generation}-{self.sequence}.{digest[:12]}"
 
 
-def parse(document: bytes) -> Inventory:
-    """Parse an inventory.
+@dataclass(frozen=True, slots=True)
+class _ListedKubelet:
+    name: str
+    role: str
+    addresses: frozenset[str]
+    token_id: Annotated[str, Key("tokenId")]
+    labels: Mapping[str, str]
+    storage: str | None
+    denied: bool
+    taints: tuple[str, ...]
+    install_by: Annotated[datetime | None, Key("installBy")] = None  # if it differs from that of the inventory
 
-    Raises:
-        ValueError: The document is not JSON, or a value is invalid.
-        KeyError: A field is missing.
-        TypeError: A field has the wrong type.
-    """
-    content: dict[str, Any] = json.loads(document)
-    approval = content["approval"]
-    if approval not in ("inventory", "group"):
-        raise ValueError(f'the inventory\'s field approval must be "inventory" or "group", got {approval!r}')
-    generation = int(content["generation"])
-    if not 0 <= generation < 1 << 63:
-        raise ValueError("the inventory's generation must be between 0 and 2^63 - 1")
-    kubelets = [_parse_kubelet({"installBy": content["installBy"], **entry}) for entry in content["kubelets"]]
+
+@dataclass(frozen=True, slots=True)
+class _InventoryFile:
+    generation: int
+    lineage: Lineage
+    approval: Literal["inventory", "group"]
+    install_by: Annotated[datetime, Key("installBy")]
+    kubelets: tuple[_ListedKubelet, ...]
+
+
+INVENTORY_FILE = Reader(_InventoryFile, paths.INVENTORY, APPLY_AGAIN)
+
+
+def parse(document: bytes, reader: Reader[_InventoryFile] = INVENTORY_FILE) -> Inventory:
+    """Parse an inventory, or raise UnreadableRecord. `reader` says where the inventory is from."""
+    content = reader.parse(document)
+    if not 0 <= content.generation < 1 << 63:
+        raise reader.error("the field generation must be between 0 and 2^63 - 1")
+    kubelets = [_kubelet(entry, content.install_by) for entry in content.kubelets]
     return Inventory(
-        generation=generation,
-        lineage=Lineage.parse(content["lineage"]),
-        approval="group" if approval == "group" else "inventory",
+        generation=content.generation,
+        lineage=content.lineage,
+        approval=content.approval,
         kubelets={kubelet.name: kubelet for kubelet in kubelets},
         by_token={kubelet.token_id: kubelet for kubelet in kubelets},
         document=document,
     )
 
 
-def _parse_kubelet(entry: Json) -> Kubelet:
-    install_by = datetime.fromisoformat(entry["installBy"])
-    if install_by.tzinfo is None:
-        raise ValueError("the time installBy in the inventory has no time zone")
-    labels = dict(entry["labels"]) | {f"{ROLE}{entry['role']}": ""}
-    if entry["storage"] is not None:
-        labels[STORAGE_LABEL] = entry["storage"]
+def _kubelet(entry: _ListedKubelet, install_by: datetime) -> Kubelet:
+    labels = {**entry.labels, f"{ROLE}{entry.role}": ""}
+    if entry.storage is not None:
+        labels[STORAGE_LABEL] = entry.storage
     return Kubelet(
-        name=entry["name"],
-        role=entry["role"],
-        addresses=frozenset(entry["addresses"]),
-        token_id=entry["tokenId"],
-        install_by=install_by,
+        name=entry.name,
+        role=entry.role,
+        addresses=entry.addresses,
+        token_id=entry.token_id,
+        install_by=entry.install_by or install_by,
         labels=labels,
-        denied=bool(entry["denied"]),
-        taints=tuple(entry["taints"]),
+        denied=entry.denied,
+        taints=entry.taints,
     )
 
 

@@ -7,8 +7,8 @@
     binaryData["deployed.json.gz"]      the inventory of that plan's target, if it is another one
     binaryData["refused.json.gz"]       objects that the API server refused: title -> reason
 
-The admission policy own-objects.yaml lets only control planes write the ConfigMap. A damaged record is ignored, and the
-next control plane replaces it.
+The admission policy own-objects.yaml lets only control planes write the ConfigMap. The next control plane replaces an
+unreadable record, unless that would apply objects without a plan: see deployment.check_replacement().
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ import json
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Annotated, Any, NamedTuple
 
 from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.typed_json import Key, Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 
 from ..kube.client import Api, get_object, try_call
-from ..kube.resources import CONFIG_MAPS, NAMESPACE
-from .inventory import Inventory, parse
+from ..kube.resources import CONFIG_MAPS, NAMESPACE, command_to_delete
+from .inventory import INVENTORY_FILE, Inventory, parse
 
 NAME = "nodebake-inventory"
 REFERENCE = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": NAMESPACE, "name": NAME}}
@@ -47,6 +49,7 @@ class InventoryRecord:
         version: The ConfigMap's resourceVersion, or None if the record is new.
         deployed: The inventory of the last target whose objects were all applied or refused. None in an empty cluster.
         sequence: ClusterTarget.sequence of that target.
+        damage: Why the record is not valid, or "".
     """
 
     inventory: Inventory | None
@@ -55,6 +58,7 @@ class InventoryRecord:
     version: str | None = None
     deployed: Inventory | None = None
     sequence: int = 0
+    damage: str = field(default="", compare=False)
 
     @property
     def generation(self) -> int:
@@ -73,21 +77,51 @@ class InventoryRecord:
         return self.inventory is not None and not inventory.replaces(self.inventory)
 
 
+class _Data(NamedTuple):
+    applied: str
+    plan: str
+
+
+class _BinaryData(NamedTuple):
+    inventory: Annotated[str, Key(_INVENTORY)]
+    refused: Annotated[str, Key(_REFUSED)]
+    deployed: Annotated[str | None, Key(_DEPLOYED)] = None
+
+
+class _ConfigMap(NamedTuple):
+    data: _Data
+    binary: Annotated[_BinaryData, Key("binaryData")]
+
+
+REMEDY = (
+    "To apply all objects of the target now, although its update has not finished, run:"
+    f" {command_to_delete(NAME)}. Or resume the update, or roll it back"
+)
+_CONFIG_MAP = Reader(_ConfigMap, f"the ConfigMap {NAME}", REMEDY)
+_REASONS = Reader(dict[str, str], f"{_REFUSED} in the ConfigMap {NAME}", REMEDY)
+
+
 def read(config_map: Json) -> InventoryRecord:
     """Return the record in a ConfigMap. Its inventory is None if the ConfigMap is damaged."""
     version = str(config_map["metadata"]["resourceVersion"])
     try:
-        applied = config_map["data"]["applied"]
-        binary = dict(config_map["binaryData"])
-        inventory = parse(unpack(binary[_INVENTORY]))
-        plan = config_map["data"]["plan"]
-        sequence = int(plan or 0)
-        deployed = parse(unpack(binary[_DEPLOYED])) if _DEPLOYED in binary else inventory
-        refused = {str(title): str(reason) for title, reason in json.loads(unpack(binary[_REFUSED])).items()}
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, zlib.error):
-        return InventoryRecord(None, version=version)
-    is_applied = applied == str(inventory.generation)
-    return InventoryRecord(inventory, is_applied, refused, version, deployed if plan else None, sequence)
+        data, binary = _CONFIG_MAP.convert(config_map)
+        if not (data.plan or "0").isdecimal():
+            raise _CONFIG_MAP.error("the field data.plan must be an integer")
+        inventory = _unpack_inventory(binary.inventory, _INVENTORY)
+        deployed = inventory if binary.deployed is None else _unpack_inventory(binary.deployed, _DEPLOYED)
+        refused = _REASONS.parse(unpack_record(binary.refused, _REASONS))
+    except UnreadableRecord as error:
+        return InventoryRecord(None, version=version, damage=error.problem)
+    is_applied = data.applied == str(inventory.generation)
+    return InventoryRecord(
+        inventory, is_applied, refused, version, deployed if data.plan else None, int(data.plan or 0)
+    )
+
+
+def _unpack_inventory(packed: str, key: str) -> Inventory:
+    reader = INVENTORY_FILE.at(f"{key} in the ConfigMap {NAME}", REMEDY)
+    return parse(unpack_record(packed, reader), reader)
 
 
 def config_map(record: InventoryRecord) -> Json:
@@ -138,3 +172,11 @@ def unpack(packed: str) -> bytes:
     if not decompressor.eof:
         raise ValueError("a compressed field of a ConfigMap is incomplete or too large")
     return document
+
+
+def unpack_record(packed: str, reader: Reader[Any]) -> bytes:
+    """Like unpack(), but raise the reader's UnreadableRecord."""
+    try:
+        return unpack(packed)
+    except (ValueError, zlib.error):
+        raise reader.error("its compressed content is missing, damaged or too large") from None

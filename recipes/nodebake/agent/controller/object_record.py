@@ -10,21 +10,19 @@ objects, so a restored backup has the record that fits its objects.
 from __future__ import annotations
 
 import json
-import logging
 import re
-import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from nodebake.protocol.target import REAPPLY
+from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ..kube.client import Api, get_object, try_call
-from ..kube.resources import CONFIG_MAPS
+from ..kube.resources import CONFIG_MAPS, command_to_delete
 from .inventory import title
-from .inventory_configmap import pack, unpack
-
-log = logging.getLogger(__name__)
+from .inventory_configmap import pack, unpack_record
 
 NAME = "nodebake-objects"
 _PATH = f"{CONFIG_MAPS}/{NAME}"
@@ -75,6 +73,15 @@ class ObjectRecord:
         return ObjectRecord(entries, [name for name in self.removed if name in entries])
 
 
+_RECORD = Reader(
+    ObjectRecord,
+    f"the record of applied objects in the ConfigMap {NAME}",
+    "To start a new record, which forgets the pending removals, run:"
+    f" {command_to_delete(NAME)}. Then run on a control plane: {REAPPLY}",
+    required=("entries", "removed"),
+)
+
+
 def possible_titles(item: Json) -> tuple[str, str]:
     """Return the title of a manifest's object if its kind has namespaces, and the title if its kind has none.
 
@@ -93,9 +100,10 @@ def missing_from(objects: Iterable[Json], titles: Iterable[str]) -> list[str]:
 
 
 def get(api: Api) -> ObjectRecord:
-    """Return the record. It is empty if the ConfigMap is missing or damaged, so that nothing is deleted then.
+    """Return the record. It is empty if the ConfigMap is missing.
 
     Raises:
+        UnreadableRecord: The ConfigMap is damaged.
         ApiError: The API server refuses the request.
         OSError: The API server does not answer.
     """
@@ -106,6 +114,7 @@ def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
     """Apply a change to the stored record. Repeat if another control plane was faster.
 
     Raises:
+        UnreadableRecord: The ConfigMap is damaged, and stays as it is.
         ApiError: The API server refuses a request.
         OSError: The API server does not answer.
     """
@@ -125,12 +134,5 @@ def modify(api: Api, change: Callable[[ObjectRecord], ObjectRecord]) -> None:
 def _parse(config_map: Json) -> ObjectRecord:
     if not config_map:
         return ObjectRecord()
-    try:
-        fields = json.loads(unpack(config_map["binaryData"][_KEY]))
-        # A control plane with a later version of the agent may have added values.
-        size = len(AppliedObject._fields)
-        entries = {name: AppliedObject(*values[:size]) for name, values in fields["entries"].items()}
-        return ObjectRecord(entries, [name for name in fields["removed"] if name in entries])
-    except (ValueError, LookupError, TypeError, AttributeError, zlib.error):
-        log.warning("ignoring the ConfigMap %s, because its content is damaged", NAME)
-        return ObjectRecord()
+    record = _RECORD.parse(unpack_record(config_map.get("binaryData", {}).get(_KEY, ""), _RECORD))
+    return ObjectRecord(record.entries, [name for name in record.removed if name in record.entries])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 
 from nodebake.protocol import consent
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout
+from nodebake.protocol.rollout import CONFIG_MAP, ROLLOUT, Rollout
 from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..kube.client import METADATA_LIST, Api
 from ..kube.resources import CONFIG_MAPS
@@ -40,8 +40,9 @@ def running(api: Api, target: ClusterTarget) -> Rollout | None:
 
 def _read(api: Api) -> tuple[Rollout | None, int]:
     listing = api.call("GET", CONFIG_MAPS, query=_QUERY)
+    text = listing["items"][0].get("data", {}).get("rollout") if listing["items"] else None
     try:
-        stored = Rollout.parse(json.loads(listing["items"][0]["data"]["rollout"]))
-    except (ValueError, LookupError, TypeError):
+        stored = ROLLOUT.parse(text) if text else None
+    except UnreadableRecord:  # it confirms nothing, and must not delay revocations. `nodebake update` reports it
         stored = None
     return stored, int(listing["metadata"]["resourceVersion"])

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host.files import write_atomic
 from ..host.identity import identity
@@ -57,6 +58,9 @@ class _Result:
 
     newest: str = ""  # file name of this machine's newest backup at the target
     problem: str = ""
+
+
+_RESULT = Reader(_Result, paths.UPLOAD_RESULT, "The next upload replaces the file")
 
 
 def upload(system: System, further: Callable[[str, Path], None] | None = None) -> Backup | None:
@@ -235,9 +239,9 @@ def last_time(system: System) -> datetime | None:
 
 def _last_result(system: System) -> _Result:
     try:
-        return _Result(**json.loads(system.text(paths.UPLOAD_RESULT) or ""))
-    except (ValueError, TypeError):
-        return _Result()
+        return system.load(paths.UPLOAD_RESULT, _RESULT) or _Result()
+    except UnreadableRecord as error:
+        return _Result(problem=error.problem)
 
 
 def rclone(system: System, action: str, *arguments: str) -> str:

@@ -18,14 +18,15 @@ import subprocess
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Annotated
 
 from nodebake.protocol import paths
+from nodebake.protocol.typed_json import INLINE, Reader, UnreadableRecord
 
 from ..host.files import rename_durably, write_atomic
-from ..host.identity import parse_object
 from ..host.system import System
 from . import database, retention
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
@@ -116,18 +117,40 @@ def written_here(system: System) -> dict[Backup, Path]:
     return {backup: file for backup, file in files.items() if _description(file).exists()}
 
 
+@dataclass(frozen=True)
+class _Description:
+    """The file beside a backup that this machine has written. `installation` is the UID of kube-system, or ""."""
+
+    contents: Annotated[database.Contents, INLINE]
+    installation: str = ""
+
+
+_DESCRIPTION = Reader(
+    _Description,
+    "the description of a backup",
+    "The backup can still be restored. To have a backup that can be uploaded, run: sudo nodebake backup",
+    required=("revision", "cluster", "kubernetes", "keys"),
+)
+
+
 def contents(backup: Path) -> database.Contents:
     """Return what a backup contains, without decrypting it. The revision of a copied backup is unknown."""
-    try:
-        fields = json.loads(_description(backup).read_text())
-        return database.Contents(fields["revision"], fields["cluster"], fields["kubernetes"], tuple(fields["keys"]))
-    except (OSError, ValueError, LookupError, TypeError):
-        return database.Contents()
+    return _read_description(backup).contents
 
 
 def installation(backup: Path) -> str:
-    """Return the UID of kube-system in a backup that this machine has written, or ""."""
-    return str(parse_object(_description(backup).read_bytes()).get("installation", ""))
+    """Return the UID of kube-system in a backup that this machine has written, or "" if that UID is unknown."""
+    return _read_description(backup).installation
+
+
+def _read_description(backup: Path) -> _Description:
+    """Return unknown values if the file is unreadable, which must neither hide this backup nor stop other backups."""
+    try:
+        description = _DESCRIPTION.read(_description(backup))
+    except (OSError, UnreadableRecord) as error:
+        log.warning("%s: %s", backup.name, error)
+        description = None
+    return description or _Description(database.Contents())
 
 
 def _description(backup: Path) -> Path:

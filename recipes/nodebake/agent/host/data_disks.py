@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import re
-from operator import itemgetter
 from typing import NamedTuple
 
 from nodebake.protocol import data_disks, paths
+from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
 from .identity import identity
 from .system import System
@@ -37,21 +36,34 @@ class Disk(NamedTuple):
         return f"sudo nodebake disk format {self.mount_point} DEVICE"
 
 
+class _Entry(NamedTuple):
+    device: str
+    filesystem: str
+    mount_point: str
+
+
+DISKS_FILE = Reader(list[_Entry], paths.DISKS, APPLY_AGAIN)
+
+
 def listed(node_files: System) -> list[Disk]:
     """Return the disks in an artifact's node files, or in a machine's installed files."""
     machine = identity(node_files)
     try:
-        entries = json.loads(node_files.text(paths.DISKS) or "[]")
-    except ValueError:  # `nodebake apply` restores a damaged file
+        entries = node_files.load(paths.DISKS, DISKS_FILE) or []
+    except UnreadableRecord:  # problems() reports the file, and `nodebake apply` has to restore it
         return []
     return [
         Disk(device, filesystem, folder, data_disks.label(folder, filesystem, machine.cluster_id, machine.node))
-        for device, filesystem, folder in map(itemgetter("device", "filesystem", "mount_point"), entries)
+        for device, filesystem, folder in entries
     ]
 
 
 def problems(system: System) -> list[str]:
     """Return one line for each disk that is not mounted."""
+    try:
+        system.load(paths.DISKS, DISKS_FILE)
+    except UnreadableRecord as error:
+        return [str(error)]
     lines = []
     for disk in listed(system):
         if system.path(disk.mount_point).is_mount():

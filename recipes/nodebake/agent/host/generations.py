@@ -2,46 +2,69 @@
 
 A rollback lowers only the first. So nobody can replay an older update afterwards. An installation does not change
 the copy of the record, because a machine that is cut off cannot know whether it installs a fork.
+
+A machine has to boot, roll back and repair itself with a damaged file, so most functions leave such a file out.
+check() raises an error instead. Call it before a guard or a deletion relies on these functions.
 """
 
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
-from dataclasses import replace
+from typing import TypeVar
 
 from nodebake.protocol import paths
-from nodebake.protocol.descent import MAX_BYTES, Head
+from nodebake.protocol.descent import FACTS_FILE, GENERATION_FILE, HEAD, MAX_BYTES, Head
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.record import RECORD_FILE, ClusterRecord
 from nodebake.protocol.target import ClusterTarget, latest
+from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
 from .files import write_atomic
 from .system import System
 
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_SOURCE = HEAD.at(paths.CREDENTIALS_SOURCE, APPLY_AGAIN)
+_HIGHEST = HEAD.at(
+    paths.HIGHEST_GENERATION,
+    f"Make sure that you use the newest build, and run: sudo rm {paths.HIGHEST_GENERATION}",
+)
+_FINISHED = HEAD.at(paths.FINISHED_GENERATION, "The next finished update replaces the file")
+
+
+def check(system: System) -> None:
+    """Raise UnreadableRecord if the machine cannot tell which generations it and the cluster have had."""
+    system.load(paths.HIGHEST_GENERATION, _HIGHEST, MAX_BYTES)
+    system.load(paths.CLUSTER_RECORD, RECORD_FILE, MAX_BYTES)
+
 
 def running(system: System) -> Generation | None:
     """Return the generation of the node files. For a worker or a load balancer, it is the last that changed them."""
-    head = Head.parse(system.read(paths.GENERATION))
+    head = _if_readable(system, GENERATION_FILE)
     return head.generation if head else None
 
 
 def of_credentials(system: System) -> Generation | None:
     """Return the generation of of_node_files(), without reading the facts."""
-    head = Head.parse(system.read(paths.CREDENTIALS_SOURCE) or system.read(paths.GENERATION))
-    return head.generation if head else None
+    source = _if_readable(system, _SOURCE)
+    return source.generation if source else running(system)
 
 
 def of_node_files(system: System) -> Head | None:
     """Return the generation of the credentials, with its ancestors and facts. It runs unless it was rolled back."""
-    head = Head.from_files(lambda path: system.read(path, MAX_BYTES))
-    source = Head.parse(system.read(paths.CREDENTIALS_SOURCE))
-    return replace(head, lineage=source.lineage) if head and source else head
+    head = _if_readable(system, GENERATION_FILE)
+    if head is None:
+        return None
+    source = _if_readable(system, _SOURCE) or head
+    return Head(source.lineage, _if_readable(system, FACTS_FILE) or head.facts)
 
 
 def highest(system: System) -> Head | None:
     """Return the generation of the last installation that was not a rollback."""
-    stored = Head.parse(system.read(paths.HIGHEST_GENERATION, MAX_BYTES))
+    stored = _if_readable(system, _HIGHEST)
     current = of_credentials(system)
     if stored is None or (current is not None and current.number > stored.generation.number):
         return of_node_files(system)  # the installation has not called remember_highest() yet
@@ -56,7 +79,7 @@ def remember_highest(system: System) -> None:
 
 def last_finished(system: System) -> Head | None:
     """Return the last generation that was finished while this control plane ran it."""
-    return Head.parse(system.read(paths.FINISHED_GENERATION, MAX_BYTES))
+    return _if_readable(system, _FINISHED)
 
 
 def last_followed(system: System) -> Head | None:
@@ -69,7 +92,7 @@ def last_followed(system: System) -> Head | None:
 
 def record(system: System) -> ClusterRecord:
     """Return this machine's copy of the cluster's record, which is empty until the machine has reached the cluster."""
-    return ClusterRecord.parse(system.read(paths.CLUSTER_RECORD, MAX_BYTES))
+    return _if_readable(system, RECORD_FILE) or ClusterRecord()
 
 
 def completed_plan(system: System) -> int:
@@ -105,3 +128,12 @@ def held_under(system: System) -> int | None:
     """Return the target's sequence at the last hold(), if any."""
     text = system.text(paths.CHANGED_BY_HAND) or ""
     return int(text) if text.isdecimal() else None
+
+
+def _if_readable(system: System, reader: Reader[_T]) -> _T | None:
+    """Read the file whose path is the reader's name."""
+    try:
+        return system.load(reader.name, reader, MAX_BYTES)
+    except UnreadableRecord as error:
+        log.debug("%s", error)
+        return None

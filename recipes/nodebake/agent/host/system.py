@@ -13,9 +13,12 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import Reader, parse_cached
+
+_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +105,19 @@ class System:
         """Return the result of read() as text. Invalid UTF-8 is replaced."""
         data = self.read(name, limit, tail=tail)
         return None if data is None else data.decode(errors="replace")
+
+    def load(self, name: str, reader: Reader[_T], limit: int = 4 << 20) -> _T | None:
+        """Return the record in a file, or None if the file is missing or hidden from this user.
+
+        Raises:
+            UnreadableRecord: The file exists, but is damaged or cannot be opened.
+        """
+        data = self.read(name, limit)
+        if data is None and self.exists(name) and os.access(self.path(name), os.R_OK):
+            data = self.read(name, limit)  # the file may have been created just now
+            if data is None:
+                raise reader.error("the file cannot be opened")
+        return None if data is None else parse_cached(reader, data)
 
     def glob(self, pattern: str) -> list[str]:
         """Return the paths of all matching files on the machine, sorted. Record an unreadable folder."""

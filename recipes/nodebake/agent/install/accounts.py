@@ -9,14 +9,15 @@ import json
 import logging
 import os
 from pathlib import Path
-from typing import Any
 
 from nodebake.protocol import os_image, paths
 from nodebake.protocol.facts import login_ids
+from nodebake.protocol.typed_json import Reader
 
 from ..host import files
 from ..host.system import System, run
 from . import passwd, removed_logins, root_password
+from .removed_logins import ACCOUNTS_FILE, Account
 
 log = logging.getLogger(__name__)
 
@@ -33,25 +34,32 @@ _GECOS = 4
 _HOME = 5
 _EXPIRY = 7
 
+_MANAGED = Reader(
+    dict[str, bool],
+    paths.MANAGED_ACCOUNTS,
+    f"Lock the accounts that the cluster file no longer has, and run: echo {{}} | sudo tee {paths.MANAGED_ACCOUNTS}",
+)
+
 
 def apply(system: System) -> None:
     """Create and change the accounts of paths.ACCOUNTS, and lock those that it no longer has. Home folders stay.
 
     Raises:
         InstallError: A program of the package passwd has failed.
+        UnreadableRecord: The machine cannot tell which accounts or logins were removed. No account was changed.
     """
     root_password.apply(system)
     removed_logins.refresh(system)
     wanted = _wanted(system)
     # Name -> whether the password is from the cluster file. A password that was set by hand stays.
-    managed = dict.fromkeys(_from_cloud_init(system), False) | json.loads(system.text(paths.MANAGED_ACCOUNTS) or "{}")
-    has_password = {name: account["passwordHash"] is not None for name, account in wanted.items()}
+    managed = dict.fromkeys(_from_cloud_init(system), False) | (system.load(paths.MANAGED_ACCOUNTS, _MANAGED) or {})
+    has_password = {name: account.password_hash is not None for name, account in wanted.items()}
     both = {name: managed.get(name) or has_password.get(name, False) for name in (*managed, *wanted)}
     files.write_atomic(system.path(paths.MANAGED_ACCOUNTS), json.dumps(both))  # for the run after an interruption
     for name, account in wanted.items():
-        _enable(system, name, account["keys"])
+        _enable(system, name, account.keys)
         if both[name]:
-            passwd.set_password(system, name, account["passwordHash"] or passwd.LOCKED)
+            passwd.set_password(system, name, account.password_hash or passwd.LOCKED)
     files.write_atomic(system.path(_SUDOERS), "".join(f"{name} {_RULE}\n" for name in wanted), mode=0o440)
     for name in sorted(managed.keys() - wanted.keys()):
         _lock(system, name)
@@ -71,17 +79,17 @@ def take_from(system: System, node_files: System) -> None:
         apply(system)
 
 
-def _wanted(system: System) -> dict[str, Any]:
+def _wanted(system: System) -> dict[str, Account]:
     """Return the contents of paths.ACCOUNTS, without what the cluster has removed since."""
     removed = removed_logins.read(system)
     wanted = {}
-    for name, account in json.loads(system.path(paths.ACCOUNTS).read_text()).items():
-        logins = login_ids(name, account["keys"], account["passwordHash"])
+    for name, (keys, password_hash) in ACCOUNTS_FILE.parse(system.path(paths.ACCOUNTS).read_bytes()).items():
+        logins = login_ids(name, keys, password_hash)
         if valid := [login for login_id, login in logins.items() if login_id not in removed]:
-            account["keys"] = [key for key in account["keys"] if key in valid]
-            if account["passwordHash"] not in (None, *valid):
-                account["passwordHash"] = passwd.LOCKED  # first boot has set the ISO's password
-            wanted[name] = account
+            is_removed = password_hash not in (None, *valid)  # first boot has set the ISO's password
+            wanted[name] = Account(
+                [key for key in keys if key in valid], passwd.LOCKED if is_removed else password_hash
+            )
     return wanted
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from nodebake.protocol import paths, restarts
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.restarts import Content, Impact
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host import files
 from ..host.system import System
@@ -44,9 +46,17 @@ def parts_to_verify(system: System, update: Artifact) -> list[Part]:
     return list(update.payload.parts)
 
 
+class _Restarts(NamedTuple):
+    restarted: Sequence[str]
+    reloaded: Sequence[str]
+
+
+_MARKER = Reader(_Restarts, paths.RESTART_MARKER, "The next installation restarts all services")
+
+
 def remember(system: System, impact: Impact) -> None:
     """Store the restarts before any file is replaced. Afterwards, the files no longer show what has changed."""
-    files.write_atomic(system.path(paths.RESTART_MARKER), json.dumps([impact.restarted, impact.reloaded]))
+    files.write_atomic(system.path(paths.RESTART_MARKER), json.dumps(_Restarts(impact.restarted, impact.reloaded)))
 
 
 def _pending(system: System, artifact: Artifact) -> Impact:
@@ -58,9 +68,9 @@ def _pending(system: System, artifact: Artifact) -> Impact:
     for machine in (system, artifact.node_files):
         units.update(*restarts.listed_files(machine.text(paths.MACHINE_SETTINGS) or "").values())
     try:
-        restarted, reloaded = json.loads(text)
+        restarted, reloaded = _MARKER.parse(text)
         return Impact(sorted(units.intersection(restarted)), sorted(units.intersection(reloaded)))
-    except (ValueError, TypeError):
+    except UnreadableRecord:
         return Impact(artifact.units())
 
 

@@ -20,8 +20,9 @@ from typing import NamedTuple
 from nodebake.protocol import paths, versions
 from nodebake.protocol.descent import Head, combine
 from nodebake.protocol.generation import Generation
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.record import RECORD_FILE, ClusterRecord
 from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord, parse_cached
 
 from ..content.client import Client, client_context
 from ..etcd import client as etcd
@@ -33,6 +34,11 @@ from ..kube import api_servers
 log = logging.getLogger(__name__)
 
 _KEY = "/nodebake/record"  # compressed, because the facts of 5,000 machines approach etcd's limit for a value
+_IN_ETCD = RECORD_FILE.at(
+    f"the key {_KEY} in etcd",
+    "If other control planes can read it, reinstall this machine from a newer ISO. Otherwise power on all"
+    f" control planes, so that their copies return, and run as root on an etcd member: etcdctl del {_KEY}",
+)
 _ETCD_TIMEOUT_S = 3.0
 _TIMEOUT_S = 5
 
@@ -70,8 +76,13 @@ def ask_etcd(system: System) -> Answer:
 
 
 def in_snapshot(snapshot: Path) -> ClusterRecord:
-    """Return the record in an intact snapshot of etcd. A missing or damaged record is empty."""
-    return _decode(database.value_of(snapshot, _KEY.encode()))
+    """Return the record in an intact snapshot of etcd. A missing record is empty.
+
+    Raises:
+        EtcdError: The record is unreadable.
+    """
+    value = database.value_of(snapshot, _KEY.encode())
+    return _decode(value) if value else ClusterRecord()
 
 
 def find_newest(system: System, *new_node_files: System) -> Head | None:
@@ -169,21 +180,19 @@ def _read(member: etcd.Etcd) -> Answer:
     """Read linearizably, so that a member that is cut off cannot give an old answer."""
     response = member.call("kv/range", {"key": etcd.encode(_KEY)}, seconds=_ETCD_TIMEOUT_S)
     [entry] = response.get("kvs", [{}])
-    record = _decode(base64.b64decode(entry.get("value", "")))
-    if entry and record == ClusterRecord():  # a control plane from an old ISO would replace the record, and serve
-        raise etcd.EtcdError(
-            f"cannot read the key {_KEY} in etcd: its value is damaged, or comes from a later version of Nodebake",
-            "If other control planes can read it, reinstall this machine from a newer ISO. Otherwise power on all"
-            f" control planes, so that their copies return, and run as root on an etcd member: etcdctl del {_KEY}",
-        )
+    record = _decode(base64.b64decode(entry.get("value", ""))) if entry else ClusterRecord()
     return Answer(member, record, entry.get("mod_revision", "0"), response["header"]["cluster_id"])
 
 
 def _decode(value: bytes) -> ClusterRecord:
+    """Raise EtcdError for an unreadable record, which a control plane from an old ISO would otherwise replace."""
     try:
-        return ClusterRecord.parse(zlib.decompress(value))
+        return parse_cached(_IN_ETCD, zlib.decompress(value))
     except zlib.error:
-        return ClusterRecord()
+        error = _IN_ETCD.error("its compression is damaged")
+    except UnreadableRecord as unreadable:
+        error = unreadable
+    raise etcd.EtcdError(error.problem, error.remedy)
 
 
 def _swap(answer: Answer, record: ClusterRecord) -> bool:
@@ -210,4 +219,6 @@ def _ask(node_files: System, host: str) -> Head | None:
         return Head.parse(Client(host, context, _TIMEOUT_S).send("GET", "/update/generation?format=2"))
     except OSError as error:
         log.debug("cannot ask the control plane %s for the cluster's generation: %s", host, error)
-        return None
+    except UnreadableRecord as error:  # one control plane must not keep the other machines from booting
+        log.warning("ignoring the control plane %s: %s", host, error)
+    return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from nodebake.protocol import descent, paths
+from nodebake.protocol.descent import Head
 from nodebake.protocol.record import ClusterRecord
 
 from ..host import generations
@@ -19,7 +20,9 @@ def check(system: System, node_files: System, *, is_dry_run: bool) -> bool:
     Raises:
         InstallError: The machine must not install the artifact.
     """
-    offered = generations.of_node_files(node_files)
+    if system.exists(paths.INSTALLED):
+        generations.check(system)
+    offered = Head.from_files(lambda path: node_files.read(path, descent.MAX_BYTES))
     if offered is None:
         return True
     cluster = cluster_record.find_newest(system, node_files)

@@ -13,14 +13,14 @@ import shutil
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.choices import Choices
+from nodebake.protocol.choices import Choices, read_disks
 from nodebake.protocol.data_disks import SERVICE_FOLDERS, escape, mount_unit
 from nodebake.protocol.disk_layout import EMPTY_BYTES, FAST_DERIVATION, read_ends
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import files, slots
-from ..host.data_disks import Disk, kept, listed, unit_path
+from ..host.data_disks import DISKS_FILE, Disk, kept, listed, unit_path
 from ..host.system import System, run
 from .layers import UNIT_FOLDER
 
@@ -41,6 +41,8 @@ ExecStartPre=sh -c '! blkid -c /dev/null -t LABEL={label} -s UUID -o value | sor
 
 def check(system: System, node_files: System) -> None:
     """Raise InstallError unless each disk of the node files is either new and empty, or formatted for its purpose."""
+    read_disks(system.root)  # without an unreadable choice, another disk might be formatted
+    node_files.load(paths.DISKS, DISKS_FILE)
     new = _as_chosen(system, _added(system, node_files))
     labels = _labels_in_units(system)
     for disk in new:

@@ -8,13 +8,14 @@ ENTRY is the manifest's field `entry`, and FOLDER is an Artifact. FILE gets a JS
 
 from __future__ import annotations
 
-import json
+from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.archive import BadPartError
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.restarts import Impact
+from nodebake.protocol.typed_json import Reader
 
 from ..host.system import System, run
 from ..status import health
@@ -24,13 +25,27 @@ from .artifact import Artifact, Reason
 _RESULT = f"{paths.UPDATE_RUNTIME}/result.json"
 
 
+class _CheckResult(NamedTuple):
+    impact: Impact
+
+
+class _Failure(NamedTuple):
+    code: int = ExitCode.FAILURE
+    problem: str = ""
+    remedy: str | None = None
+
+
+_RESULT_REMEDY = "Read the log on that machine: journalctl -u nodebake-update -u nodebake-apply"
+_CHECK_RESULT = Reader(_CheckResult, _RESULT, _RESULT_REMEDY)
+_FAILURE = Reader(_Failure, _RESULT, _RESULT_REMEDY)
+
+
 def check(system: System, artifact: Artifact) -> Impact:
     """Let the agent of a prepared update check this machine and compute the impact, or raise InstallError."""
     process = run([*_command(system, artifact, artifact, Reason.UPDATE), "--check"], seconds=1800, errors=True)
     if process.code != 0:
         raise _failure(system, process.error or process.text.strip()[-200:], "nodebake-update")
-    impact = json.loads(system.path(_RESULT).read_text())["impact"]
-    return Impact(**{name: value for name, value in impact.items() if name in Impact._fields})
+    return _CHECK_RESULT.parse(system.path(_RESULT).read_bytes()).impact
 
 
 def activate(system: System, reason: Reason, title: str, *, seconds: int) -> None:
@@ -62,9 +77,9 @@ def _command(system: System, agent: Artifact, artifact: Artifact, reason: Reason
 
 def _failure(system: System, symptom: str, unit: str) -> InstallError:
     """Return the error that the agent has reported. An agent that has crashed or was killed has reported none."""
-    result = json.loads(system.text(_RESULT) or "{}")
+    result = system.load(_RESULT, _FAILURE) or _Failure()
     return InstallError(
-        next((code for code in ExitCode if code == result.get("code")), ExitCode.FAILURE),
-        result.get("problem", f"the installation failed: {symptom}"),
-        result.get("remedy", f"Read the log on that machine: journalctl -u {unit}"),
+        next((code for code in ExitCode if code == result.code), ExitCode.FAILURE),
+        result.problem or f"the installation failed: {symptom}",
+        f"Read the log on that machine: journalctl -u {unit}" if result.remedy is None else result.remedy,
     )

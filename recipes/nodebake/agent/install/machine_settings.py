@@ -14,12 +14,19 @@ from pathlib import Path
 from nodebake.protocol import paths, restarts
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host import files, slots, trial_settings
 from ..host.system import System, run
 from .artifact import Artifact, files_below, installed_files
 
 log = logging.getLogger(__name__)
+
+_ORIGINALS = Reader(
+    dict[str, str],
+    paths.ORIGINAL_SYSCTLS,
+    "Restart the machine to reset the kernel parameters that the cluster file no longer sets",
+)
 
 
 def save_originals(system: System, artifact: Artifact) -> None:
@@ -99,7 +106,11 @@ def _sysctl_names(system: System) -> set[str]:
 
 
 def _original_sysctls(system: System) -> dict[str, str]:
-    return dict(json.loads(system.text(paths.ORIGINAL_SYSCTLS) or "{}"))
+    try:
+        return dict(system.load(paths.ORIGINAL_SYSCTLS, _ORIGINALS) or {})
+    except UnreadableRecord as error:  # a reboot restores the values too, so they must not stop a rollback
+        log.warning("WARNING: %s", error)
+        return {}
 
 
 def _parameter(system: System, name: str) -> Path:

@@ -15,6 +15,7 @@ from nodebake.protocol.daemons import CONTENT, CONTROLLER
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.restarts import HOST_UNITS, Impact
+from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..host import files, generations
 from ..host.identity import environment, identity
@@ -201,7 +202,7 @@ def _change_network(system: System, artifact: Artifact, reason: Reason) -> None:
     try:
         if reason != Reason.ROLLBACK:
             network.apply(system, artifact, is_from_iso=reason == Reason.INSTALL)
-    except InstallError as error:
+    except (InstallError, UnreadableRecord) as error:
         if reason != Reason.REVERT:  # the old gateway may be gone, and the files must return nevertheless
             raise
         log.warning("WARNING: this machine keeps the network of the update: %s", error.problem)
@@ -212,7 +213,7 @@ def _finish(system: System, generation: Artifact) -> None:
     progress = ProgressLog(system)
     try:
         _run_steps(system, generation, generation_store.reason_of(generation), progress)
-    except (InstallError, OSError) as error:
+    except (InstallError, UnreadableRecord, OSError) as error:
         progress.record(StepEvent.FAILED, _as_install_error(error).problem.partition("\n")[0])
         raise
 
@@ -228,6 +229,7 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     if not reason.goes_back:
         generations.remember_highest(system)
     progress.begin("system")
+    _apply_accounts(system, reason)
     _prepare_system(system, units, impact, not changes_only_data)
     progress.begin("units")
     _start_units(system, services.without_import(units) if changes_only_data else units, impact)
@@ -305,8 +307,16 @@ def _write_files(system: System, artifact: Artifact, impact: Impact) -> None:
     machine_settings.restore_originals(system)
 
 
+def _apply_accounts(system: System, reason: Reason) -> None:
+    try:
+        accounts.apply(system)
+    except UnreadableRecord as error:
+        if not reason.goes_back:
+            raise
+        log.warning("WARNING: the accounts stay as they are: %s", error)
+
+
 def _prepare_system(system: System, units: list[str], impact: Impact, reload_units: bool) -> None:
-    accounts.apply(system)
     services.mount(disks.prune_mount_units(system))  # before systemd-tmpfiles creates the folders of volumes
     machine_settings.update_trusted_cas(system)
     services.prepare_system(impact, turn_swap_off=environment(system)["SWAP"] == "off", reload_units=reload_units)
@@ -361,7 +371,7 @@ def _is_installed_and_intact(system: System, artifact: Artifact) -> bool:
 def _reporting_errors(result: Path | None) -> Iterator[None]:
     try:
         yield
-    except (InstallError, OSError) as cause:
+    except (InstallError, UnreadableRecord, OSError) as cause:
         error = _as_install_error(cause)
         if result:
             outcome = {"code": error.exit_code, "problem": error.problem, "remedy": error.remedy}
@@ -369,9 +379,11 @@ def _reporting_errors(result: Path | None) -> Iterator[None]:
         raise error from cause
 
 
-def _as_install_error(error: InstallError | OSError) -> InstallError:
+def _as_install_error(error: InstallError | UnreadableRecord | OSError) -> InstallError:
     if isinstance(error, InstallError):
         return error
+    if isinstance(error, UnreadableRecord):
+        return InstallError(error.exit_code, error.problem, error.remedy)
     destination = error.filename or "to this machine's disk"  # a full disk is reported without a file name
     return InstallError(
         ExitCode.DISK_ERROR,

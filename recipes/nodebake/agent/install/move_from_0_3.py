@@ -16,17 +16,17 @@ import time
 from contextlib import suppress
 
 from nodebake.protocol import manifest, paths, rotation
-from nodebake.protocol.descent import MAX_BYTES, Head, for_0_3
+from nodebake.protocol.descent import HEAD, MAX_BYTES, for_0_3
 from nodebake.protocol.errors import InstallError, UpdateError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.record import ClusterRecord, Finished
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.rollout import CONFIG_MAP, RolloutState
+from nodebake.protocol.target import TARGET, ClusterTarget
 
 from ..content.client import Client, NotFoundError, local_client
 from ..content.index import parse_entries
 from ..etcd import client as etcd
-from ..host import files, generations, identity
+from ..host import files, generations, identity, last_rollout
 from ..host.system import System
 from ..kube.client import Api, get_object
 from ..kube.resources import CONFIG_MAPS
@@ -38,6 +38,7 @@ log = logging.getLogger(__name__)
 
 _FIRST_GENERATION = "/var/lib/nodebake/moved-from-0.3"  # the number of the generation with which the machine has moved
 _UNFINISHED = "/var/lib/nodebake/moving-from-0.3"  # on a control plane, exists from convert() until finish()
+_DAMAGED_REMEDY = "Remove the file, and wait until this machine has received it from the cluster again"
 _FINISH_S = 40  # the update service needs two of its checks
 # The names of 0.3
 _NEWEST = "/var/lib/nodebake/cluster-generation.json"
@@ -82,7 +83,8 @@ def check(system: System, artifact: Artifact) -> None:
 def convert(system: System, artifact: Artifact) -> None:
     """Give the machine the state that the artifact's agent expects, and end its way back to 0.3."""
     log.info("moving this machine from Nodebake 0.3. No rollback returns to that version")
-    generations.remember(system, ClusterRecord(Head.parse(system.read(_NEWEST, MAX_BYTES)), _converted_target(system)))
+    newest = system.load(_NEWEST, HEAD.at(_NEWEST, _DAMAGED_REMEDY), MAX_BYTES)
+    generations.remember(system, ClusterRecord(newest, _converted_target(system)))
     for path in directory.declared(system):  # without a mark, a claim's empty disk would count as a replaced disk
         directory.Directory(system, path).record(0)
     system.path(_TIME_SERVERS).unlink(missing_ok=True)  # it would add the ISO's servers to the cluster file's
@@ -156,15 +158,16 @@ def check_rollback(system: System, destination: int) -> None:
 
 
 def _has_unfinished_rollout(system: System) -> bool:
-    text = system.text(paths.LAST_ROLLOUT)
-    if text is None:
-        return False
-    rollout = Rollout.parse(json.loads(text))
-    return rollout.is_active or rollout.state == RolloutState.PAUSED
+    rollout = last_rollout.read(system)
+    return rollout is not None and (rollout.is_active or rollout.state == RolloutState.PAUSED)
+
+
+def _old_target(system: System) -> ClusterTarget | None:
+    return system.load(_TARGET, TARGET.at(_TARGET, _DAMAGED_REMEDY))
 
 
 def _is_last_update_withdrawn(system: System) -> bool:
-    target = ClusterTarget.parse(system.read(_TARGET))
+    target = _old_target(system)
     if target is None:
         return False
     # A control plane that has moved shares an unfinished target too, but without a bundle.
@@ -177,7 +180,7 @@ def _key_round(node_files: System) -> int:
 
 def _converted_target(system: System) -> ClusterTarget | None:
     """Return the target without its bundles and as unfinished, so that no plan makes it the way back."""
-    old = ClusterTarget.parse(system.read(_TARGET))
+    old = _old_target(system)
     if old is None:
         return None
     build = old.build._replace(bundle="")

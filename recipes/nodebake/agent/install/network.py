@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from nodebake.protocol import netplan, paths
-from nodebake.protocol.choices import DHCP, Choices, SiteAddress
+from nodebake.protocol.choices import DHCP, SiteAddress, read_site
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.restarts import DEVICE_BOUND_UNITS
@@ -54,8 +54,9 @@ def apply(system: System, artifact: Artifact, *, is_from_iso: bool = False) -> N
 
     Raises:
         InstallError: netplan has failed, or the machine has lost a connection. The machine has its old network again.
+        UnreadableRecord: The chosen site address is unknown.
     """
-    wanted = site_address.merged(artifact.node_files, Choices.read(system.root).site)
+    wanted = site_address.merged(artifact.node_files, read_site(system.root))
     _change(system, wanted, is_from_iso=is_from_iso)
 
 

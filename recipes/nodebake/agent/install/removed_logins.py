@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import Annotated, NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.facts import login_ids
+from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader
+from nodebake.protocol.types import Json
 
 from ..content.client import Client
 from ..host import files, generations
@@ -26,15 +30,38 @@ _TIMEOUT_S = 5
 _REMOVED_BY = "removed by"  # the key with the number of the generation that lacks the logins
 
 
+class Account(NamedTuple):
+    """An entry of paths.ACCOUNTS. `keys` are public SSH keys."""
+
+    keys: list[str]
+    password_hash: Annotated[str | None, Key("passwordHash")]
+
+
+class _Removal(NamedTuple):
+    """The part of paths.REMOVED_LOGINS whose key is not the ID of a generation."""
+
+    generation: Annotated[int, Key(_REMOVED_BY)] = 0
+
+
+ACCOUNTS_FILE = Reader(dict[str, Account], paths.ACCOUNTS, APPLY_AGAIN)
+_REMEDY = (
+    f"To ask the control planes again, run: sudo rm {paths.REMOVED_LOGINS} && sudo systemctl restart nodebake-update"
+)
+_REMOVED_FILE = Reader(Json, paths.REMOVED_LOGINS, _REMEDY)
+_REMOVAL = Reader(_Removal, paths.REMOVED_LOGINS, _REMEDY)
+_LOGINS = Reader(dict[str, list[str]], paths.REMOVED_LOGINS, _REMEDY)
+
+
 def read(system: System) -> set[str]:
     """Return the IDs of the removed logins in the installed node files. A later generation may grant them again."""
     installed = generations.of_node_files(system)
-    stored = json.loads(system.text(paths.REMOVED_LOGINS) or "{}")
+    stored = system.load(paths.REMOVED_LOGINS, _REMOVED_FILE) or {}
+    logins = _LOGINS.convert({key: value for key, value in stored.items() if re.fullmatch("[0-9a-f]*", key)})
     if installed is None:
         return set()
-    if installed.generation.number < stored.pop(_REMOVED_BY, 0):  # also after a generation in between was installed
-        return set().union(*stored.values())
-    return set(stored.get(installed.generation.digest, ()))
+    if installed.generation.number < _REMOVAL.convert(stored).generation:
+        return set().union(*logins.values())  # also after a generation in between was installed
+    return set(logins.get(installed.generation.digest, ()))
 
 
 def refresh(system: System) -> bool:
@@ -59,10 +86,8 @@ def learn_from(system: System, control_plane: Client, generation: int, *, keeps_
 
 
 def _logins(system: System) -> set[str]:
-    accounts = json.loads(system.text(paths.ACCOUNTS) or "{}")
-    return {
-        login for name, entry in accounts.items() for login in login_ids(name, entry["keys"], entry["passwordHash"])
-    }
+    accounts = system.load(paths.ACCOUNTS, ACCOUNTS_FILE) or {}
+    return {login for name, entry in accounts.items() for login in login_ids(name, entry.keys, entry.password_hash)}
 
 
 def _add(system: System, removed: set[str], generation: int = 0) -> bool:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import shutil
 from pathlib import Path
+from typing import NamedTuple
 
 from nodebake.protocol import paths, restarts
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.parts import LISTINGS, PartDescription
+from nodebake.protocol.typed_json import APPLY_AGAIN, Reader, UnreadableRecord
 
 from ..host import files, generations, identity
 from ..host.system import System
@@ -22,6 +25,18 @@ def installed_version(system: System) -> str:
     """Return a text that changes with the payload and with the settings, but not with the identity or objects."""
     listings = b"".join(system.read(listing) or b"" for listing in LISTINGS)
     return f"{identity.release(system)} {hashlib.sha256(listings).hexdigest()[:16]}"
+
+
+log = logging.getLogger(__name__)
+
+
+class _Source(NamedTuple):
+    """The part of paths.CREDENTIALS_SOURCE that is not the lineage."""
+
+    digest: str
+
+
+_SOURCE_FILE = Reader(_Source, paths.CREDENTIALS_SOURCE, APPLY_AGAIN)
 
 
 def can_return(old: Artifact, new: Artifact) -> bool:
@@ -43,10 +58,11 @@ def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
 
     Raises:
         InstallError: One part needs a file that the other part lacks.
+        UnreadableRecord: The previous settings cannot be put together.
     """
     chosen = _identity(newest) | _settings(previous)
-    settings = _describe(previous, paths.SETTINGS_PART)
-    needs = {**settings.needs, **_describe(newest, paths.IDENTITY_PART).needs}
+    settings = PartDescription.parse(previous.node_files.text(paths.SETTINGS_PART))
+    needs = {**settings.needs, **_describe_outgoing(newest, paths.IDENTITY_PART).needs}
     if path := min(needs.keys() - chosen.keys(), default=""):
         raise InstallError(
             ExitCode.NO_MEDIA,
@@ -67,9 +83,10 @@ def stage(previous: Artifact, newest: Artifact, folder: Path) -> Artifact:
 def credentials_digest(node_files: System) -> str:
     """Return the digest of the node files from which stage() has taken the credentials, or "" for a plain build."""
     try:
-        return str(json.loads(node_files.text(paths.CREDENTIALS_SOURCE) or "")["digest"])
-    except (ValueError, LookupError, TypeError):
+        source = node_files.load(paths.CREDENTIALS_SOURCE, _SOURCE_FILE)
+    except UnreadableRecord:  # no update has these credentials then, so the next update installs its own
         return ""
+    return source.digest if source else ""
 
 
 def _settings(artifact: Artifact) -> dict[str, Path]:
@@ -78,7 +95,7 @@ def _settings(artifact: Artifact) -> dict[str, Path]:
 
 
 def _identity(artifact: Artifact) -> dict[str, Path]:
-    others = {*_settings(artifact), *_describe(artifact, paths.SETTINGS_PART).joined}
+    others = {*_settings(artifact), *_describe_outgoing(artifact, paths.SETTINGS_PART).joined}
     return {path: file for path, file in files_below(artifact.node_files.root).items() if path not in others}
 
 
@@ -86,5 +103,9 @@ def _listed_settings(artifact: Artifact) -> set[str]:
     return set(restarts.listed_files("\n".join(artifact.node_files.text(listing) or "" for listing in LISTINGS)))
 
 
-def _describe(artifact: Artifact, path: str) -> PartDescription:
-    return PartDescription.parse(artifact.node_files.text(path))
+def _describe_outgoing(artifact: Artifact, path: str) -> PartDescription:
+    try:
+        return PartDescription.parse(artifact.node_files.text(path))
+    except UnreadableRecord as error:  # the damage may be the reason for the rollback
+        log.warning("WARNING: %s. The rollback continues without that file", error.problem)
+        return PartDescription()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
@@ -46,8 +44,8 @@ def check(system: System, artifact: Artifact) -> None:
     wanted_file = artifact.files().get(paths.VERSIONS)
     if installed_text is None or wanted_file is None:
         return
-    installed = json.loads(installed_text)
-    wanted = json.loads(wanted_file.read_text())
+    installed = versions.VERSIONS_FILE.parse(installed_text)
+    wanted = versions.installed(wanted_file)
     if may_have_upgraded_etcd(system, wanted["etcd"], installed["etcd"]):
         raise _downgrade("etcd", installed["etcd"], wanted["etcd"])
     if has_etcd_data(system) and versions.distance(installed["etcd"], wanted["etcd"]) > 1:

@@ -7,3 +7,8 @@ NODES = "/api/v1/nodes"
 ROLE = "node-role.kubernetes.io/"
 
 CONFIG_MAPS = f"/api/v1/namespaces/{NAMESPACE}/configmaps"
+
+
+def command_to_delete(config_map: str) -> str:
+    """Return an administrator's command for one of Nodebake's ConfigMaps, which only control planes may write."""
+    return f"kubectl --as=nodebake:apply --as-group=system:masters -n {NAMESPACE} delete configmap {config_map}"

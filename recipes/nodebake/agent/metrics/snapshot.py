@@ -5,7 +5,6 @@ Only root can read their sources. So this module runs in nodebake-update.service
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -14,11 +13,12 @@ from datetime import UTC, datetime
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTROLLER, METRICS
 from nodebake.protocol.descent import combine
-from nodebake.protocol.rollout import ROLLBACK_NAMES, Rollout, RolloutState
+from nodebake.protocol.rollout import ROLLBACK_NAMES, RolloutState
+from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..etcd import backup_target, backups
 from ..etcd import client as etcd
-from ..host import generations, mirror, systemd
+from ..host import generations, last_rollout, mirror, systemd
 from ..host.files import write_atomic
 from ..host.system import System
 from ..status import certificates
@@ -69,10 +69,10 @@ class Snapshot:
             yield Sample(Gauge.GENERATION, running.number)
         if highest := combine([generations.last_followed(system), generations.highest(system)]):
             yield Sample(Gauge.HIGHEST_GENERATION, highest.generation.number)
-        with suppress(ValueError, KeyError, TypeError):  # the machine has received no rollout since it booted
-            rollout = Rollout.parse(json.loads(system.text(paths.LAST_ROLLOUT) or ""))
-            for state in dict.fromkeys((*RolloutState, *ROLLBACK_NAMES.values())):
-                yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state_name, {"state": state})
+        with suppress(UnreadableRecord):  # `nodebake status` reports the file
+            if rollout := last_rollout.read(system):
+                for state in dict.fromkeys((*RolloutState, *ROLLBACK_NAMES.values())):
+                    yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state_name, {"state": state})
         if backups.TIMER in units and (last_backup := backups.last_time(system)):
             yield Sample(Gauge.LAST_BACKUP_TIMESTAMP_SECONDS, last_backup.timestamp())
         if backup_target.TIMER in units and (last_upload := backup_target.last_time(system)):

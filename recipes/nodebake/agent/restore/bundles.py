@@ -16,14 +16,15 @@ import re
 import tempfile
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from nodebake.protocol import paths, update_round
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.record import RECORD_FILE, ClusterRecord
+from nodebake.protocol.typed_json import Reader
 
 from ..content.client import Client, local_client, parts_of
 from ..content.index import FINISHED, OFFERED, PREVIOUS, STARTED, Entry, parse_entries
@@ -70,19 +71,34 @@ class Index:
     @property
     def rank(self) -> tuple[int, int]:
         """Greater for a later state of the site."""
-        sequence = self.record.target.sequence if self.record.target else 0
-        return sequence if isinstance(sequence, int) else 0, self.generation  # other machines' indexes are unverified
+        return self.record.target.sequence if self.record.target else 0, self.generation
 
     def to_json(self) -> str:
         """Serialize the index."""
         return json.dumps(vars(self) | {"record": self.record.to_json()}, sort_keys=True)
 
     @classmethod
-    def parse(cls, text: str) -> Index:
-        """Parse the result of to_json(). Raise ValueError, LookupError, TypeError or AttributeError."""
-        fields = json.loads(text)
-        entries = {name: Entry(*values) for name, values in fields["entries"].items()}
-        return cls(fields["installation"], ClusterRecord.parse(fields["record"]), entries, int(fields["generation"]))
+    def parse(cls, text: str, writer: str = "a control plane") -> Index:
+        """Parse the result of to_json(), or raise UnreadableRecord."""
+        reader = _STORED_INDEX.at(f"the index that {writer} has saved at the backup target", _STORED_INDEX.remedy)
+        stored = reader.parse(text)
+        record = RECORD_FILE.at(f"the record in {reader.name}", reader.remedy).parse(stored.record)
+        return cls(stored.installation, record, stored.entries, stored.generation)
+
+
+class _StoredIndex(NamedTuple):
+    installation: str
+    record: str
+    entries: Mapping[str, Entry]
+    generation: int
+
+
+_STORED_INDEX = Reader(
+    _StoredIndex,
+    "an index at the backup target",
+    "Run the command on that control plane, installed from its newest ISO."
+    " If that is impossible, move its directory `bundles` away at the target",
+)
 
 
 def upload(system: System, installation: str, workspace: Path) -> None:
@@ -119,8 +135,7 @@ def read_index(system: System) -> Index:
     for match in list(names)[:_MAX_INDEXES]:
         text = backup_target.rclone(system, "read from", "cat", f"target:{match[0]}")
         if match[1] != node or hmac.compare_digest(match[2], _authenticate(system, text)):
-            with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-                indexes.append((match[1], Index.parse(text)))
+            indexes.append((match[1], Index.parse(text, match[1])))  # an unreadable index may have the latest state
     if not indexes:
         raise AgentError(
             f"cannot restore the site: the backup target has no intact index that the key of {node} has signed",
@@ -195,6 +210,7 @@ def _describe(system: System, content: Client, installation: str) -> Index:
     generation = 0
     if FINISHED in entries:
         generation = update_round.parse(content.send("GET", f"/blobs/{entries[FINISHED].top}")).generation.number
+    generations.check(system)  # an index without the record would replace the intact index
     record = generations.record(system)
     head = Head(record.newest.lineage) if record.newest else None
     return Index(installation, ClusterRecord(head, record.target, record.finished), entries, generation)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 
 from nodebake.protocol import paths
+from nodebake.protocol.typed_json import Reader
 
 from ..etcd.client import EtcdError
 from ..host.files import write_atomic
@@ -33,12 +34,16 @@ class Progress:
     @classmethod
     def load(cls, system: System) -> Progress | None:
         """Return the unfinished restore, if there is one."""
-        text = system.text(paths.SITE_RESTORE)
-        return cls(**json.loads(text)) if text else None
+        return _PROGRESS.read(system.path(paths.SITE_RESTORE))
 
     def store(self, system: System) -> None:
         """Write the progress. From then on, this control plane also catches up from its own content store."""
         write_atomic(system.path(paths.SITE_RESTORE), json.dumps(asdict(self)))
+
+
+_PROGRESS = Reader(
+    Progress, paths.SITE_RESTORE, f"To begin the restore again with a new plan, run: sudo rm {paths.SITE_RESTORE}"
+)
 
 
 def wait(obstacle: Callable[[], str]) -> None:

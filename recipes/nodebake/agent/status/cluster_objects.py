@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import time
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from nodebake.protocol import paths
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host.system import System
 
@@ -42,25 +43,40 @@ class ObjectsReport:
     releases: list[Release] = field(default_factory=list)
 
 
+class _ControllerStatus(NamedTuple):
+    artifact: str
+    state: str
+    problems: list[str]
+    warnings: list[str]
+    deployed: str | None = None
+
+
+class _ChartsStatus(NamedTuple):
+    deployed: str
+    warnings: list[str]
+    releases: list[Release]
+
+
+_RESTART = "Run: sudo systemctl restart nodebake-controller"
+_CONTROLLER_STATUS = Reader(_ControllerStatus, paths.CONTROLLER_STATUS, _RESTART)
+_CHARTS_STATUS = Reader(_ChartsStatus, paths.CHARTS_STATUS, _RESTART)
+
+
 def read_report(system: System) -> ObjectsReport:
-    """Return the controller's report. The result is empty if the report is missing, damaged, or of another artifact."""
+    """Return the controller's report. The result is empty if the report is missing, or of another artifact."""
     inventory = system.read(paths.INVENTORY)
     if inventory is None:
         return ObjectsReport()
     try:
-        report = json.loads(system.text(paths.CONTROLLER_STATUS) or "{}")
-        if report["artifact"] != hashlib.sha256(inventory).hexdigest():
-            return ObjectsReport()
-        problems = [str(line) for line in report["problems"]]
-        warnings = [str(line) for line in report["warnings"]]
-        charts = json.loads(system.text(paths.CHARTS_STATUS) or "{}")
-        releases = []
-        if charts.get("deployed") == report["deployed"]:
-            warnings += map(str, charts["warnings"])
-            releases = [Release(**entry) for entry in charts["releases"]]
-        return ObjectsReport(str(report["state"]), problems, warnings, releases)
-    except (ValueError, LookupError, TypeError, RecursionError):
+        report = system.load(paths.CONTROLLER_STATUS, _CONTROLLER_STATUS)
+        charts = system.load(paths.CHARTS_STATUS, _CHARTS_STATUS)
+    except UnreadableRecord as error:
+        return ObjectsReport(warnings=[str(error)])
+    if report is None or report.artifact != hashlib.sha256(inventory).hexdigest():
         return ObjectsReport()
+    if charts is None or charts.deployed != report.deployed:
+        charts = _ChartsStatus("", [], [])
+    return ObjectsReport(report.state, list(report.problems), report.warnings + charts.warnings, list(charts.releases))
 
 
 def wait_for_report(system: System) -> ObjectsReport:

@@ -6,6 +6,7 @@ import logging
 
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import REAPPLY
+from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..controller import object_record, prune
 from ..host.log import abbreviate
@@ -22,6 +23,8 @@ def warnings(system: System) -> list[str]:
             record = object_record.get(api)
             own = [name for name, entry in record.entries.items() if entry.is_own and name not in record.removed]
             missing = [name for name in own if not prune.find(api, record.entries[name])]
+    except UnreadableRecord as error:
+        return [str(error)]
     except (AgentError, OSError, ValueError) as error:
         log.debug("cannot look for deleted objects: %s", error)
         return []

@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
-import json
+from collections.abc import Callable
+from typing import NamedTuple
 
-from nodebake.protocol import paths
-from nodebake.protocol.rollout import Rollout, RolloutState
+from nodebake.protocol import choices, paths
+from nodebake.protocol.rollout import RolloutState
 from nodebake.protocol.target import ClusterTarget, Position
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
-from ..host import generations, slots
+from ..host import generations, last_rollout, slots
 from ..host.system import System
+
+
+class _Position(NamedTuple):
+    position: Position
+    reason: str
+
+
+_POSITION = Reader(_Position, paths.POSITION, "Run: sudo systemctl restart nodebake-update")
 
 
 def state(system: System) -> tuple[str, list[str]]:
     """Return a line for `nodebake status`, or "" if the machine knows no target, and warnings."""
+    warnings = _unreadable_records(system)
     target = generations.record(system).target
     if target is None:
-        return "", []
-    position, reason = json.loads(system.text(paths.POSITION) or "null") or (Position.UNKNOWN, "")
-    warnings = [f"this machine is {position}: {reason}"] if reason else []
+        return "", warnings
+    position: str
+    position, reason = _position(system)
+    if reason:
+        warnings.append(f"this machine is {position}: {reason}")
     if target.is_restored and system.exists(paths.INVENTORY):
         warnings.append(
             "etcd was restored, so objects and Helm releases wait for a plan. To deploy those of the control"
@@ -32,10 +45,33 @@ def state(system: System) -> tuple[str, list[str]]:
 def pause_warnings(system: System) -> list[str]:
     """Return a line if the last rollout that this machine has received is paused."""
     try:
-        rollout = Rollout.parse(json.loads(system.text(paths.LAST_ROLLOUT) or ""))
-    except (ValueError, KeyError, TypeError):
-        return []
-    return [f"{rollout.title}: {rollout.pause_reason}"] if rollout.state == RolloutState.PAUSED else []
+        rollout = last_rollout.read(system)
+    except UnreadableRecord as error:
+        return [str(error)]
+    return [f"{rollout.title}: {rollout.pause_reason}"] if rollout and rollout.state == RolloutState.PAUSED else []
+
+
+def _position(system: System) -> _Position:
+    try:
+        return system.load(paths.POSITION, _POSITION) or _Position(Position.UNKNOWN, "")
+    except UnreadableRecord as error:
+        return _Position(Position.UNKNOWN, str(error))
+
+
+def _unreadable_records(system: System) -> list[str]:
+    """Return the errors for the records that a machine leaves out, so that it can boot and roll back."""
+    checks: tuple[Callable[[], object], ...] = (
+        lambda: generations.check(system),
+        lambda: system.load(choices.SITE_FILE.name, choices.SITE_FILE),
+        lambda: system.load(choices.DISKS_FILE.name, choices.DISKS_FILE),
+    )
+    errors = []
+    for check in checks:
+        try:
+            check()
+        except UnreadableRecord as error:
+            errors.append(str(error))
+    return errors
 
 
 def finished_generation(target: ClusterTarget | None) -> int | None:

@@ -11,7 +11,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.rollout import Phase, Rollout, RolloutState
 from nodebake.protocol.types import Json
 
-from ..host import generations
+from ..host import generations, last_rollout
 from ..host.files import write_atomic
 from ..host.system import System
 from ..status.target import finished_generation, next_bundle_advice
@@ -57,14 +57,6 @@ _REBOOT_PAUSE_REMEDY = (
 def describe_phase(rollout: Rollout, phase: Phase) -> str:
     """Return a text that follows "the machine"."""
     return (_REBOOT_DESCRIPTIONS if rollout.is_reboot else _PHASE_DESCRIPTIONS)[phase]
-
-
-def last_rollout(system: System) -> Rollout | None:
-    """Return the last rollout that this machine has received since it booted, if any."""
-    try:
-        return Rollout.parse(json.loads(system.path(paths.LAST_ROLLOUT).read_text()))
-    except FileNotFoundError:
-        return None
 
 
 def highest_sequence(system: System) -> int:
@@ -134,7 +126,7 @@ def follow(system: System, started: Rollout) -> bool:
     last_summary = ""
     while True:
         time.sleep(0.25)
-        rollout = last_rollout(system)
+        rollout = last_rollout.read(system)
         if rollout is None or rollout.sequence <= started.sequence:
             continue
         if not rollout.is_running:

@@ -14,7 +14,7 @@ from nodebake.protocol.typed_json import Reader, UnreadableRecord
 from nodebake.protocol.types import Json
 
 from ..kube.client import MERGE, Api, ApiError, get_object
-from ..kube.resources import CONFIG_MAPS, NAMESPACE
+from ..kube.resources import CONFIG_MAPS, command_to_delete
 from .directory import LocalVolume
 
 RECORD_NAME = "nodebake-backup"
@@ -82,7 +82,7 @@ class Result:
 _RECORD = Reader(
     Record,
     f"the ConfigMap {RECORD_NAME}",
-    f"Make sure that the backup target is attached, and run: kubectl -n {NAMESPACE} delete configmap {RECORD_NAME}",
+    f"Make sure that the backup target is attached, and run: {command_to_delete(RECORD_NAME)}",
 )
 _RESULTS = Reader(dict[str, Result], f"the volume's annotation {RESULT}", "The next copy replaces the annotation")
 

@@ -44,6 +44,7 @@ def run(api: Api, repository: Repository, subset: str = "1/1") -> None:
         log.warning("%s", error.problem)
         raise damage from error
     session.note(api, damage="")
+    generations.check(repository.system)  # without the target, the copies for a rollback would expire
     target = generations.record(repository.system).target
     way_back = target.way_back.number if target and target.way_back else 0
     if expired := retention.expired(repository.copies(), way_back):

@@ -36,6 +36,7 @@ def tainted(*taints: str) -> Cluster:
 def build(number: int, cluster: Cluster) -> DesiredState:
     lineage = Lineage(Generation(number, str(number) * 12)).document()
     document = {"generation": number, "lineage": lineage, "approval": cluster.approval, "kubelets": []}
+    document["installBy"] = "2020-01-01T00:00:00Z"
     kubelets = {node.name: Mock(role=node.role, taints=node.taints) for node in cluster.kubelets}
     for name, kubelet in kubelets.items():
         kubelet.name = name

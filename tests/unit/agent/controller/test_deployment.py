@@ -37,6 +37,7 @@ from tests.support import samples
 def inventory_of(number: int, letter: str) -> Inventory:
     lineage = Lineage(Generation(number, letter * 12)).document()
     document = {"generation": number, "lineage": lineage, "approval": "inventory", "kubelets": []}
+    document["installBy"] = "2020-01-01T00:00:00Z"
     return inventory.parse(json.dumps(document).encode())
 
 

@@ -71,7 +71,7 @@ def test_a_label_must_belong_to_one_disk(machine: Machine, disk: Path, is_same_d
 
 def test_the_disk_that_was_chosen_at_the_console_is_used_also_after_an_update(machine: Machine, disk: Path) -> None:
     chosen = disk.rename(disk.with_name("vdc"))
-    choices = Choices({"eno1": "Name=enp0s4"}, {"/dev/vdb": "/dev/vdc"}, [])
+    choices = Choices({"eno1": "Name=enp0s4"}, {"/dev/vdb": "/dev/vdc"})
     for name, content in choices.files().items():
         machine.write(f"/{name}", content.decode())
     assert machine.install(artifact(machine, "a")) == 0

@@ -90,7 +90,7 @@ def test_replaced_credentials_stay_only_until_the_update_is_confirmed(machine: M
 def test_a_revert_restores_the_keys_and_the_target_of_a_rollback(machine: Machine, agents: list[str]) -> None:
     for release in "ab":
         machine.install(machine.artifact(release))
-    assert entry.check(machine.system, prepare(machine, "c")).restarted == ["kubelet.service"]
+    assert entry.check(machine.system, prepare(machine, "c")).restarted == ("kubelet.service",)
     generation_store.hold(machine.system)
     for reason, release in ((Reason.UPDATE, "c"), (Reason.REVERT, "b")):
         entry.activate(machine.system, reason, "", seconds=1)

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.host import last_rollout
 from nodebake.agent.update import progress
 from nodebake.agent.update.command import control
 from nodebake.agent.update.coordinator.drain import NodeDrain
@@ -197,8 +198,8 @@ def test_pause_and_resume(cluster: Cluster) -> None:
     control.pause(cluster.system)
     reconcile(cluster, 2)
     progress.store(cluster.system, cluster.rollout)
-    assert progress.as_json(cluster.system, progress.last_rollout(cluster.system))["state"] == "paused"
-    assert "nodebake update resume" in progress.as_lines(cluster.system, progress.last_rollout(cluster.system))[-1]
+    assert progress.as_json(cluster.system, last_rollout.read(cluster.system))["state"] == "paused"
+    assert "nodebake update resume" in progress.as_lines(cluster.system, last_rollout.read(cluster.system))[-1]
     with pytest.raises(UpdateError, match="no drain has passed its deadline"):
         control.resume(cluster.system, force=True)
     control.resume(cluster.system, force=False)

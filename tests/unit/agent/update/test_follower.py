@@ -30,6 +30,7 @@ from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 from nodebake.protocol.target import Build
+from nodebake.protocol.typed_json import UnreadableRecord
 from tests.support.follower import ASSIGNED, MANIFEST, ROLLBACK, UPDATE, VERSIONS, WAITING, Worker
 from tests.support.generations import FIRST, FORK, NEWEST, REKEYED, child
 
@@ -219,7 +220,7 @@ def test_an_old_order_to_roll_back_does_not_run_after_a_reboot(worker: Worker) -
 @pytest.mark.parametrize("text", ["", "{", "[]", "{}", '{"action": "update", "phase": "other"}'])
 def test_a_damaged_record_of_the_last_activation_is_not_taken_for_none(worker: Worker, text: str) -> None:
     worker.write(paths.ACTIVATION_STATE, text)
-    with pytest.raises(UpdateError, match=r"activation.json is damaged.*sudo rm"):
+    with pytest.raises(UnreadableRecord, match=r"activation.json: .*sudo rm"):
         worker.act(ASSIGNED)
 
 

@@ -154,7 +154,7 @@ def test_the_command_prints_the_images_and_gives_them_to_the_rollout(
 ) -> None:
     monkeypatch.setattr(image_plan, "create", lambda *_: image_plan.ImagePlan({TAG: [NEW]}, [TAG]))
     Site(cluster, monkeypatch).update(REKEYED)
-    assert TAG in capsys.readouterr().out and cluster.rollout.images == {TAG: [NEW]}
+    assert TAG in capsys.readouterr().out and cluster.rollout.images == {TAG: (NEW,)}
 
 
 def test_a_daemon_set_is_restarted_for_the_image_of_an_init_container() -> None:

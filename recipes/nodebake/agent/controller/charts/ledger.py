@@ -19,11 +19,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.target import REAPPLY, ClusterTarget
+from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ...kube.client import Api, get_object
-from ...kube.resources import CONFIG_MAPS, NAMESPACE
+from ...kube.resources import CONFIG_MAPS, NAMESPACE, command_to_delete
 
 NAME = "nodebake-charts"
 
@@ -132,18 +133,23 @@ class Ledger:
         return f"the Helm release {title} is being installed or upgraded"
 
 
+_LEDGER = Reader(
+    Ledger,
+    f"the record of Helm releases in the ConfigMap {NAME}",
+    "To start a new record, which forgets the releases that have left the cluster file, run:"
+    f" {command_to_delete(NAME)}. Then run on a control plane: {REAPPLY}",
+    required=("holder", "releases", "attempts"),
+)
+
+
 def get(api: Api) -> Ledger:
-    """Return the cluster's ledger. It is empty if Helm has never run."""
+    """Return the cluster's ledger. It is empty if Helm has never run. Raise UnreadableRecord if it is damaged."""
     config_map = get_object(api, f"{CONFIG_MAPS}/{NAME}")
     if not config_map:
         return Ledger()
-    data = config_map["data"]
-    releases = {title: Outcome(**entry) for title, entry in json.loads(data["releases"]).items()}
-    attempts = {title: Attempt(*values[:2]) for title, values in json.loads(data["attempts"]).items()}
-    version = config_map["metadata"]["resourceVersion"]
-    hooks = {title: HookRun(*values) for title, values in json.loads(data.get("hooks", "{}")).items()}
-    generation, renewals, undone = (int(data.get(key, 0)) for key in ("generation", "renewals", "undone"))
-    return Ledger(generation, data["holder"], renewals, releases, version, attempts, hooks, undone)
+    data = config_map.get("data", {})
+    texts = {"holder": data.get("holder"), "version": config_map["metadata"]["resourceVersion"]}
+    return _LEDGER.parse_values(data | {key: json.dumps(text) for key, text in texts.items()})
 
 
 def put(api: Api, ledger: Ledger) -> Ledger:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from http import HTTPStatus
+from typing import NamedTuple
 
 from nodebake.protocol import kubeyaml
 from nodebake.protocol.consent import RECREATED
@@ -22,7 +23,7 @@ from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, STRATEGIC_MERGE, Api, get_object, try_call
 from .. import object_record, object_rollback, prune
-from ..checkpoint import Checkpoint, Kind
+from ..checkpoint import Checkpoint, Kind, undo_reader
 from ..data_objects import DataObjects, holds_data
 from ..inventory import title as title_of
 from ..inventory_configmap import pack
@@ -36,6 +37,29 @@ from .stored_release import RESOURCE_POLICY, Revision, StoredRelease, annotation
 
 _MANAGER = "helm"
 _MAX_MANAGER = 128  # characters in the name of a field manager
+
+
+class _SavedRelease(NamedTuple):
+    """The undo record of a release.
+
+    Attributes:
+        release: Revision.packed of the deployed revision.
+        is_manual: Whether an administrator has written that revision.
+        earlier: The UIDs of all revisions.
+        digest: The release's digest in the ledger, or None if an update has adopted the release.
+        objects: The live Secrets and Namespaces of the release.
+        authorities: URL path of a webhook configuration -> its CA bundles.
+    """
+
+    release: str
+    is_manual: bool
+    earlier: list[str]
+    digest: str | None
+    objects: list[Json]
+    authorities: dict[str, dict[str, str]]
+
+
+_SAVED_RELEASE = undo_reader(_SavedRelease)
 
 
 def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
@@ -60,15 +84,15 @@ def save(checkpoint: Checkpoint, ledger: Ledger, title: str) -> None:
     items = [*revision.objects, *(item for _, item in revision.hooks)]
     paths = {client.path(item) for item in items if title_of(item).startswith(("Secret ", "Namespace "))}
     webhooks = [client.path(item) for item in revision.objects if title_of(item).startswith(prune.WEBHOOKS)]
-    content = {
-        "release": revision.packed,
-        "is_manual": is_manual(deployed[-1]),
-        "earlier": [metadata["uid"] for metadata in revisions],
-        "digest": ledger.releases[title].digest if title in ledger.releases and not is_added else None,
-        "objects": [live for path in sorted(paths) if (live := get_object(api, path))],
-        "authorities": {path: _authorities(get_object(api, path)) for path in webhooks},
-    }
-    checkpoint.save(Kind.RELEASE, title, content)
+    saved = _SavedRelease(
+        release=revision.packed,
+        is_manual=is_manual(deployed[-1]),
+        earlier=[metadata["uid"] for metadata in revisions],
+        digest=ledger.releases[title].digest if title in ledger.releases and not is_added else None,
+        objects=[live for path in sorted(paths) if (live := get_object(api, path))],
+        authorities={path: _authorities(get_object(api, path)) for path in webhooks},
+    )
+    checkpoint.save(Kind.RELEASE, title, saved._asdict())
 
 
 class ReleaseRollback:
@@ -84,12 +108,13 @@ class ReleaseRollback:
     def __init__(self, api: Api, title: str, undo: Json) -> None:
         self.records = ReleaseRecords(api, *title.split("/"))
         self.stored = StoredRelease(api, title)
-        self.saved = Revision(self.records, "in the checkpoint", undo["release"])
-        self.outcome = None if undo["digest"] is None else Outcome(undo["digest"])
+        remedy = "To roll back without the release, delete its undo record"
+        self._undo = _SAVED_RELEASE.at(f"the undo record of the Helm release {title}", remedy).convert(undo)
+        self.saved = Revision(self.records, "in the checkpoint", self._undo.release)
+        self.outcome = None if self._undo.digest is None else Outcome(self._undo.digest)
         self._api = api
-        self._undo = undo
         self._client = ServerSideApply(api)
-        self._saved_objects: dict[str, Json] = {title_of(item): item for item in undo["objects"]}
+        self._saved_objects: dict[str, Json] = {title_of(item): item for item in self._undo.objects}
 
     @cached_property
     def manifest(self) -> list[Step]:
@@ -133,7 +158,7 @@ class ReleaseRollback:
         """Title -> object, and the reason to keep it or "", for the live objects that only later revisions have."""
         items: dict[str, Json] = {}
         for metadata in self.records.trusted():
-            if metadata["uid"] not in self._undo["earlier"]:
+            if metadata["uid"] not in self._undo.earlier:
                 items |= {title_of(item): item for item in Revision.read(self.records, metadata["name"]).objects}
         staying = self.saved.titles.union(object_record.get(self._api).wanted)
         data = DataObjects(self._api)
@@ -173,7 +198,7 @@ class ReleaseRollback:
                 step.make_room(self._api, consent)
             yield version
             self._restore_authorities()
-            if self._undo["is_manual"]:
+            if self._undo.is_manual:
                 patch = {"metadata": {"labels": {REVISION_LABEL: str(version)}}}
                 self._api.call("PATCH", self._path(result), patch, kind=MERGE, accept=METADATA)
         finally:
@@ -216,7 +241,7 @@ class ReleaseRollback:
 
     def _restore_authorities(self) -> None:
         """Give each webhook without a caBundle its saved one. Many charts set it in a hook that no rollback runs."""
-        for path, saved in self._undo["authorities"].items():
+        for path, saved in self._undo.authorities.items():
             missing = [name for name, bundle in _authorities(get_object(self._api, path)).items() if not bundle]
             hooks = [{"name": name, "clientConfig": {"caBundle": saved[name]}} for name in missing if saved.get(name)]
             if hooks:

@@ -23,10 +23,11 @@ from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.consent import RESTORE_STEP
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ...host.files import fsync, write_atomic
 from ..client import revision_of, run_tool
-from .state import PARSE_ERRORS, MemberRecord, parse_record, token
+from .state import MemberRecord, token
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,13 @@ _STAGED = _ROOT / "staged"
 _PROCESS = _ROOT / "process"  # locked while etcd runs
 _ENDING = _ROOT / "ending"  # locked while `nodebake recover` runs
 _STOP_S = 10
+_RECORD_FILE = Reader(
+    MemberRecord,
+    f"the file {_RECORD} in etcd's data directory",
+    "The member keeps its data, and writes the file again when it has reached its cluster",
+    required=("origin",),
+)
+_ENDING_FILE = Reader(dict[str, bool], str(_ENDING), "Wait until `nodebake recover` has ended")
 
 
 def has_log(folder: Path = FOLDER) -> bool:
@@ -46,10 +54,14 @@ def has_log(folder: Path = FOLDER) -> bool:
 
 
 def read_record(folder: Path = FOLDER) -> MemberRecord:
-    """Return the record of a data folder. A missing or damaged record gives an empty one."""
+    """Return the record of a data folder. An unreadable record counts as lost, because etcd has to start.
+
+    Nobody takes a member with a lost record for a new member: has_log() shows its data.
+    """
     try:
-        return parse_record(json.loads((folder / _RECORD).read_text()))
-    except (FileNotFoundError, *PARSE_ERRORS):
+        return _RECORD_FILE.read(folder / _RECORD) or MemberRecord()
+    except UnreadableRecord as error:
+        log.warning("%s", error)
         return MemberRecord()
 
 
@@ -213,7 +225,7 @@ def announce_ending(clusters: Mapping[str, bool]) -> Iterator[None]:
 
 def ending() -> dict[str, bool]:
     """Return the clusters that `nodebake recover` is replacing at this moment. See MemberState.ending."""
-    return dict(json.loads(_published(_ENDING) or "{}"))
+    return _ENDING_FILE.parse(_published(_ENDING) or "{}")
 
 
 def _publish(path: Path, text: str) -> int:

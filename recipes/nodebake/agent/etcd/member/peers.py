@@ -20,7 +20,7 @@ from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_PEER_PORT, ETCD_STA
 
 from ..client import Credentials, Etcd
 from . import data, roster
-from .state import PARSE_ERRORS, Answer, MemberState, answering, parse_state
+from .state import Answer, MemberState, answering, parse_state
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ def _checked(url: str, answer: Answer) -> Answer:
 
 
 def ask(
-    urls: Iterable[str], request: bytes, parse: Callable[[Any], _T], credentials: Credentials
+    urls: Iterable[str], request: bytes, parse: Callable[[bytes], _T], credentials: Credentials
 ) -> dict[str, _T | str]:
     """Send a request to these machines at the same time. Return peer URL -> parsed answer, or why there is none."""
     context = credentials.context(ssl.PROTOCOL_TLS_CLIENT)
@@ -62,7 +62,7 @@ def client(url: str, credentials: Credentials) -> Etcd:
     return Etcd(credentials, f"https://{urlsplit(url).hostname}:{ETCD_CLIENT_PORT}")
 
 
-def _ask_machine(url: str, request: bytes, parse: Callable[[Any], _T], context: ssl.SSLContext) -> _T | str:
+def _ask_machine(url: str, request: bytes, parse: Callable[[bytes], _T], context: ssl.SSLContext) -> _T | str:
     host = urlsplit(url).hostname or ""
     answer = b""
     try:
@@ -79,14 +79,15 @@ def _ask_machine(url: str, request: bytes, parse: Callable[[Any], _T], context: 
                 answer += chunk
                 if len(answer) > _MAX_MESSAGE or time.monotonic() > end:
                     raise ValueError
-        return parse(json.loads(answer))
+        return parse(answer)
     except ssl.SSLCertVerificationError as error:
         log.debug("cannot verify the certificate of %s: %s", host, error)
         return "has no certificate from this cluster"
     except OSError as error:
         log.debug("cannot query %s: %s", host, error)
         return f"does not answer on port {ETCD_STATE_PORT}"
-    except PARSE_ERRORS:
+    except ValueError as error:
+        log.debug("invalid response from %s: %s", host, error)
         return "sends an invalid response"
 
 

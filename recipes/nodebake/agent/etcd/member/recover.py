@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
 
 from nodebake.protocol import paths, versions
 from nodebake.protocol.tables import table
+from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader
 
 from ...host.system import run
 from .. import backups, database
@@ -21,9 +21,11 @@ from ..client import PEER, EtcdError, revision_of
 from . import data, observe, peers, recovery, replay
 from .decide import RECOVER, describe_silence
 from .recovery import Candidate, CandidateKind, RecoveryPlan
-from .state import MemberRecord, MemberState, answering, from_json
+from .state import MemberRecord, MemberState, answering
 
 log = logging.getLogger(__name__)
+
+_CANDIDATES = Reader(list[Candidate], "the data that an etcd machine offers", CHECK_VERSIONS)
 
 _STOP_S = 120
 _JOIN_S = 600
@@ -97,7 +99,7 @@ def _all_candidates(machines: Sequence[MemberState], *, must_be_complete: bool) 
         newest = next((candidate for candidate in candidates if candidate.kind == CandidateKind.BACKUP), None)
         candidates = [_verified(candidate) if candidate is newest else candidate for candidate in candidates]
     names = {peer.url: peer.name for peer in machines[1:]}
-    for url, listed in peers.ask(names, peers.CANDIDATES, _parse_candidates, PEER).items():
+    for url, listed in peers.ask(names, peers.CANDIDATES, _CANDIDATES.parse, PEER).items():
         if not isinstance(listed, str):
             candidates += listed
         elif must_be_complete:  # that machine may have the newest data
@@ -116,10 +118,6 @@ def _verified(backup: Candidate) -> Candidate:
             return _open_backup(backup, stack)[0]
         except EtcdError as error:
             return replace(backup, revision=None, problem=error.reason)
-
-
-def _parse_candidates(content: Any) -> list[Candidate]:
-    return [from_json(Candidate, fields, kind=CandidateKind(fields["kind"])) for fields in content]
 
 
 def _print_candidates(

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+from typing import Annotated
 
 from nodebake.protocol import paths
+from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader
 
 
 @dataclass(frozen=True)
@@ -24,10 +25,12 @@ class Roster:
     generation: int
     members: dict[str, str]
     kubelets: dict[str, str]
-    install_by: datetime
+    install_by: Annotated[datetime, Key("installBy")]
+
+
+_ROSTER = Reader(Roster, paths.ETCD_ROSTER, APPLY_AGAIN)
 
 
 def read() -> Roster:
     """Return the roster in this machine's node files."""
-    fields = json.loads(Path(paths.ETCD_ROSTER).read_text())
-    return Roster(install_by=datetime.fromisoformat(fields.pop("installBy")), **fields)
+    return _ROSTER.parse(Path(paths.ETCD_ROSTER).read_bytes())

@@ -5,14 +5,11 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
 
 from nodebake.protocol import descent
 from nodebake.protocol.descent import Head
-from nodebake.protocol.types import Json
-
-_T = TypeVar("_T")
+from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader
 
 
 @dataclass(frozen=True)
@@ -324,25 +321,12 @@ def _short_hash(content: bytes) -> int:
     return int.from_bytes(hashlib.sha1(content, usedforsecurity=False).digest()[:8])
 
 
-def parse_record(content: Json) -> MemberRecord:
-    """Return the record for parsed JSON. Invalid content raises one of PARSE_ERRORS."""
-    return from_json(MemberRecord, content, origin=from_json(Origin, content["origin"]))
+_STATE = Reader(MemberState, "the state of an etcd machine", CHECK_VERSIONS, required=("record", "quorum"))
 
 
-def parse_state(content: Json) -> MemberState:
-    """Return the state for parsed JSON. Invalid content raises one of PARSE_ERRORS."""
-    quorum = content["quorum"]
-    if quorum is not None:
-        members = [from_json(ListedMember, member) for member in quorum["members"]]
-        quorum = from_json(Quorum, quorum, members=members)
-    return from_json(MemberState, content, record=parse_record(content["record"]), quorum=quorum)
-
-
-PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
-
-
-def from_json(kind: type[_T], content: Json, /, **parsed: Any) -> _T:
-    """Return an instance of a dataclass. Unknown keys are ignored, because a newer agent may send more."""
-    names = {item.name for item in fields(kind)}  # type: ignore[arg-type]
-    values = {name: value for name, value in (content | parsed).items() if name in names}
-    return kind(**{name: tuple(value) if isinstance(value, list) else value for name, value in values.items()})
+def parse_state(text: str | bytes) -> MemberState:
+    """Return the state that another machine has sent, or raise UnreadableRecord."""
+    state = _STATE.parse(text)
+    for lineage in (state.lineage, state.cluster_lineage):  # so that no decision has to handle an error
+        Head.parse(lineage)
+    return state

@@ -86,7 +86,7 @@ def resume(system: System, *, force: bool, yes: bool = False) -> None:
 
 def abort(system: System) -> None:
     """End the rollout, and uncordon its Nodes. This needs only the API server: no coordinator and no update bundle."""
-    with connect(system) as config_map:
+    with connect(system, discards_unreadable=True) as config_map:
         while (stored := config_map.read()) and stored.state == RolloutState.OFFERED:
             if config_map.write(config_map.withdrawn(stored, "an administrator withdrew the plan")):
                 print(f"The unconfirmed {stored.title} is withdrawn.")
@@ -108,12 +108,19 @@ def ask(prompt: str) -> str:
 
 
 @contextmanager
-def connect(system: System) -> Iterator[RolloutConfigMap]:
-    """Yield the rollout's ConfigMap, after a first read."""
+def connect(system: System, *, discards_unreadable: bool = False) -> Iterator[RolloutConfigMap]:
+    """Yield the rollout's ConfigMap, after a first read.
+
+    Args:
+        discards_unreadable: Delete an unreadable rollout instead of raising UnreadableRecord. Nothing may stop an
+            abort or a rollback.
+    """
     move_from_0_3.require_finished(system)
     with tempfile.TemporaryDirectory(dir=system.path("/run")) as folder:
         config_map = RolloutConfigMap(system, Path(folder))
         try:
+            if discards_unreadable:
+                config_map.discard_if_unreadable()
             config_map.read()
         except (ApiError, OSError) as error:
             log.debug("cannot read the rollout's ConfigMap: %s", error)

@@ -6,14 +6,14 @@ and no machine would install anything from it.
 
 from __future__ import annotations
 
-import json
-
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.rotation import Keys
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.update_round import MachineEntry, UpdateRound
 
+from ...content.node_users import USERS_FILE
 from ...controller import inventory
 from ...host.system import System
 
@@ -26,9 +26,9 @@ def read(system: System) -> UpdateRound:
     """
     try:
         listed = inventory.parse(system.path(paths.INVENTORY).read_bytes())
-        servers = json.loads(system.path(paths.CONTENT_USERS).read_bytes())["servers"]
+        servers = USERS_FILE.parse(system.path(paths.CONTENT_USERS).read_bytes()).servers
         machines = {name: MachineEntry(role) for name, role in servers.items()}
-    except (OSError, ValueError, LookupError, TypeError) as error:
+    except (OSError, UnreadableRecord) as error:
         raise UpdateError(
             f"cannot list the cluster's machines: {paths.INVENTORY} or {paths.CONTENT_USERS} is missing or damaged",
             "Run this command on another control plane",

@@ -105,6 +105,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
     with control.connect(system) as config_map, open_bundle(system, bundle_path) as bundle:
         manifest = bundle.manifest
         current = _current_target(system, config_map)
+        generations.check(system)
         fast_forward = FastForward(system, bundle, current)
         check_may_replace(config_map.confirmed)
         if node not in manifest.machines:
@@ -137,7 +138,7 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
 
 def roll_back(system: System, content: Client, options: Options) -> bool:
     """Make the previous target the target again. A key rotation stops after the round that has begun."""
-    with control.connect(system) as config_map:
+    with control.connect(system, discards_unreadable=not options.dry_run) as config_map:
         current = _current_target(system, config_map)
         move_from_0_3.check_rollback(system, current.way_back.number if current.way_back else 0)
         if current.way_back is None:

@@ -6,19 +6,22 @@ checkpoint keeps what later plans need of its build: the facts, and Nodebake's o
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from nodebake.protocol import paths
+from nodebake.protocol.descent import FACTS_FILE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.facts import Facts
 from nodebake.protocol.target import Build
+from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.types import Json
 
 from ...content.client import Client
 from ...controller import inventory
-from ...controller.checkpoint import Checkpoint, Kind
+from ...controller.checkpoint import Checkpoint, Kind, undo_reader
 from ...host import identity
 from ...host.system import System
 from ...kube import masters
@@ -29,6 +32,16 @@ log = logging.getLogger(__name__)
 
 _ROOT = "/etc/nodebake/"
 _NEEDED = (paths.INVENTORY, paths.FACTS, f"{_ROOT}objects/", f"{paths.CHARTS}/")
+
+
+class _SavedBuild(NamedTuple):
+    """The undo record of the kind BUILD. `objects` are Nodebake's own objects, by title."""
+
+    facts: Facts
+    objects: dict[str, Json]
+
+
+_SAVED_BUILD = undo_reader(_SavedBuild)
 
 
 def find(system: System, content: Client, build: Build) -> dict[str, bytes] | None:
@@ -57,10 +70,10 @@ def objects(files: Mapping[str, bytes]) -> inventory.DesiredState:
 def facts(system: System, content: Client, build: Build) -> Facts | None:
     """Return the facts of a build, or None if neither its files nor the checkpoint have them."""
     if files := find(system, content, build):
-        return dict(json.loads(files[paths.FACTS]))
+        return FACTS_FILE.parse(files[paths.FACTS])
     with masters.connect(system) as api:
-        saved = Checkpoint(api, build).read(Kind.BUILD).get("")
-    return dict(saved["facts"]) if saved else None
+        saved = _read(Checkpoint(api, build))
+    return saved.facts if saved else None
 
 
 def save(system: System, content: Client, build: Build) -> None:
@@ -70,11 +83,8 @@ def save(system: System, content: Client, build: Build) -> None:
             checkpoint = Checkpoint(api, build)
             if not checkpoint.has(Kind.BUILD, "") and (files := find(system, content, build)):
                 desired = objects(files)
-                record = {
-                    "facts": json.loads(files[paths.FACTS]),
-                    "objects": {name: desired.objects[name] for name in desired.own_titles},
-                }
-                checkpoint.save(Kind.BUILD, "", record)
+                own = {name: desired.objects[name] for name in desired.own_titles}
+                checkpoint.save(Kind.BUILD, "", _SavedBuild(FACTS_FILE.parse(files[paths.FACTS]), own)._asdict())
     except (AgentError, OSError) as error:
         log.warning(
             "cannot save the undo records of generation %d: %s. No object changes until that works."
@@ -86,8 +96,17 @@ def save(system: System, content: Client, build: Build) -> None:
 
 def saved_objects(checkpoint: Checkpoint) -> inventory.DesiredState | None:
     """Return Nodebake's own objects of a checkpoint's build, or None if save() has not stored them."""
-    saved = checkpoint.read(Kind.BUILD).get("")
+    saved = _read(checkpoint)
     base = checkpoint.base()
     if not (saved and base):
         return None
-    return inventory.DesiredState(base.inventory, saved["objects"], {}, {})
+    return inventory.DesiredState(base.inventory, saved.objects, {}, {})
+
+
+def _read(checkpoint: Checkpoint) -> _SavedBuild | None:
+    """Return None also for an unreadable record, which only adds details and repairs to a rollback."""
+    try:
+        return checkpoint.read(Kind.BUILD, _SAVED_BUILD).get("")
+    except UnreadableRecord as error:
+        log.warning("%s", error)
+        return None

@@ -9,9 +9,11 @@ from nodebake.protocol import consent, paths
 from nodebake.protocol.daemons import API_PORT
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
 from ...controller import data_objects, object_record, object_rollback, prune, stored_consent
+from ...controller.charts import ledger
 from ...controller.charts.helm import Helm
 from ...controller.checkpoint import Checkpoint, Kind
 from ...controller.data_objects import DataObjects
@@ -134,7 +136,12 @@ class RemovalPlan:
 def has_checkpoint(system: System, build: Build) -> bool:
     """Return whether the cluster's objects and releases can return to a build. Raise ApiError or OSError."""
     with masters.connect(system) as api:
-        return Checkpoint(api, build).base() is not None
+        try:
+            ledger.get(api)
+            return Checkpoint(api, build).base() is not None
+        except UnreadableRecord as error:  # the machines can still go back
+            print(f"WARNING: objects and Helm releases stay as they are: {error}. Then repeat the rollback")
+            return False
 
 
 def save_repairs(system: System, build: Build, repairs: Mapping[str, Json]) -> None:

@@ -7,15 +7,17 @@ and the commands name the workloads and replicas to which the rollback returns.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.claims import Method, is_active
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
-from ...controller.checkpoint import Checkpoint, Kind
+from ...controller.checkpoint import Checkpoint, Kind, undo_reader
 from ...etcd import backup_target
 from ...host.identity import identity
 from ...host.log import printable, short_reason
@@ -25,6 +27,31 @@ from ...volumes import restore, save, survey
 from . import control
 
 _CONTINUE = "continue"
+
+
+class _SavedCopy(NamedTuple):
+    """The undo record of the kind COPY.
+
+    Attributes:
+        text: Describes the copy, or says that there is none.
+        id: The ID of the copy, or "".
+        stop: The commands that stop the claim's workloads.
+        start: The commands that start those workloads again.
+        node: The only control plane that can reach the copy, or "".
+    """
+
+    text: str
+    id: str = ""
+    stop: Sequence[str] = ()
+    start: Sequence[str] = ()
+    node: str = ""
+
+    def document(self) -> Json:
+        """Return the fields for JSON. To Nodebake 0.4, a key that is present has a value."""
+        return {name: value for name, value in self._asdict().items() if value}
+
+
+_SAVED_COPY = undo_reader(_SavedCopy)
 
 
 class VolumePlan:
@@ -104,12 +131,12 @@ class VolumePlan:
             for claim in self._chosen:
                 if copy := claim.name in self._outcomes and self._outcomes[claim.name].copy:
                     stop, start = restore.stop_commands(api, list(filter(is_active, claim.pods)))
-                    record: Json = {"id": copy.id, "text": f"copy {copy.describe()}", "stop": stop, "start": start}
-                    if backup_target.mount_point(self._system):  # the other control planes may lack the disk
-                        record["node"] = identity(self._system).node
+                    # The other control planes may lack a mounted disk.
+                    node = identity(self._system).node if backup_target.mount_point(self._system) else ""
+                    record = _SavedCopy(f"copy {copy.describe()}", copy.id, stop, start, node)
                 else:
-                    record = {"text": f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}"}
-                checkpoint.save(Kind.COPY, claim.name, record)
+                    record = _SavedCopy(f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}")
+                checkpoint.save(Kind.COPY, claim.name, record.document())
 
 
 def _ask_to_continue(problem: str) -> None:
@@ -128,25 +155,28 @@ def rollback_advice(system: System, build: Build) -> str:
         ApiError: The API server refuses to list the undo records.
         OSError: The API server does not answer.
     """
-    with masters.connect(system) as api:
-        records = Checkpoint(api, build).read(Kind.COPY)
+    try:
+        with masters.connect(system) as api:
+            records = Checkpoint(api, build).read(Kind.COPY, _SAVED_COPY)
+    except UnreadableRecord as error:  # advice must not stop a rollback
+        return f"A rollback restores no volume, and cannot name the copies from before the update: {error}"
     if not records:
         return ""
-    by_workloads: dict[tuple[str, ...], dict[str, Json]] = defaultdict(dict)
+    by_workloads: dict[tuple[str, ...], dict[str, _SavedCopy]] = defaultdict(dict)
     for name, record in sorted(records.items()):
-        by_workloads[tuple(record.get("stop") or [name])][name] = record
+        by_workloads[tuple(record.stop or [name])][name] = record
     lines = [
         "A rollback restores no volume. To return one to its data from before the update, run its commands after the"
         " rollback has finished or paused. They set the present data aside, with all changes since the copy:"
     ]
     for group in by_workloads.values():
         first = next(iter(group.values()))
-        lines += [f"  # {name}: {record['text']}" for name, record in group.items()]
-        restores = [_restore_command(name, record) for name, record in group.items() if "id" in record]
-        lines += [f"  {command}" for command in (*first.get("stop", ()), *restores, *first.get("start", ()))]
+        lines += [f"  # {name}: {record.text}" for name, record in group.items()]
+        restores = [_restore_command(name, record) for name, record in group.items() if record.id]
+        lines += [f"  {command}" for command in (*first.stop, *restores, *first.start)]
     return "\n".join(lines)
 
 
-def _restore_command(name: str, record: Json) -> str:
-    command = f"kubectl nodebake restore {name} --copy {record['id']} --yes"
-    return f"{command} --node {record['node']}" if "node" in record else command
+def _restore_command(name: str, record: _SavedCopy) -> str:
+    command = f"kubectl nodebake restore {name} --copy {record.id} --yes"
+    return f"{command} --node {record.node}" if record.node else command

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Collection, Mapping
 
 from nodebake.protocol import paths, versions
+from nodebake.protocol.descent import FACTS_FILE
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import Facts, Topic
 from nodebake.protocol.rollout import MachineReport
@@ -50,7 +50,7 @@ def obstacle(
     if target.way_back is None or target.is_rollback:
         return ""
     # The earliest point of no return comes first: a new Kubernetes can bring a new etcd.
-    if files and _has_other_etcd(facts_of(target.way_back), json.loads(files[paths.FACTS])):
+    if files and _has_other_etcd(facts_of(target.way_back), FACTS_FILE.parse(files[paths.FACTS])):
         return "a minor upgrade of etcd cannot be rolled back once a member runs the new version"
     if versions.minor(target.way_back.kubernetes) not in ("", versions.minor(target.build.kubernetes)):
         if versions.version_to_emulate(target.way_back.kubernetes, target.build.kubernetes):

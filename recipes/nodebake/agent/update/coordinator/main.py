@@ -17,6 +17,7 @@ from dataclasses import replace
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Assignment, MachineReport, Rollout, RolloutState, WaitingFor, poll_interval
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 from nodebake.protocol.update_round import UpdateRound, parse
 
@@ -294,7 +295,12 @@ class Coordinator:
         for name in self._within_step(rollout.assigned(Assignment.DRAIN) - self._drains.keys()):
             self._drains[name] = drain.NodeDrain(self._api, name)
         version = drain.pods_version(self._api)
-        hook = commit.running_hook(self._system, self._api)  # any Node may have the hook's pod, or its database
+        try:
+            hook = commit.running_hook(self._system, self._api)  # any Node may have the hook's pod, or its database
+        except UnreadableRecord:
+            if not rollout.is_rollback:
+                raise
+            hook = ""
         results = {}
         workloads: dict[str, int] = {}
         for name in self._within_step(self._drains):

@@ -21,6 +21,7 @@ from nodebake.protocol import workloads
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ...controller import inventory_configmap, object_record
@@ -31,7 +32,7 @@ from ...host.log import printable
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api, ApiError, get_object
-from ...kube.resources import CONFIG_MAPS
+from ...kube.resources import CONFIG_MAPS, command_to_delete
 from . import image_digests, listing
 from .scheduler import Readiness
 
@@ -41,6 +42,9 @@ _NAME = "nodebake-workloads"
 _PATH = f"{CONFIG_MAPS}/{_NAME}"
 _MAX_BASELINE = 1000  # workloads, so that two baselines fit into the ConfigMap
 _IDLE_FACTOR = 4  # the pause after a check, as a multiple of its duration, limits the load in a large cluster
+
+
+_BASELINE = Reader(dict[str, int], f"the ConfigMap {_NAME}", f"Run: {command_to_delete(_NAME)}")
 
 
 class _Shortfall(NamedTuple):
@@ -141,7 +145,7 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
     ready_pods -= sum(len(item.unstable) for item in shortfalls)
     if not shortfalls:
         return Readiness(ready_pods=ready_pods)
-    baseline = json.loads(get_object(api, _PATH).get("data", {}).get(_checkpoint(target), "{}"))
+    baseline = _BASELINE.parse(get_object(api, _PATH).get("data", {}).get(_checkpoint(target), "{}"))
     own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
     joined, offline = listing.node_names(api)
     # A new worker joins after the update that adds replicas for it.

@@ -18,11 +18,13 @@ from pathlib import Path
 
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import API_PORT
-from nodebake.protocol.rollout import CONFIG_MAP, Rollout, RolloutState
+from nodebake.protocol.rollout import CONFIG_MAP, ROLLOUT, Rollout, RolloutState
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
-from ...host import generations
+from ...host import generations, last_rollout
 from ...host.system import System
+from ...kube import masters
 from ...kube.client import Api, ApiError, get_object
 from ...kube.client_certificates import Identity, kubernetes_ca
 from ...kube.resources import CONFIG_MAPS
@@ -37,6 +39,10 @@ _ADMISSION_REMEDY = (
     "No update or rollback can continue until you exempt Nodebake from that webhook or policy."
     f" Follow {paths.RUNBOOK}/the-update-went-wrong.md"
 )
+_STORED = ROLLOUT.at(
+    f"the rollout in the ConfigMap {CONFIG_MAP}",
+    "Use a control plane with the newest Nodebake. If none can read the rollout, run: sudo nodebake update abort",
+)
 OBJECT_REFERENCE = {
     "apiVersion": "v1",
     "kind": "ConfigMap",
@@ -46,7 +52,7 @@ OBJECT_REFERENCE = {
 
 
 class RolloutConfigMap:
-    """The ConfigMap, for one thread at a time. Methods raise ApiError or OSError.
+    """The ConfigMap, for one thread at a time. Methods raise ApiError, UnreadableRecord or OSError.
 
     Args:
         folder: A folder in memory, for a short-lived client certificate.
@@ -111,6 +117,16 @@ class RolloutConfigMap:
         self._highest_sequence = sequence
         return rollout
 
+    def discard_if_unreadable(self) -> None:
+        """Delete an unreadable rollout. read() then aborts the copy that the machines follow."""
+        try:
+            self._read_stored()
+        except UnreadableRecord as error:
+            log.warning("%s. That rollout is discarded", error.problem)
+            unchanged = {"preconditions": {"resourceVersion": self._metadata["resourceVersion"]}}
+            with masters.connect(self._system) as administrator:
+                administrator.call("DELETE", f"{CONFIG_MAPS}/{CONFIG_MAP}", unchanged)
+
     def withdrawn(self, offer: Rollout, reason: str) -> Rollout:
         """Return what replaces the stored offer if nobody confirms it."""
         return replace(self.confirmed, leader=offer.leader) if self.confirmed else transitions.abort(offer, reason)
@@ -119,22 +135,21 @@ class RolloutConfigMap:
         config_map = get_object(self.api, f"{CONFIG_MAPS}/{CONFIG_MAP}")
         self._metadata = config_map.get("metadata", {})
         data = config_map.get("data", {})
-        stored = _parse(data.get("rollout"))
-        self.confirmed = _parse(data.get("covered")) if stored and stored.state == RolloutState.OFFERED else stored
+        stored = _STORED.parse(data["rollout"]) if "rollout" in data else None
+        if stored and stored.state == RolloutState.OFFERED:
+            self.confirmed = _STORED.parse(data["covered"]) if "covered" in data else None
+        else:
+            self.confirmed = stored
         return stored
-
-
-def _parse(text: str | None) -> Rollout | None:
-    try:
-        return Rollout.parse(json.loads(text)) if text else None
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        log.debug("ignoring the ConfigMap %s, which has no valid rollout: %s", CONFIG_MAP, error)
-        return None
 
 
 def _lost_rollout(system: System) -> Rollout | None:
     """Return an outdated copy of the rollout that the machines still follow, although etcd does not have it."""
-    received = progress.last_rollout(system)
+    try:
+        received = last_rollout.read(system)
+    except UnreadableRecord as error:  # the copy returns only from a rollout that this control plane can read
+        log.warning("%s", error)
+        return None
     if received is None or not (received.is_active or received.state == RolloutState.PAUSED):
         return None
     # The copy has come from a content service, which must not be able to set the target.

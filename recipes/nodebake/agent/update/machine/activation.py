@@ -21,6 +21,7 @@ from pathlib import Path
 from nodebake.protocol import paths, versions
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.payload import mount_point
+from nodebake.protocol.typed_json import Reader
 
 from ...host import files, identity, images, slots
 from ...host.system import System, run
@@ -155,26 +156,22 @@ class Activation:
         return self.phase not in (ActivationPhase.DONE, ActivationPhase.FAILED)
 
 
+_STATE = Reader(
+    Activation,
+    f"the state of the machine's last update in {paths.ACTIVATION_STATE}",
+    "Make sure that `sudo nodebake status` reports that machine as healthy, and run there:"
+    f" sudo rm {paths.ACTIVATION_STATE}",
+    required=("action", "phase"),
+)
+
+
 def load(system: System) -> Activation:
     """Return the last activation, or the default if the machine has had none.
 
     Raises:
-        UpdateError: The file is damaged. The machine may be in the middle of an activation.
+        UnreadableRecord: The file is damaged. The machine may be in the middle of an activation.
     """
-    try:
-        fields = json.loads(system.path(paths.ACTIVATION_STATE).read_text())
-        stored = Activation(
-            **{name: value for name, value in fields.items() if name in Activation.__dataclass_fields__}
-        )
-        return replace(stored, action=Action(fields["action"]), phase=ActivationPhase(fields["phase"]))
-    except FileNotFoundError:
-        return Activation()
-    except (ValueError, KeyError, AttributeError) as error:
-        raise UpdateError(
-            f"cannot read the state of the machine's last update: {paths.ACTIVATION_STATE} is damaged",
-            "Make sure that `sudo nodebake status` reports that machine as healthy, and run there:"
-            f" sudo rm {paths.ACTIVATION_STATE}",
-        ) from error
+    return _STATE.read(system.path(paths.ACTIVATION_STATE)) or Activation()
 
 
 def begin(system: System, activation: Activation) -> None:

@@ -19,7 +19,8 @@ from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MAX_PROBLEM_LENGTH, MachineReport, Phase, Rollout, RolloutState, poll_interval
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.target import ClusterTarget, Position, latest
+from nodebake.protocol.target import TARGET, ClusterTarget, Position, latest
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client, ContentError
@@ -223,6 +224,8 @@ class Follower:
         if step and report.phase == Phase.PREPARING:
             work = partial(prepare.prepare, self._system, local, step, bundles, target.build.bundle, control_planes)
             try:
+                if not target.is_rollback:
+                    generations.check(self._system)
                 impact = self._prepare(rollout.attempt_id, step, work)
             except ContentError:
                 raise
@@ -309,8 +312,11 @@ class Follower:
             if "diagnose" in answer:
                 self._diagnoses.submit(send_diagnosis.send, control_plane, answer["diagnose"], self._machine.node)
             rollout = Rollout.parse(answer["rollout"]) if answer["rollout"] else None
-            target = ClusterTarget.parse(answer.get("target"))
+            target = TARGET.convert(answer["target"]) if answer.get("target") else None
             return _Answer(control_plane, answer["interval"], rollout, target, answer.get("generation", 0))
+        except UnreadableRecord as error:
+            log.warning("ignoring the control plane %s: %s", control_plane.address, error)
+            return None
         except (ContentError, ValueError, KeyError, TypeError) as error:
             log.debug("cannot send this machine's update report to %s: %s", control_plane.address, error)
             return None

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.target import TARGET, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
 
 from ...content.client import Client, client_context
@@ -101,10 +101,10 @@ def _ask(system: System, source: Client, path: str) -> list[Offer] | _Failure:
         entries = json.loads(source.send("GET", path))
         digests = {entry: entries[entry] for entry in BUNDLES if entry in entries}
         manifests = {digest: verify_manifest(system, _download(digest, [source])) for digest in set(digests.values())}
+        target = TARGET.parse(entries["target"]) if "target" in entries else None
     except (AgentError, ValueError, TypeError) as error:
         log.debug("cannot list the update bundles of the control plane %s: %s", source.address, error)
         return _Failure.UNREACHABLE if isinstance(error.__cause__, OSError) else _Failure.REFUSED
-    target = ClusterTarget.parse(entries.get("target")) if digests else None
     return [Offer(entry, manifests[digest], source, digest, target) for entry, digest in digests.items()]
 
 
