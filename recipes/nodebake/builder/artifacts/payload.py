@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 from nodebake.builder.artifacts import layers, program_digests
 from nodebake.builder.formats.archive import Blob
@@ -23,11 +23,12 @@ from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import components_of, load_components
 from nodebake.builder.sources.debian import runtime
 from nodebake.builder.util import atomic
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, record_errors
 from nodebake.protocol import paths as agent_paths
 from nodebake.protocol import versions as agent_versions
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import Payload, mount_point
+from nodebake.protocol.typed_json import Reader
 
 INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"
@@ -153,11 +154,25 @@ def write_record(record: Path, built: BuiltPayload, cache: Cache, **details: obj
     atomic.write(record, json.dumps(document, indent=1, sort_keys=True).encode() + b"\n")
 
 
+class _ListedBlob(NamedTuple):
+    part: Part
+    file: str  # its name in the cache
+
+
+class _Record(NamedTuple):
+    blobs: list[_ListedBlob]
+    entry: str
+
+
+_RECORD = Reader(_Record, "the payload's record", "remove the file, then run doit again")
+
+
 def read(record: Path, cache: Cache) -> BuiltPayload:
     """Return the payload in a record, without checking its files. The errors are those of read_record()."""
     listed, command = read_record(record, "blobs", "entry")
-    blobs = [Blob(Part(*blob["part"]), cache.path(blob["file"])) for blob in listed]
-    return BuiltPayload.of(blobs, command)
+    with record_errors(record):
+        stored = _RECORD.convert({"blobs": listed, "entry": command})
+    return BuiltPayload.of([Blob(blob.part, cache.path(blob.file)) for blob in stored.blobs], stored.entry)
 
 
 def read_record(record: Path, *keys: str) -> list[Any]:

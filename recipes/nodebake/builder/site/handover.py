@@ -28,6 +28,7 @@ from nodebake.builder.util.hashing import sha256_of_each
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.manifest import MAX_BYTES, Manifest, ManifestKind, Part, parse, verify
+from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.update_round import BLOBS
 
 _LAST_LIST = ("hand-over", "last list")  # section and key in Build.record_digests
@@ -62,9 +63,12 @@ def is_forged(build: Build, stored: Mapping[str, str], inputs_digest: str) -> bo
     return stored.get("mac") != seal(build, stored, inputs_digest).get("mac")
 
 
+_CHECKSUMS = Reader(list[Part], "the checksums of an earlier task", "run doit clean, and build again")
+
+
 def parts_in(receipts: Iterable[Mapping[str, str]]) -> dict[str, Part]:
     """Return the files of receipts that are not forged, by their paths below the cluster's build folder."""
-    parts = (Part(*fields) for stored in receipts for fields in json.loads(stored.get("checksums", "[]")))
+    parts = (part for stored in receipts for part in _CHECKSUMS.parse(stored.get("checksums", "[]")))
     return {part.name: part for part in parts}
 
 

@@ -17,15 +17,16 @@ import json
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from nodebake.builder.credentials import pki, store
 from nodebake.builder.model.history import History, Record
 from nodebake.builder.util import atomic
-from nodebake.builder.util.errors import BakeError, Location
+from nodebake.builder.util.errors import BakeError, Location, record_errors
 from nodebake.protocol.facts import natural_order
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.manifest import fingerprint_of
+from nodebake.protocol.typed_json import Key, Reader
 
 _FORMAT = b"Nodebake history 1"  # signed too, so that no other signed document is a history
 _MERGE = (
@@ -39,6 +40,38 @@ class SignedHistory(NamedTuple):
 
     history: History
     cluster_id: str
+
+
+class _Header(NamedTuple):
+    """The first line of a record."""
+
+    generation: Generation
+    second_parent: Annotated[Generation | None, Key("secondParent")]
+    accepted: tuple[str, ...]
+
+
+class _Change(NamedTuple):
+    """A further line of a record. The value None removes the names."""
+
+    topic: str
+    value: str | None
+    names: list[str]
+
+
+class _Trailer(NamedTuple):
+    """The line before the signature."""
+
+    since: int
+    store: str
+    rekeyed: tuple[str, ...]
+    signing_key: Annotated[str, Key("signingKey")]
+
+
+_RESTORE = f"restore the file from version control. After a merge, {_MERGE}"
+_LINES = Reader(list[Any], "the history", _RESTORE)
+_HEADER = Reader(_Header, "a generation in the history", _RESTORE)
+_CHANGE = Reader(_Change, "a change in the history", _RESTORE)
+_TRAILER = Reader(_Trailer, "the end of the history", _RESTORE)
 
 
 def read(path: Path) -> SignedHistory | None:
@@ -66,33 +99,31 @@ def parse(path: Path, data: bytes) -> SignedHistory:
             problem = "cannot read the history: two branches have both built or rekeyed, and cannot be merged"
             raise BakeError(problem, where=Location(path, number, 1), remedy=_MERGE)
     try:
-        trailer = json.loads(lines[-2])
-        key = trailer["signingKey"].encode()
+        trailer = _TRAILER.parse(lines[-2])
+        key = trailer.signing_key.encode()
         if lines[0] == _FORMAT and pki.is_valid_signature(key, base64.b64decode(lines[-1]), _joined(lines[:-1])):
-            history = History(
-                _parse_records(lines[1:-2]), trailer["since"], trailer["store"], tuple(trailer["rekeyed"])
-            )
+            with record_errors(path):
+                history = History(_parse_records(lines[1:-2]), trailer.since, trailer.store, trailer.rekeyed)
             return SignedHistory(history, fingerprint_of(key))
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except (ValueError, LookupError, TypeError, AttributeError):
         pass
     raise BakeError(
         "cannot verify the history: it was edited or merged, or a newer Nodebake wrote it",
         where=path,
-        remedy=f"restore the file from version control. After a merge, {_MERGE}",
+        remedy=_RESTORE,
     )
 
 
 def _parse_records(lines: list[bytes]) -> tuple[Record, ...]:
     records = []
     difference: dict[str, dict[str, str | None]] = {}
-    for entry in json.loads(b"[" + b",".join(lines) + b"]"):
+    for entry in _LINES.parse(b"[" + b",".join(lines) + b"]"):
         if isinstance(entry, dict):
             difference = {}
-            second_parent = entry["secondParent"] and Generation(*entry["secondParent"])
-            generation = Generation(*entry["generation"])
-            records.append(Record(generation, second_parent, tuple(entry["accepted"]), difference))
+            header = _HEADER.convert(entry)
+            records.append(Record(header.generation, header.second_parent, header.accepted, difference))
         else:
-            topic, value, names = entry
+            topic, value, names = _CHANGE.convert(entry)
             difference.setdefault(topic, {}).update(dict.fromkeys(names, value))
     return tuple(records)
 

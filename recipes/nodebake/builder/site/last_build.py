@@ -17,7 +17,6 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.artifacts import payload
@@ -32,8 +31,10 @@ from nodebake.builder.site.inputs import image_stamps
 from nodebake.builder.site.outline import Listing, chart_inputs, outline
 from nodebake.builder.sources import definitions, records
 from nodebake.builder.util.compact_json import Object
+from nodebake.builder.util.errors import record_errors
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import Payload
+from nodebake.protocol.typed_json import Reader
 
 _NOTES = "last build"  # a section of Build.record_digests
 _GZIP = 16 + zlib.MAX_WBITS  # makes zlib read one member of a gzip file
@@ -61,7 +62,7 @@ class LastBuild:
     machines: dict[str, dict[str, str]] = field(default_factory=dict)
     settings: dict[str, str] = field(default_factory=dict)
     outlines: dict[str, Listing] = field(default_factory=dict)
-    payloads: dict[str, list[Any]] = field(default_factory=dict)
+    payloads: dict[str, list[Part]] = field(default_factory=dict)
     images: dict[str, str] = field(default_factory=dict)
     definitions: dict[str, list[Object]] = field(default_factory=dict)
     crds: dict[str, list[Object]] = field(default_factory=dict)
@@ -82,16 +83,25 @@ class LastBuild:
 
     def built_payload(self, role: Role, arch: Arch) -> payload.BuiltPayload:
         """Return the newest payload of a kind without its contents. It has no parts if none was built."""
-        return payload.BuiltPayload(Payload([Part(*part) for part in self.payloads.get(f"{role}-{arch}", ())], ""))
+        return payload.BuiltPayload(Payload(self.payloads.get(f"{role}-{arch}", []), ""))
+
+
+_LAST_BUILD = Reader(
+    LastBuild,
+    "the secret store's copy of the last build",
+    "restore the secret store from version control or from a backup. If you remove only this copy from a plain store, "
+    "the next build cannot check Helm upgrades against the earlier charts",
+    required=("machines", "settings"),
+)
 
 
 def read(build: Build) -> LastBuild:
-    """Return the last build. It has no machines if the secret store has no readable copy of one.
+    """Return the last build. It has no machines if the secret store has no copy of one.
 
     Raises:
-        BakeError: The secret store cannot be opened.
+        BakeError: The secret store cannot be opened, or its copy is damaged.
     """
-    return _parse(store.read_last_build(build.store_dir, build.key))
+    return _parse(build, store.read_last_build(build.store_dir, build.key))
 
 
 def remember(build: Build, nodes: Sequence[Node]) -> None:
@@ -120,17 +130,15 @@ def _state(build: Build) -> str:
     return digest({"files": stamps, "images": image_stamps(build.cluster), "charts": chart_inputs(build)})
 
 
-def _parse(data: bytes) -> LastBuild:
-    """Return the content of the store's file. It is empty if the file is missing, damaged or in another format."""
-    try:
-        return LastBuild(**json.loads(data))
-    except (ValueError, TypeError):
-        return LastBuild()
+def _parse(build: Build, data: bytes) -> LastBuild:
+    """Return the content of the store's file, which is missing if `data` is empty."""
+    with record_errors(store.file_with_last_build(build.store_dir)):
+        return _LAST_BUILD.parse(data) if data else LastBuild()
 
 
 def _with_machines(build: Build, nodes: Sequence[Node], files_of: FilesOf, data: bytes) -> bytes:
     """Return the store's file with the present files of these machines. The same build gives the same bytes."""
-    last = _parse(data)
+    last = _parse(build, data)
     last.forms = earlier_forms.extended(last.forms, build)
     if any(node.role == "control-plane" for node in nodes):
         last.crds = build.chart_crds()

@@ -8,17 +8,24 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from nodebake.builder.model.files import Fetched, Image, Origin
+from nodebake.builder.model.files import Fetched, Image
 from nodebake.builder.util import atomic
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, record_errors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.statefile import StateFile
+from nodebake.protocol.typed_json import Reader
 
 SECTION = "records"  # of the file with the digests of the records
+
+_T = TypeVar("_T")
+_REMEDY = "remove the file, and run doit again"
+_ENTRIES = Reader(list[dict[str, Any]], "the record of an earlier task", _REMEDY)
+_FETCHED = Reader(list[Fetched], "the record of downloaded files", _REMEDY)
+_IMAGES = Reader(list[Image], "the record of downloaded images", _REMEDY)
 
 
 def write(path: Path, entries: Sequence[Fetched | Image], digests: StateFile) -> None:
@@ -59,30 +66,26 @@ def is_complete(path: Path, digests: StateFile) -> bool:
     """Return True if a record is intact and all files that it lists exist. Their content is not checked."""
     if not is_intact(path, digests):
         return False
-    entries = json.loads(path.read_text())
+    entries = _read(_ENTRIES, path)
     files = [file for entry in entries for file in (*entry.get("blobs", [entry]), *entry.get("compressed", ()))]
     return all("path" in file and Path(file["path"]).exists() for file in files)
 
 
 def read_fetched(path: Path) -> list[Fetched]:
-    return [_fetched(entry) for entry in json.loads(path.read_text())]
+    return _read(_FETCHED, path)
 
 
 def read_images(path: Path) -> list[Image]:
     """Return the images in a record. A record in another format has none, until the next build replaces it."""
-    return [_image(entry) for entry in json.loads(path.read_text()) if "blobs" in entry]
+    entries = _read(_ENTRIES, path)
+    with record_errors(path):
+        return _IMAGES.convert([entry for entry in entries if "blobs" in entry])
 
 
-def _image(entry: dict[str, Any]) -> Image:
-    blobs = tuple(map(_fetched, entry["blobs"]))
-    compressed = tuple(map(_fetched, entry["compressed"]))
-    return replace(Image(**entry), blobs=blobs, pools=tuple(entry["pools"]), compressed=compressed)
+def _read(reader: Reader[_T], path: Path) -> _T:
+    with record_errors(path):
+        return reader.parse(path.read_bytes())
 
 
 def _key(path: Path) -> str:
     return f"{path.parent.name}/{path.name}"
-
-
-def _fetched(entry: dict[str, Any]) -> Fetched:
-    origin = Origin(**entry["origin"])
-    return Fetched(entry["name"], Path(entry["path"]), entry["sha256"], entry["size"], origin)

@@ -12,6 +12,7 @@ from pathlib import Path
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.typed_json import UnreadableRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,15 @@ class BakeErrors(BakeError):
 
     def __str__(self) -> str:
         return "\n".join(str(error) for error in self.errors)
+
+
+@contextmanager
+def record_errors(where: Path) -> Iterator[None]:
+    """Turn an UnreadableRecord into a BakeError about a file."""
+    try:
+        yield
+    except UnreadableRecord as error:
+        raise BakeError(error.problem, where=where, remedy=error.remedy) from error
 
 
 def single_errors(error: BakeError) -> Sequence[BakeError]:

@@ -11,6 +11,14 @@ from typing import Any
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.locks import locked
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
+
+_SECTIONS = Reader(
+    dict[str, dict[str, Any]],
+    "the choices of earlier builds",
+    "restore the file from version control or from a backup. If you remove it instead, "
+    "the next build chooses again, and payloads may differ from those of installed machines",
+)
 
 
 class StateFile:
@@ -68,9 +76,10 @@ class StateFile:
     def read(self) -> dict[str, dict[str, Any]]:
         """Return all sections by name. The errors are those of get()."""
         try:
-            sections = json.loads(self.path.read_bytes())
-            if isinstance(sections, dict) and all(isinstance(section, dict) for section in sections.values()):
-                return sections
+            return _SECTIONS.parse(self.path.read_bytes())
+        except UnreadableRecord as error:
+            problem = f"{error.problem}. The file is damaged, or has a merge conflict"
+            raise BakeError(problem, where=self.path, remedy=error.remedy) from error
         except (FileNotFoundError, NotADirectoryError):
             return {}
         except OSError as error:
@@ -79,11 +88,3 @@ class StateFile:
                 where=self.path,
                 remedy="correct the owner or the permissions of the file",
             ) from error
-        except ValueError:
-            pass
-        raise BakeError(
-            "cannot read the choices of earlier builds: the file is damaged, or has a merge conflict",
-            where=self.path,
-            remedy="restore the file from version control or from a backup. If you remove it instead, the next build "
-            "chooses again, and payloads may differ from those of installed machines",
-        )
