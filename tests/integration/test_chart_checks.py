@@ -249,6 +249,40 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
     assert images_of(result, "merged")[0] in merged
 
 
+def test_an_application_that_would_continue_without_its_claim_stops_the_build(site: Site) -> None:
+    def mounting(name, claim_name):
+        return deployment(name, pod=f"volumes: [{{name: a, persistentVolumeClaim: {{claimName: {claim_name} }} }}]")
+
+    def change(name, template):
+        chart = site.chart(name, template, values="name: new").read_bytes()
+        site.previous[f"app/{name}"] = {3: helm.ChartInputs(chart, "name: old")}
+
+    is_old = 'eq .Values.name "old"'
+    spec = "{accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}} }"
+    templates = f"spec: {{volumeClaimTemplates: [{{metadata: {{name: data}}, spec: {spec} }}], "
+    database = deployment("db-{{ .Values.name }}").replace("Deployment", "StatefulSet").replace("spec: {", templates, 1)
+    change("renamed", database)
+    change(
+        "plain",
+        f"{{{{ if {is_old} }}}}\n{mounting('plain', 'plain')}\n{{{{ else }}}}\n{deployment('plain')}\n{{{{ end }}}}",
+    )
+    change("removed", only_if(is_old, mounting("cache", "cache")))
+    change("same-claim", mounting("web-{{ .Values.name }}", "web"))
+    change(
+        "moved",
+        f"{{{{ if {is_old} }}}}\n{mounting('own', 'moved')}\n{{{{ else }}}}\n{deployment('own')}\n{{{{ end }}}}",
+    )
+    site.objects = [mounting("new", "new"), mounting("moved, namespace: app", "moved")]
+    site.previous["Deployment.apps old"] = {3: yaml.safe_load(mounting("old", "old"))}
+
+    stops = {warning.subject: warning for warning in site.check().warnings if warning.kind == "abandoned-claim"}
+
+    assert stops.keys() == {"app/data-db-old-N", "app/plain", "default/old"}
+    assert all(warning.stops for warning in stops.values())
+    assert "the new claim app/data-db-new-N would start empty" in stops["app/data-db-old-N"].text
+    assert "Deployment.apps app/plain would run without its data" in stops["app/plain"].text
+
+
 def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> None:
     label = "hunter{{ .Values.count }}"
     image = "app:{{ .Values.count }}"

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.checks import (
+    abandoned_claims,
     chart_images,
     chart_values,
     definitions,
@@ -126,6 +127,7 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         violation = partial(installation.pod_security_violation, server, cluster)
         examination.warnings.extend(effect.warnings(cluster, rendered, selection.noting(violation, outcome)))
         examination.warnings.extend(unprotected.warnings(cluster, rendered))
+        examination.warnings.extend(abandoned_claims.warnings(selection, materials.previous))
         examination.warnings.extend(upgrades.warnings(server, cluster, selection, outcome, redactor))
         selection.note_passed(outcome)
         if not is_foreseen:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from nodebake.builder.addons.storage.objects import STORAGE_CLASS
+from nodebake.builder.checks import workload_claims
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import kinds, operator_objects
@@ -30,11 +31,11 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
     objects = [manifest.content for manifest in manifests]
     pods = defaultdict(list)
     for item in objects:
-        if pod := _pod(item):
+        if pod := workload_claims.running_pod(item):
             pods[kinds.namespace(item)].append(pod)
     uncovered = {}
     for manifest in manifests:
-        for claim in _claims(manifest.content):
+        for claim in workload_claims.created(manifest.content):
             coverage = claims.coverage(
                 claim,
                 pods[kinds.namespace(claim)],
@@ -54,38 +55,6 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
         BakeWarning(kind, f"{where}: no backup covers the claim {name}: {reason}. {remedy}. {opt_out}", name)
         for name, (where, reason) in uncovered.items()
     ]
-
-
-def _claims(item: Object) -> Iterator[Object]:
-    """Yield the claims that an object is or creates. The name of a StatefulSet's claim has N for the pod's number."""
-    namespace = kinds.namespace(item)
-    if item["kind"] == "PersistentVolumeClaim":
-        yield {**item, "metadata": {**item["metadata"], "namespace": namespace}}
-    for name, template in _templates(item).items():
-        metadata = {**template["metadata"], "namespace": namespace, "name": _claim_name(item, name)}
-        yield {**template, "metadata": metadata}
-
-
-def _templates(item: Object) -> dict[str, Object]:
-    """Return name -> volumeClaimTemplate."""
-    templates = kinds.values_at(item, ("spec", "volumeClaimTemplates")) if item["kind"] == "StatefulSet" else ()
-    return {name: template for template in templates for name in kinds.texts_at(template, "metadata", "name")}
-
-
-def _claim_name(stateful_set: Object, template: str) -> str:
-    return f"{template}-{stateful_set['metadata']['name']}-N"
-
-
-def _pod(item: Object) -> Object | None:
-    """Return the pod template of a workload that keeps running, with the volumes that a StatefulSet adds."""
-    template = kinds.pod_template(item)
-    if not template.get("spec") or item["kind"] in ("CronJob", "Job"):
-        return None
-    volumes = [
-        {"name": name, "persistentVolumeClaim": {"claimName": _claim_name(item, name)}} for name in _templates(item)
-    ]
-    spec = {**template["spec"], "volumes": [*kinds.values_at(template, ("spec", "volumes")), *volumes]}
-    return {"metadata": template.get("metadata") or {}, "spec": spec}
 
 
 def _is_local(cluster: Cluster, claim: Object, objects: Sequence[Object]) -> bool:

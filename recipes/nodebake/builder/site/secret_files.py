@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.site import tracked_keys
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
+_MAY_HAVE_SECRET = re.compile(rb"kind\W+Secret\b|\0")  # or UTF-16. Parsing all manifests would slow down each build
 _NOT_IGNORED = 1  # exit code of `git check-ignore`
 _NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodule
 
@@ -27,7 +31,7 @@ def warnings(build: Build) -> list[BakeWarning]:
     if build.scratch or not shutil.which("git"):
         return []
     tracked = _tracked_files(build.cluster.file.resolve().parent)
-    files = _secret_files(build)
+    files = _secret_files(build) | _secret_manifests(build)
     found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
     for path, content in files.items():
         if path.resolve() in tracked:
@@ -85,6 +89,19 @@ def _secret_files(build: Build) -> dict[Path, str]:
     if build.cluster.public_certificate:
         files[build.cluster.public_certificate.key_file] = "the key of publicCertificate"
     return {path: content for path, content in files.items() if path}
+
+
+def _secret_manifests(build: Build) -> dict[Path, str]:
+    """Return path -> description for the files of extraObjects that have a Secret with values."""
+    files = {}
+    for file in build.cluster.extra_objects:
+        with suppress(BakeError, OSError):  # the check of the objects reports a file that cannot be read
+            if _MAY_HAVE_SECRET.search(file.path.read_bytes()):
+                for item in operator_objects.load([file]):
+                    values = [*kinds.values_at(item, ["data"]), *kinds.values_at(item, ["stringData"])]
+                    if kinds.group_kind(item) == ("", "Secret") and any(values):
+                        files[file.path] = f"the values of the {kinds.title(item)}"
+    return files
 
 
 def _tracked_files(folder: Path) -> set[Path]:

@@ -53,6 +53,13 @@ class Kind(StrEnum):
         "the claim gets no local file system that the build knows of, and no pod has a [backup "
         "command](../runbook/back-up-volumes.md)",
     )
+    ABANDONED_CLAIM = (
+        "abandoned-claim",
+        Group.STOP,
+        "claim",
+        "an application would [continue without the claim's data](helm-charts.md#abandoned-claims), for example "
+        "because its StatefulSet has another name",
+    )
     CHANGING_SECRET = (
         "changing-secret",
         Group.STOP,
@@ -84,7 +91,7 @@ class Kind(StrEnum):
         "secret-in-git",
         Group.STOP,
         "file name",
-        "git tracks a password file or a private key that the cluster file or `key=` names",
+        "git tracks a password file, a private key or the manifest of a Secret that the cluster file or `key=` names",
     )
     CLUSTER_KEYS_IN_GIT = (
         "cluster-keys-in-git",
@@ -290,7 +297,8 @@ class Kind(StrEnum):
         "secret-not-ignored",
         Group.BUILD,
         "file name",
-        "git neither tracks nor ignores a password file or a private key, so the next commit may include the file",
+        "git neither tracks nor ignores a password file, a private key or the manifest of a Secret, so the next "
+        "commit may include the file",
     )
     HUGE_MEDIA = (
         "huge-media",

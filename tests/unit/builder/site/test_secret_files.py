@@ -100,3 +100,19 @@ def test_the_password_file_of_a_base_gives_a_warning_before_git_init(host: Host)
     host.file(".gitignore", "/build/\n")
     [file] = many_sites.write(host.root, REGISTRY, fra1="")
     assert len(secret_files.warnings(host.create_build(file))) == 1
+
+
+@pytest.mark.parametrize(
+    ("fields", "stops"), [("stringData: {password: hunter2}", True), ("data: {a: Yg==}", True), ("data: {}", False)]
+)
+def test_a_secrets_manifest_that_git_tracks_stops_the_build(host: Host, fields: str, stops: bool) -> None:
+    subprocess.run(["git", "init", "--quiet", host.root], check=True)
+    host.file("login.yaml", f"{{apiVersion: v1, kind: Secret, metadata: {{name: login}}, {fields}}}\n")
+    host.file("names.yaml", "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {kind: Secret}}\n")
+    subprocess.run(["git", "-C", host.root, "add", "login.yaml", "names.yaml"], check=True)
+    build = host.create_build(host.file("ha.yaml", FILE + "extraObjects: [login.yaml, names.yaml]\n"))
+
+    warnings = secret_files.warnings(build)
+
+    assert [warning.name for warning in warnings if warning.stops] == ["secret-in-git:login.yaml"] * stops
+    assert "hunter2" not in str(warnings)
