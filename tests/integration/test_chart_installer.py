@@ -219,7 +219,7 @@ def test_only_a_confirmed_update_uninstalls_a_release_and_its_data_stays(stand: 
     plan = plan_for(stand, renamed)
     assert list(plan.announced) == ["Helm release old/app"]
     assert "DELETE DATA: ConfigMap old/farewell" in plan.lines[0]
-    assert plan.lines[1].endswith("kubectl delete --namespace=old persistentvolumeclaim files")
+    assert plan.lines[1] == "kept: PersistentVolumeClaim old/files: it may hold data"
     update = confirm(stand, renamed, plan)
     with controller(stand, renamed) as running:
         running.until("installed the Helm release new/app")

@@ -153,7 +153,7 @@ def test_only_changed_objects_are_applied_and_removed_ones_are_deleted(plane: St
     for path in ("secrets/taken", "secrets/copy", "persistentvolumeclaims/data"):
         assert exists(plane, f"{CORE}/{path}")
     assert exists(plane, "/api/v1/namespaces/shop")
-    assert "kubectl delete --namespace=default persistentvolumeclaim data" in str(update.lines)
+    assert "kept: PersistentVolumeClaim default/data: it may hold data" in update.lines
     assert not object_record.get(plane.admin).removed
 
 
@@ -492,7 +492,7 @@ def test_the_plan_names_what_a_bundle_removes(plane: Stand, tmp_path: Path, monk
     uid = reference_to(plane, f"{CORE}/secrets/planned")["uid"]
     assert later.lines == [
         "removed at the end of the update: etcd member 127.0.0.99",
-        "kept: Namespace planned: it may hold data. To delete it: kubectl delete namespace planned",
+        "kept: Namespace planned: it may hold data",
         f"removed at the end of the update: Secret default/planned (UID {uid})",
     ]
 

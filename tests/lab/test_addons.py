@@ -167,7 +167,7 @@ def remove_the_addons_and_keep_the_operators_objects(operator: Operator) -> None
     operator.project.doit(f"cluster={file}", "update")
     plane = lab.machine("control-1")
     plan = plane.run(f"nodebake update {carry(plane, last_bundle(lab.build))} --yes", timeout=WHOLE).stdout
-    assert "kubectl delete namespace nodebake-policies" in plan
+    assert "kept: Namespace nodebake-policies" in plan
     kinds = "apiservices,clusterroles,clusterrolebindings,roles,rolebindings,gatewayclasses,storageclasses,deployments"
     lab.wait(
         lambda: not items(lab, kinds, "-A", "-l", "nodebake.local/addon,nodebake.local/addon!=coreDNS"),

@@ -45,7 +45,7 @@ from . import credential_objects, deployment, inventory_configmap, object_rollba
 from .apply_report import ApplyReport, compare, describe_refusal
 from .apply_round import ApplyRound
 from .charts import hooks
-from .data_objects import describe_kept
+from .data_objects import describe_obstacle
 from .deployment import Deployment, Plan
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact
 from .inventory_configmap import InventoryRecord
@@ -237,7 +237,7 @@ class Applier:
         if delay and record.has_deployed(plan.target):
             return delay
         # An object may be the database that a hook of the update is migrating.
-        obstacles = [describe_kept(hook.title, "this hook is still running") for hook in hooks.running(masters)]
+        obstacles = [describe_obstacle(hook.title, "this hook is still running") for hook in hooks.running(masters)]
         obstacle = next(iter(obstacles), "")
         if record.has_deployed(plan.target):
             if any(reason in obstacles for reason in record.refused.values()):

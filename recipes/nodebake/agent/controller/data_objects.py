@@ -52,8 +52,12 @@ def _is_filled(secret: Json) -> bool:
     return any({"f:data", "f:stringData"} & entry.get("fieldsV1", {}).keys() for entry in entries)
 
 
-def describe_kept(name: str, reason: str) -> str:
-    """Return an object's title, the reason why the object stays, and the command that deletes it."""
+def describe_obstacle(name: str, reason: str) -> str:
+    """Return an object's title, the reason why the object is in the way, and the command that deletes it.
+
+    Do not use this for an object that is merely kept. Another application may use a kept namespace, definition or
+    claim, and an operator would take the command for a harmless cleanup.
+    """
     kind, _, location = name.partition(" ")
     namespace, _, object_name = location.rpartition("/")
     options = [f"--namespace={namespace}"] if namespace else []

@@ -15,7 +15,7 @@ from nodebake.protocol.types import Json
 
 from ...kube.client import MERGE, METADATA, Api, ApiError, get_object
 from .. import object_record
-from ..data_objects import DataObjects, describe_kept, holds_data
+from ..data_objects import DataObjects, describe_obstacle, holds_data
 from ..inventory import title
 from ..server_side_apply import ServerSideApply
 from .records import HelmError
@@ -65,7 +65,7 @@ def check_keys(api: Api, release: StoredRelease, rendered: Collection[Json]) -> 
             removal = json.dumps({"data": dict.fromkeys(changed)})
             raise KeyLossError(
                 f"the chart would overwrite {', '.join(changed)} in {name}, which may be the key to {claims[0]}",
-                "Put the present value into the chart's values, or let the chart use this Secret as an existing one."
+                "Let the chart use this Secret as an existing one, or give it the value in a file that Git ignores."
                 " If no data needs that value:"
                 f" kubectl -n {metadata['namespace']} patch secret {metadata['name']} -p '{removal}'",
             )
@@ -103,4 +103,4 @@ def protect(api: Api, release: StoredRelease, operation: Operation) -> None:
                 raise HelmError(f"cannot protect {title(item)}: {error}") from error
     for name, reason in reasons(data, release.hooks(operation)).items():
         if not holds_data(name):  # the build has asked about hooks that are data themselves
-            raise HelmError(f"Helm would delete data with the hook {describe_kept(name, reason)} --cascade=orphan")
+            raise HelmError(f"Helm would delete data with the hook {describe_obstacle(name, reason)} --cascade=orphan")

@@ -12,7 +12,7 @@ from nodebake.protocol.consent import RELEASE
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.types import Json
 
-from ...controller import data_objects, prune
+from ...controller import prune
 from ...controller.charts import hooks, kept_data, ledger, leftovers, releases
 from ...controller.charts.helm import Helm
 from ...controller.charts.records import ReleaseRecords, last_manual
@@ -122,7 +122,7 @@ class ReleasePlan:
     def _add_uninstallation(self, name: str, stored: StoredRelease) -> None:
         names = ", ".join(map(title, stored.hooks("delete")))
         for object_name, reason in kept_data.kept(self._api, self._data, stored, "delete").items():
-            self.lines.append(f"kept: {data_objects.describe_kept(object_name, reason)}")
+            self.lines.append(f"kept: {object_name}: {reason}")
         self.removals[name] = "", f". Its delete hooks run, and MAY DELETE DATA: {names}" if names else ""
         self._add_leftovers(stored, [*stored.deployed, *stored.untracked()], titles_of(stored.last))
         if self._is_rollback:
@@ -133,6 +133,6 @@ class ReleasePlan:
     ) -> None:
         for name, entry in leftovers.find(self._api, stored, objects, used).items():
             if reason := self._data.reason_to_keep(name, {"uid": entry.uid} | prune.find(self._api, entry)):
-                self.lines.append(f"kept: {data_objects.describe_kept(name, reason)}")
+                self.lines.append(f"kept: {name}: {reason}")
             else:
                 self.removals[name] = entry.uid, f", a leftover of the {RELEASE}{stored.title}{condition}"

@@ -84,7 +84,7 @@ class RemovalPlan:
             except (AgentError, TimeoutError) as error:
                 reason = str(error)
             if reason := reason or self._data.reason_to_keep(name, metadata):
-                self._keep(name, reason)
+                self._add_line(f"kept: {name}: {reason}")
             else:
                 self._announce(name, entry.uid)
 
@@ -125,9 +125,6 @@ class RemovalPlan:
             self._add_line(f"removed at the end of the update: {name}{f' (UID {uid})' if uid else ''}{detail}")
         else:
             self._add_line(f"kept: {name}: too many removals. Afterwards, run: sudo nodebake update reapply")
-
-    def _keep(self, name: str, reason: str) -> None:
-        self._add_line(f"kept: {data_objects.describe_kept(name, reason)}")
 
     def _add_line(self, line: str) -> None:
         self.lines.append(printable(line, 2000))

@@ -94,14 +94,15 @@ class RollbackPlan:
             self.lines.append(f"runs: {hook}, a rollback hook of the {name}")
             self._note_permission(hook, item, {})
         for hook, reason in kept_data.reasons(self._data, hooks.values()).items():
-            yield f"Helm would delete data with the hook {data_objects.describe_kept(hook, reason)} --cascade=orphan"
+            obstacle = data_objects.describe_obstacle(hook, reason)
+            yield f"Helm would delete data with the hook {obstacle} --cascade=orphan"
         for step in {step.title: step for step in (*rollback.beside_helm, *rollback.manifest)}.values():
             yield from self._try_step(step)
         for secret, keys in rollback.added_keys.items():
             self.lines.append(f"kept: the new keys of {secret}, which may be generated: {abbreviate(keys)}")
         for added, (_, reason) in rollback.added.items():
             if reason:
-                self.lines.append(f"kept: {data_objects.describe_kept(added, reason)}")
+                self.lines.append(f"kept: {added}: {reason}")
             elif not self.objects.get(added):  # otherwise it returns to the cluster file
                 self.lines.append(f"deleted: {added}")
 
@@ -124,7 +125,7 @@ class RollbackPlan:
             elif not (step.live and _IMMUTABLE.search(str(error))):
                 yield f"{step.title} is invalid in this cluster: {reason}"
             elif owned := self._data.reason_to_keep(step.title, step.live["metadata"]):
-                kept = data_objects.describe_kept(step.title, f"an immutable field differs, and {owned}")
+                kept = data_objects.describe_obstacle(step.title, f"an immutable field differs, and {owned}")
                 yield f"{kept} --cascade=orphan"
             else:
                 self.recreated[f"{RECREATED}{step.title}"] = step.live["metadata"]["uid"]
