@@ -44,6 +44,7 @@ class Site:
         readiness: Replaces the module readiness.py.
         facts: Generation number -> the facts in its node files.
         claims: The cluster's claims.
+        describe_nodes: Replaces node_plan.describe().
         records: Generation number -> claim -> the undo record of its copy.
     """
 
@@ -57,6 +58,7 @@ class Site:
         self.readiness = Mock(unstable=Mock(return_value=[]))
         self.facts: dict[int, Facts] = {}
         self.claims: list[Claim] = []
+        self.describe_nodes = Mock(return_value=[])
         self.records: dict[int, dict[str, Json]] = {}
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
@@ -122,6 +124,7 @@ class Site:
             "update.command.way_back.readiness": self.readiness,
             "update.command.node_files.find": lambda system, content, build: self._files(build.number),
             "update.command.node_files.save": self.save_build,
+            "update.command.node_plan.describe": self.describe_nodes,
             "update.command.removal_plan.has_checkpoint": Mock(return_value=True),
             "update.command.preflight.check_cluster": lambda *_, **__: [],
             "update.command.removal_plan.create": Mock(return_value=self.objects),

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 Facts = Mapping[str, Mapping[str, str]]  # topic -> name -> text to show, and after a tab a digest of what is not shown
 _MAX_SOFTWARE_NAMES = 8  # in one line of describe()
+_TOKEN_ID_LENGTH = 6  # fixed by Kubernetes. All other fingerprints in Topic.CREDENTIALS and KEYS are longer
 
 
 class Topic(StrEnum):
@@ -167,6 +168,15 @@ def is_revoked(facts: Facts, name: str, fingerprint: str) -> bool:
 def is_denied(facts: Facts, name: str) -> bool:
     """Return whether the cluster file lists a machine as denied."""
     return DENIED in facts.get(Topic.MACHINES, {}).get(name, "")
+
+
+def removed_kubelets(facts: Facts) -> set[str]:
+    """Return the workers and control planes that any generation has removed, unless they were added again.
+
+    They never leave this set by themselves, because no build knows when their last certificate expires.
+    """
+    names = {name for name, value in _revoked(facts) if len(value) == _TOKEN_ID_LENGTH}
+    return names.difference(facts.get(Topic.CREDENTIALS, ()))
 
 
 def login_ids(name: str, keys: Iterable[str], password_hash: str | None) -> dict[str, str]:

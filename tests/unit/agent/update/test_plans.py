@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import signal
 import subprocess
 import sys
@@ -27,7 +28,7 @@ from nodebake.agent.update.machine import assessment
 from nodebake.protocol import paths
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.exit_codes import ExitCode
-from nodebake.protocol.facts import REQUESTED, Facts, Topic
+from nodebake.protocol.facts import REQUESTED, REVOKED, Facts, Topic
 from nodebake.protocol.restarts import Impact
 from nodebake.protocol.rollout import MachineReport, Phase, Rollout, RolloutState
 from nodebake.protocol.rotation import CA, Keys, RotationStep
@@ -72,6 +73,21 @@ def test_a_dry_run_only_prints_the_plan(site: Site, cluster: Cluster, capsys: Ou
     assert not cluster.rollout.is_active
     with pytest.raises(UpdateError, match="no other target than generation 1"):
         site.run(command.roll_back)
+
+
+def test_each_plan_describes_the_drained_and_the_removed_nodes(
+    site: Site, capsys: Output, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.describe_nodes.return_value = ["about the Nodes"]
+    site.run(command.reboot, dry_run=True)
+    assert "about the Nodes" in capsys.readouterr().out
+    facts = {Topic.CREDENTIALS: FIRST.facts[Topic.CREDENTIALS], REVOKED: {"worker-2": "abcdef"}}
+    files = {paths.GENERATION: REKEYED.lineage.to_json().encode(), paths.FACTS: json.dumps(facts).encode()}
+    monkeypatch.setattr(site, "_files", lambda generation: files)
+    site.finish(REKEYED)
+    assert "about the Nodes" in capsys.readouterr().out
+    site.run(command.roll_back, dry_run=True)
+    assert [call.args[3:] for call in site.describe_nodes.call_args_list] == [(), ({"worker-2"},), ({"worker-2"},)]
 
 
 def test_the_plan_gets_the_accepted_losses_and_stops_before_any_offer(

@@ -53,6 +53,12 @@ class FastForward:
         return descent.describe(self._offered, self._cluster, installed)
 
     @property
+    def newest_facts(self) -> Facts:
+        """The facts that the cluster has if it takes the bundle. plan() has to run first."""
+        head = self._cluster.merge(self._offered) if self._cluster else self._offered
+        return head.facts
+
+    @property
     def revokes(self) -> bool:
         """True if the bundle takes away a credential or a login, or denies a machine. plan() has to run first."""
         if self._cluster is None or not self._offered.facts:  # unknown facts must not count as removed credentials

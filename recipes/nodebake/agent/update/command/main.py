@@ -15,6 +15,7 @@ from pathlib import Path
 
 from nodebake.protocol import descent, paths
 from nodebake.protocol.errors import UpdateError
+from nodebake.protocol.facts import removed_kubelets
 from nodebake.protocol.rollout import Rollout
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.update_round import UpdateRound
@@ -40,6 +41,7 @@ from . import (
     image_plan,
     machine_list,
     node_files,
+    node_plan,
     plan,
     preflight,
     removal_plan,
@@ -196,7 +198,8 @@ def reboot(system: System, content: Client, options: Options) -> bool:
             reports = wait_until_prepared(config_map, content, offer)
             preflight.check_machines(manifest, reports, offer, action)
             warnings = list(preflight.outage_warnings(config_map.api, manifest, reports, offer.leader))
-            print(*plan.describe_reboot(manifest, reports, options.batch_percent, warnings), sep="\n")
+            lines = plan.describe_reboot(manifest, reports, options.batch_percent, warnings)
+            print(*lines, *node_plan.describe(system, manifest.roles, reports), sep="\n")
             if options.dry_run:
                 print("The checks have passed. This was a dry run, so no machine was restarted.")
                 return True
@@ -295,7 +298,9 @@ def _propose(
         volumes = _volume_plan(system, proposal, offer, objects.namespaces | images.namespaces)
         advice = "" if volumes else volume_plan.rollback_advice(system, target.build)
         volume_lines = volumes.describe() if volumes else advice.splitlines()
-        for line in (*images.lines, *volume_lines, *way_back.describe(target, obstacle, has_records=has_records)):
+        node_lines = node_plan.describe(system, rounds[0].roles, reports, _removed_kubelets(system, proposal))
+        way_back_lines = way_back.describe(target, obstacle, has_records=has_records)
+        for line in (*images.lines, *volume_lines, *node_lines, *way_back_lines):
             print(line)
         if options.dry_run:
             print("The checks have passed. This was a dry run, so no machine was updated.")
@@ -337,6 +342,14 @@ def _propose(
         with suppress(EtcdError):  # for control planes without an API server. The others repeat this write
             cluster_record.synchronize(system, started.target)
         return started
+
+
+def _removed_kubelets(system: System, proposal: _Proposal) -> set[str]:
+    """Return the kubelets that the newest generation has removed. A rollback does not change that generation."""
+    if proposal.fast_forward:
+        return removed_kubelets(proposal.fast_forward.newest_facts)
+    newest = generations.record(system).newest
+    return removed_kubelets(newest.facts) if newest else set()
 
 
 def _volume_plan(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
 
 from nodebake.protocol.types import Json
@@ -52,7 +52,13 @@ class NodeDrain:
         _annotate(api, name, "draining", cordon=True)
 
     def step(
-        self, version: str, stored_workloads: Mapping[str, int], *, is_forced: bool = False, reboots: bool = False
+        self,
+        version: str,
+        stored_workloads: Mapping[str, int],
+        *,
+        is_forced: bool = False,
+        reboots: bool = False,
+        save: Callable[[Json], str] = lambda _: "",
     ) -> str:
         """Request the eviction of the remaining pods. Return what the drain waits for, or "" if it is complete.
 
@@ -61,6 +67,7 @@ class NodeDrain:
             stored_workloads: Rollout.workloads. Nothing is evicted until another leader could wait for its return.
             is_forced: Delete the pods, whatever their disruption budgets and grace periods say. Wait only briefly.
             reboots: The machine will restart, so that pods which stay would not keep running.
+            save: Gets a pod's metadata before its eviction. Returns why the pod has to stay, or "".
         """
         pods = self._remaining_pods(version)
         if self.workloads.keys() - stored_workloads.keys() and len(stored_workloads) < MAX_WORKLOADS:
@@ -76,7 +83,9 @@ class NodeDrain:
                 log.debug("not waiting for the pod %s on %s: it is not terminating", metadata["name"], self._name)
                 continue
             terminating = f"waiting for the pod {metadata['namespace']}/{metadata['name']} to terminate"
-            if is_forced or "deletionTimestamp" not in metadata:
+            if (problem := save(metadata)) and not is_forced:
+                refusal = problem
+            elif is_forced or "deletionTimestamp" not in metadata:
                 refusal = _remove_pod(self._api, metadata, is_forced=is_forced) or refusal
         return refusal or terminating
 
@@ -84,11 +93,10 @@ class NodeDrain:
         """Return the pods that still have to leave. The first call chooses them."""
         if self._uids == set():
             return []
-        selector = f"spec.nodeName={self._name},{_UNFINISHED}"
-        query = {"fieldSelector": selector, "resourceVersion": version, "resourceVersionMatch": "NotOlderThan"}
+        query = _pods_query(self._name, version)
         pods = self._api.call("GET", "/api/v1/pods", query=query, accept=METADATA_LIST)["items"] or ()
         if self._uids is None:
-            pods = [pod for pod in pods if _owner(pod).get("kind") not in ("DaemonSet", "Node")]
+            pods = list(filter(_is_evicted, pods))
             keys = dict.fromkeys(_workload_key(pod) for pod in pods if not _is_nodebakes(pod))
             self.workloads = {key: _replicas(self._api, key)[0] for key in keys if key}
             self._uids = {pod["metadata"]["uid"] for pod in pods}
@@ -129,6 +137,17 @@ def pods_version(api: Api) -> str:
     return str(pods["metadata"]["resourceVersion"])
 
 
+def tenant_pods(api: Api, name: str, version: str) -> list[Json]:
+    """Return the pods that a drain of a Node would evict, except Nodebake's. `version` is from pods_version()."""
+    pods = api.call("GET", "/api/v1/pods", query=_pods_query(name, version))["items"] or ()
+    return [pod for pod in pods if _is_evicted(pod) and not _is_nodebakes(pod)]
+
+
+def has_controller(pod: Json) -> bool:
+    """Return whether a workload replaces a pod after its eviction."""
+    return bool(_owner(pod))
+
+
 def release(api: Api, name: str, outcome: str) -> None:
     """Annotate a Node with the outcome of its update. Uncordon the Node, unless an administrator had cordoned it."""
     _annotate(api, name, outcome, cordon=False)
@@ -161,6 +180,15 @@ def _annotate(api: Api, name: str, state: str, *, cordon: bool) -> None:
         spec["unschedulable"] = None
     if spec or old_annotations.get(_STATE_ANNOTATION) != state:
         api.call("PATCH", f"{NODES}/{name}", {"metadata": {"annotations": annotations}, "spec": spec}, kind=MERGE)
+
+
+def _pods_query(name: str, version: str) -> dict[str, str]:
+    selector = f"spec.nodeName={name},{_UNFINISHED}"
+    return {"fieldSelector": selector, "resourceVersion": version, "resourceVersionMatch": "NotOlderThan"}
+
+
+def _is_evicted(pod: Json) -> bool:
+    return _owner(pod).get("kind") not in ("DaemonSet", "Node")
 
 
 def _owner(pod: Json) -> Json:

@@ -28,6 +28,7 @@ from ...host.log import printable
 from ...host.system import System
 from ...kube import events
 from . import commit, drain, key_rotation, scheduler, transitions
+from .evicted_pods import EvictedPods
 from .lease import TAKEOVER_S, Lease, LeaseLost
 from .readiness import WorkloadCheck
 from .rollout_configmap import OBJECT_REFERENCE, RolloutConfigMap
@@ -97,6 +98,7 @@ class Coordinator:
         self._attempt_id = ""
         self._zones: dict[str, str] | None = None
         self._drains: dict[str, drain.NodeDrain] = {}
+        self._evicted = EvictedPods(system)
         self._work: dict[str, Iterator[str]] = {}
         self._completed: dict[str, int] = {}  # the number of finished parts of each work
         self._workloads = WorkloadCheck(system)
@@ -216,6 +218,7 @@ class Coordinator:
             self._attempt_id = rollout.attempt_id
             self._zones = None
             self._drains = {}
+            self._evicted = EvictedPods(self._system)
             self._work_state = None
         try:
             reports = self._reports(rollout)
@@ -226,6 +229,9 @@ class Coordinator:
             )
         try:
             seen = replace(seen, released=self._release(rollout, seen))
+            removals = () if rollout.state == RolloutState.FINISHED else rollout.consent
+            self._evicted.restore(rollout.assignments.keys() - seen.released, removals)
+            seen = replace(seen, missing_pods=self._evicted.missing)
             return seen if seen.error else self._observe_kubernetes(rollout, seen)
         except (AgentError, OSError) as error:
             return replace(seen, error=f"cannot coordinate the rollout: {printable(error, 300)}")
@@ -309,7 +315,7 @@ class Coordinator:
                 results[name] = f"waiting until the hook {hook} has ended"
                 continue
             results[name] = self._drains[name].step(
-                version, rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots
+                version, rollout.workloads, is_forced=is_forced, reboots=rollout.batch_reboots, save=self._evicted.save
             )
             workloads = self._drains[name].workloads | workloads
         return replace(seen, drains=results, new_workloads=workloads)

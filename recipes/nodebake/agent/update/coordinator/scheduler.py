@@ -116,6 +116,7 @@ class Observation:
         can_skip: Whether `pending` is about refused objects or unfinished Helm releases.
         readiness: Observed last in the state VERIFYING. With unready workloads, `pending` is about the round's keys.
         warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
+        missing_pods: The evicted Pods of the cluster file that are not created again yet, each with the reason.
         error: Why the coordinator cannot observe the cluster, or "".
         elapsed: Seconds since the stored rollout was written.
         now: Seconds since 1970. Only the start of a round is marked with it.
@@ -134,6 +135,7 @@ class Observation:
     can_skip: bool = False
     readiness: Readiness = field(default_factory=Readiness)
     warning: str = ""
+    missing_pods: Sequence[str] = ()
     error: str = ""
     elapsed: float = 0
     now: float = 0
@@ -586,6 +588,8 @@ def _conclude(rollout: Rollout, seen: Observation, outcome: str, trigger: Trigge
             parts.append(f"{label}: {abbreviate(names)}" + (f" ({reason})" if reason else ""))
     if names := [name for name, report in seen.reports.items() if report.phase == Phase.DONE and report.reason]:
         parts.append(f"warning from {abbreviate(names)}: {seen.reports[names[0]].reason}")
+    if seen.missing_pods:
+        parts.append(f"warning: evicted, and not created again yet: {abbreviate(seen.missing_pods)}")
     if rollout.warning:
         parts.append(f"warning: {rollout.warning}")
     concluded = move(rollout, trigger, "; ".join(parts))
