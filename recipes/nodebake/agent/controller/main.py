@@ -95,7 +95,7 @@ class Controller:
         self._approver = CsrApprover(
             self._new_api(), self._approved, self._tokens.binding_age, forfeit_after=forfeit_after
         )
-        self._labeller = NodeLabeller(self._new_api(), self._labelled)
+        self._labeller = NodeLabeller(self._new_api(), self._labelled, self._is_removed)
         self._request_quota = quotas.Quota(self._new_api(), quotas.REQUEST_QUOTA)
         self._event_quota = quotas.Quota(self._new_api(), quotas.EVENT_QUOTA)
         self._record: Informer[InventoryRecord] = Informer(
@@ -204,6 +204,11 @@ class Controller:
         member = inventory.kubelets.get(name) if inventory else None
         planned = record.deployed.kubelets.get(name) if record and record.deployed else None
         return planned if planned and member and planned.role == member.role else member
+
+    def _is_removed(self, name: str) -> bool:
+        """Wait for the inventory too. All control planes share it, so none of them undoes another's taint."""
+        inventory = self._inventory()
+        return inventory is not None and name not in inventory.kubelets and self._revocations.is_removed(name)
 
     def _deployed(self) -> Deployment | None:
         """Return the target if the objects of the last plan were applied."""

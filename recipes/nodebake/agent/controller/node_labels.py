@@ -5,6 +5,8 @@ the cluster file only when they first register. So the controller keeps all labe
 
 Each label and taint from the cluster file has a marker, so that the controller removes only what it has set. Markers
 are labels that no kubelet can set. With an annotation, a kubelet could have an administrator's taint removed.
+
+The Node of a removed machine is tainted and never deleted, so that the machine can return with its volumes.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from .inventory import STORAGE_LABEL, Kubelet
 log = logging.getLogger(__name__)
 
 MARKER = "nodebake.node-restriction.kubernetes.io/"  # prefix of the markers
+REMOVED_TAINT = {"key": "nodebake.local/removed", "effect": "NoSchedule"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,14 @@ def node_patch(node: CachedNode, kubelet: Kubelet) -> Json:
     return patch
 
 
+def removal_patch(node: CachedNode) -> Json:
+    """Return the patch that keeps new pods off a Node, or {}. node_patch() undoes it when the machine returns."""
+    marker = _taint_marker(REMOVED_TAINT)
+    if marker in map(_taint_marker, node.taints):
+        return {}
+    return {"metadata": {"labels": {marker: ""}}, "spec": {"taints": [*node.taints, REMOVED_TAINT]}}
+
+
 def _merged_taints(node: CachedNode, wanted: Mapping[str, Json]) -> list[Json]:
     """Return the taints that a Node must have. Unchanged taints keep their order and their field timeAdded."""
     missing = dict(wanted)
@@ -116,15 +127,17 @@ class NodeLabeller:
     Args:
         api: A client for this object alone.
         kubelet: Returns the machine with a name, or None if the machine is unknown.
+        is_removed: Returns whether an unknown machine was in the cluster file before.
 
     Attributes:
         queue: Names of the Nodes to reconcile.
     """
 
-    def __init__(self, api: Api, kubelet: Callable[[str], Kubelet | None]) -> None:
+    def __init__(self, api: Api, kubelet: Callable[[str], Kubelet | None], is_removed: Callable[[str], bool]) -> None:
         self.queue = WorkQueue("label the Node")
         self._api = api
         self._kubelet = kubelet
+        self._is_removed = is_removed
 
     def node_changed(self, name: str, before: CachedNode | None, after: CachedNode | None) -> None:
         if after is not None:
@@ -136,12 +149,11 @@ class NodeLabeller:
     def reconcile(self, nodes: Informer[CachedNode], name: str) -> None:
         """Patch the labels and taints of one Node if they differ from the inventory."""
         node = nodes.get(name)
-        kubelet = self._kubelet(name)
-        if kubelet is None or node is None or not node_patch(node, kubelet):
+        if node is None or not self._patch(name, node):
             return
         path = f"{NODES}/{name}"
         current = get_object(self._api, path)  # the informer may lack the last patch, or another control plane's
-        patch = node_patch(cache_node(current), kubelet) if current else {}
+        patch = self._patch(name, cache_node(current)) if current else {}
         if not patch:
             return
         metadata = patch.setdefault("metadata", {})
@@ -154,4 +166,9 @@ class NodeLabeller:
         if changes:
             log.info("changed the labels of the Node %s: %s", name, ", ".join(changes))
         if "spec" in patch:
-            log.info("changed the taints of the Node %s to those of the cluster file", name)
+            log.info("changed the taints of the Node %s to match the cluster file", name)
+
+    def _patch(self, name: str, node: CachedNode) -> Json:
+        if kubelet := self._kubelet(name):
+            return node_patch(node, kubelet)
+        return removal_patch(node) if self._is_removed(name) else {}

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from nodebake.protocol.administrators import ADMIN_BINDING
-from nodebake.protocol.facts import REVOKED, is_revoked
+from nodebake.protocol.facts import REVOKED, is_revoked, removed_kubelets
 
 from ..kube.backoff import RetryLoop
 from .applier import ControllerConfig
@@ -30,10 +30,15 @@ class Revocations:
     def __init__(self, config: ControllerConfig) -> None:
         self._config = config
         self._facts = read_facts()
+        self._removed = removed_kubelets(self._facts)
 
     def has(self, name: str, fingerprint: str) -> bool:
         """Return whether a value of Topic.CREDENTIALS is revoked."""
         return is_revoked(self._facts, name, fingerprint)
+
+    def is_removed(self, name: str) -> bool:
+        """Return whether the kubelet with this name has left the cluster file."""
+        return name in self._removed
 
     def run(self, record: Callable[[], InventoryRecord | None], on_change: Callable[[], None]) -> NoReturn:
         """Correct the administrators' binding, and call `on_change`, whenever the record or the facts change."""
@@ -44,6 +49,7 @@ class Revocations:
             state = record(), self._facts
             try:
                 if state != handled and self._facts.get(REVOKED):
+                    self._removed = removed_kubelets(self._facts)
                     on_change()
                     self._correct_binding()
                 handled = state

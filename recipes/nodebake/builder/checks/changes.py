@@ -28,7 +28,7 @@ from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
-from nodebake.protocol.facts import FIXED, Facts, Topic, is_denied
+from nodebake.protocol.facts import FIXED, Facts, Topic, is_denied, natural_order, removed_kubelets
 from nodebake.protocol.versions import distance, minor
 
 PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
@@ -177,6 +177,7 @@ def check(cluster: Cluster, history: History, now: Facts, accepted: Collection[s
         comparison.machines,
         comparison.networks,
         comparison.removals,
+        comparison.denials,
         comparison.taints,
     )
     refusals = [refusal for run in checks for refusal in run() if refusal[0] not in accepted]
@@ -294,11 +295,16 @@ class _Comparison:
             problem = "cannot disable the console password: after the update, nobody could log in to undo that"
             remedy = "add an account to access.machineUsers"
             yield "access.consolePassword", BakeError(problem, where=file, remedy=remedy)
-        machines = self._history.facts[Restricted.MACHINES].keys() - self._now[Restricted.MACHINES].keys()
-        if denied := sorted(name for name in machines if is_denied(self._history.facts, name)):
-            problem = f"cannot remove {join_ranges(denied)}: a denied machine's certificate would be accepted again"
-            remedy = f"keep the machine and its denial until the certificate has expired: {PROCEDURES}"
-            yield "access.denied", BakeError(problem, where=Location(file), remedy=remedy)
+
+    def denials(self) -> Iterator[Refusal]:
+        """Refuse the name of a machine that was denied when it left, because the name is all that a denial checks."""
+        before = {Topic.MACHINES.value: self._history.last_values(Topic.MACHINES)}
+        allowed = {node.name for node in self._cluster.kubelets if not node.denied}
+        returning = allowed & removed_kubelets(self._history.facts)
+        if denied := sorted((name for name in returning if is_denied(before, name)), key=natural_order):
+            problem = f"cannot add {join_ranges(denied)} again: a denied machine's certificate would be accepted again"
+            remedy = f"use another name, or list the name under `removed` in its pool: {PROCEDURES}"
+            yield "access.denied", BakeError(problem, where=self._place(denied[0], "name"), remedy=remedy)
 
     def taints(self) -> Iterator[Refusal]:
         """Ask for a choice when the first or the last worker changes the default taint of existing control planes."""

@@ -647,7 +647,7 @@ class _Rules:
             close = difflib.get_close_matches(unknown[0], kubelets, n=1)
             remedy = f"Did you mean {close[0]}?" if close else f"Use one of {join_ranges([*kubelets])}."
             if any(unknown[0] in pool.removed for pool in self.spec.pools):
-                remedy = f"Take {unknown[0]} out of removed until its certificate has expired: removal ends the denial."
+                remedy = f"Take {unknown[0]} out of denied: the cluster refuses a removed machine too."
             problem = f"denied contains {join_ranges(unknown)}, but no control plane or worker has that name"
             self.error(problem, remedy, "access", "denied", self.spec.access.denied.index(unknown[0]))
         for at, name in enumerate(self.spec.access.cluster_admins):

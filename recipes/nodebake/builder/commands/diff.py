@@ -21,7 +21,7 @@ from nodebake.builder.tasks.nodefiles import chart_packages
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol import facts, paths, restarts
-from nodebake.protocol.generation import Lineage
+from nodebake.protocol.descent import Head
 
 _ONLY_LOCKED = "This applies to `doit update os=locked`. Debian's updates are unknown without a download."
 
@@ -82,10 +82,13 @@ def describe(build: Build, other: Cluster | None) -> Result:
     history = build.ownership.history()
     preview = preview_of(build, build.cluster, renew=True)
     earlier = preview_of(build, other) if other else None
-    old = _planned(earlier, last, history.lineage) if earlier else _built(last)
-    new = _planned(preview, last, history.lineage, debian_updates=build.debian == "current")
     new_facts = declared(preview)
-    old_facts = declared(earlier) if earlier else history.facts
+    old_facts = history.facts
+    if earlier:
+        old_facts = {**declared(earlier), facts.REVOKED: history.facts.get(facts.REVOKED, {})}
+    next_facts = {**new_facts, facts.REVOKED: facts.revoked_after(old_facts, new_facts)}
+    old = _planned(earlier, last, Head(history.lineage, old_facts)) if earlier else _built(last)
+    new = _planned(preview, last, Head(history.lineage, next_facts), debian_updates=build.debian == "current")
     changes = facts.between({topic: old_facts.get(topic, {}) for topic in new_facts}, new_facts)
     groups: dict[_Change, list[str]] = {}
     catalogs = {machine.software.get("architectures") for machine in (*old.values(), *new.values())}
@@ -127,7 +130,11 @@ def _text(groups: Mapping[_Change, Sequence[str]]) -> Iterator[str]:
 def _lines(change: _Change) -> Iterator[str]:
     if change.status in ("new", "removed"):
         is_new = change.status == "new"
-        yield "new: install it from its ISO" if is_new else "not in the cluster file: updates leave it alone"
+        yield (
+            "new: install it from its ISO"
+            if is_new
+            else "removed: it loses its access to the cluster, and keeps its disks"
+        )
         return
     lines = {name: f"+ {name}" for name in change.added}
     lines |= {name: f"- {name}" for name in change.removed}
@@ -201,7 +208,7 @@ def _built(last: LastBuild) -> dict[str, Machine]:
     }
 
 
-def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates: bool = False) -> dict[str, Machine]:
+def _planned(build: Build, last: LastBuild, head: Head, *, debian_updates: bool = False) -> dict[str, Machine]:
     """Render all machines, with the last build's payloads and generation, so that only real changes show."""
     cluster = build.cluster
     secrets = build.newest_secrets
@@ -228,7 +235,8 @@ def _planned(build: Build, last: LastBuild, lineage: Lineage, *, debian_updates:
             fetch=fetch,
             image=images,
             definitions=last.definitions,
-            lineage=lineage,
+            lineage=head.lineage,
+            facts=head.facts,
             packages=packages,
         )
         machines[node.name] = Machine(outlines[kind], settings[node.role] | listing_of(files))

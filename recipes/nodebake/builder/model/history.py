@@ -123,6 +123,13 @@ class History:
             last |= values
         return first, last
 
+    def last_values(self, topic: str) -> dict[str, str]:
+        """Return the last value of each name that any generation has had in a topic."""
+        last: dict[str, str] = {}
+        for record in self.records:
+            last |= _without_removed(record.difference.get(topic, {}))
+        return last
+
     def held_since_base(self, topic: str) -> set[str]:
         """Return the names in a topic that each present holder has had in every generation from the base on.
 

@@ -33,6 +33,7 @@ from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.quoting import env_value, quoted, unit_argument, word
+from nodebake.protocol.facts import natural_order
 from nodebake.protocol.paths import SITE_PROXY_CONFIG
 
 OVERLAYS = PROJECT / "overlays"
@@ -63,7 +64,7 @@ _ROOT_ONLY = re.compile(
 # kube-proxy.conf is not listed: the agent and other daemons use this kubeconfig too.
 _KUBE_PROXY = ("/etc/kubernetes/kube-proxy.yaml", SITE_PROXY_CONFIG, "/etc/systemd/system/kube-proxy.service")
 # The variables of templates that name machines, accounts or the API's address, and such attributes of other variables
-_IDENTITY_VARIABLES = ("generated", "install_by", "fetch", "generation")
+_IDENTITY_VARIABLES = ("generated", "install_by", "fetch", "generation", "denied")
 _MEMBERS = ("nodes", "node", "with_role", "control_planes", "workers", "kubelets", "etcd_members", "fetching")
 _API_ADDRESSES = ("vip", "control_plane_endpoint", "balancer_endpoint", "cert_sans", "public_certificate")
 _NODE_ADDRESSES = ("address", "addresses", "all_addresses", "site_address", "interface_addresses", "address_near")
@@ -206,7 +207,14 @@ def agent_modules() -> list[Path]:
 
 
 def node_files(
-    cluster: Cluster, node: Node, *, generated: str, install_by: str, fetch: Fetch | None = None, generation: int = 0
+    cluster: Cluster,
+    node: Node,
+    *,
+    generated: str,
+    install_by: str,
+    fetch: Fetch | None = None,
+    generation: int = 0,
+    removed: Iterable[str] = (),
 ) -> list[File]:
     """Render the configuration that belongs to the node files of a machine.
 
@@ -217,10 +225,12 @@ def node_files(
         install_by: Until when the machine may join (ISO 8601, UTC).
         fetch: How the machine gets its payload from a server, or None if the payload comes with its media.
         generation: Number of the build's version of the cluster. Only etcd members need it.
+        removed: Names of the kubelets that have left the cluster file. Only control planes need them.
 
     Raises:
         BakeError: The tree is missing, or a template cannot be rendered.
     """
+    denied = [*(kubelet.name for kubelet in cluster.kubelets if kubelet.denied), *removed]
     return render(
         OVERLAYS / PER_NODE,
         {
@@ -230,6 +240,7 @@ def node_files(
             "install_by": install_by,
             "fetch": fetch,
             "generation": generation,
+            "denied": sorted(denied, key=natural_order) if node.role == "control-plane" else [],
         },
     )
 

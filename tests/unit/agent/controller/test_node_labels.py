@@ -21,7 +21,7 @@ def test_an_event_from_before_the_patch_causes_no_second_patch() -> None:
         return node
 
     inventory = Mock(kubelets={"worker-1": Mock(labels={"rack": "a"}, taints=())})
-    labeller = NodeLabeller(Mock(call=call), inventory.kubelets.get)
+    labeller = NodeLabeller(Mock(call=call), inventory.kubelets.get, lambda name: False)
     for cached in (outdated, replace(outdated, ready=True)):
         labeller.reconcile(Mock(get=Mock(return_value=cached)), "worker-1")
     assert len(patches) == 1

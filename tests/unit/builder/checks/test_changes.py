@@ -68,11 +68,11 @@ def bake(host: Host, text: str = CLUSTER, manifest: str = MANIFEST, **arguments:
     host.build(host.file("c.yaml", text), **arguments)
 
 
-def refused(host: Host, text: str = CLUSTER, manifest: str = MANIFEST) -> list[tuple[str, str, str]]:
+def refused(host: Host, text: str = CLUSTER, manifest: str = MANIFEST, accept: str = "") -> list[tuple[str, str, str]]:
     """Return (file:line:column, message, remedy) for each change that the first step of a build refuses."""
     host.file("more.yaml", manifest)
     with pytest.raises(BakeErrors) as caught:
-        prepare_build(host.create_build(host.file("c.yaml", text)))
+        prepare_build(host.create_build(host.file("c.yaml", text), accept=accept))
     errors = []
     for error in caught.value.errors:
         assert isinstance(error.where, Location) and error.remedy
@@ -186,13 +186,14 @@ def test_the_last_account_cannot_be_removed(host: Host) -> None:
 
 
 @pytest.mark.parametrize("pool", ["count: 2", "count: 3, removed: [w-3]"])
-def test_removing_a_denied_machine_has_to_be_accepted(host: Host, pool: str) -> None:
+def test_the_name_of_a_denied_machine_returns_only_if_accepted(host: Host, pool: str) -> None:
     bake(host, merged(CLUSTER, "access: {denied: [w-3]}"))
     without = CLUSTER.replace("count: 3", pool)
-    [(_, problem, remedy)] = refused(host, without)
-    assert "cannot remove w-3" in problem and "accept=access.denied" in remedy
-    bake(host, without, accept="access.denied")
+    bake(host, without)
     bake(host, without.replace("maxPods: 100", "maxPods: 90"))
+    [(_, problem, remedy)] = refused(host, CLUSTER, accept="returningMachines")
+    assert "cannot add w-3 again" in problem and "accept=access.denied" in remedy
+    bake(host, CLUSTER, accept="access.denied,returningMachines")
 
 
 def test_a_failed_build_fixes_no_settings(host: Host) -> None:

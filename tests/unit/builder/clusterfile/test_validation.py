@@ -1017,7 +1017,7 @@ def test_removing_a_machine_from_a_pool_changes_no_other_machine(tmp_path: Path,
     assert load(tmp_path, pool_without(name)).nodes == others
     [(*_, problem, remedy)] = errors(tmp_path, f"{pool_without(name)}access: {{denied: [{name}]}}\n")
     assert f"denied contains {name}" in problem
-    assert f"Take {name} out of removed" in remedy
+    assert f"Take {name} out of denied" in remedy
 
 
 @pytest.mark.parametrize(("names", "column"), [("v-4", 13), ("w1", 13), ("v-1, v-1", 18), ("v-1, v-2, v-3", 12)])

@@ -120,7 +120,7 @@ def test_a_bundle_carries_the_blobs_that_have_got_a_new_holder(
         host.set_payload("agent arm-debian", "worker", "arm64")
         denied = ["stolen"] if "stolen" in workers else []
         file = host.file("ha.yaml", merged(FILE + workers, f"access: {{denied: {denied}}}"))
-        build = host.record(file, accept="access.denied")
+        build = host.record(file)
     assert scope(build).omitted == omitted
 
 
