@@ -101,6 +101,6 @@ class Snapshot:
             if certificate.not_after is None:
                 self._pems = []  # openssl may have failed only this time
                 continue
-            renewal = "automatic" if certificate.path.startswith(paths.KUBELET_PKI) else "manual"
+            renewal = "manual" if certificate.action else "automatic"
             labels = {"path": certificate.path, "renewal": renewal}
             yield Sample(Gauge.CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS, certificate.not_after.timestamp(), labels)

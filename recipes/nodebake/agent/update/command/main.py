@@ -130,7 +130,10 @@ def start(system: System, bundle_path: Path, content: Client, options: Options) 
             changes = fast_forward.plan(files, rolled_back_to)
             if current.is_rollback and rolled_back_to is None:
                 changes.insert(0, f"compared with the withdrawn generation {current.confirmed.number}:")
-            warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
+            last_files = bundle.node_files(manifest, node) if len(rounds) > 1 else files
+            warnings = preflight.check_cluster(
+                system, config_map.api, manifest, last_files, has_new_keys=len(rounds) > 1
+            )
             stored_bundles.distribute(bundle, content, has_peers=_has_peers(system, options))
             warnings += stored_bundles.thin_media_warnings(manifest, content)
             proposal = _Proposal(target, rounds, files, changes, [*warnings, *instabilities], fast_forward)
@@ -252,7 +255,7 @@ def _from_store(
     warnings = []
     if target.build.bundle and not target.is_rollback:
         manifest = rounds[target.build.bundle]
-        warnings = preflight.check_cluster(system, config_map.api, manifest, has_new_keys=len(rounds) > 1)
+        warnings = preflight.check_cluster(system, config_map.api, manifest, objects, has_new_keys=len(rounds) > 1)
     withdrawn, wanted = (node_files.facts(system, content, build) for build in (target.confirmed, target.build))
     return _Proposal(target, rounds, objects, plan.describe_target(target, withdrawn, wanted), warnings)
 

@@ -25,12 +25,15 @@ from ...status import certificates
 from ..coordinator.scheduler import is_drained
 
 
-def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_keys: bool) -> list[str]:
+def check_cluster(
+    system: System, api: Api, manifest: UpdateRound, new_files: Mapping[str, bytes] | None, *, has_new_keys: bool
+) -> list[str]:
     """Check the versions and the Kubernetes objects of the cluster against an update.
 
     Args:
         api: Client for the API server.
         manifest: The last round of the update.
+        new_files: This machine's files in that round, if they are known. They may have renewed certificates.
         has_new_keys: Whether the update rotates shared keys.
 
     Returns:
@@ -50,7 +53,7 @@ def check_cluster(system: System, api: Api, manifest: UpdateRound, *, has_new_ke
     has_other_nodes = sum(role in ("control-plane", "worker") for role in manifest.roles.values()) > 1
     if has_other_nodes and versions.needs_drain("worker", installed, manifest.versions):
         warnings += _drain_warnings(api)
-    expiring = [entry for entry in certificates.check_all(system, datetime.now(UTC)) if entry.warning]
+    expiring = [entry for entry in certificates.check_all(system, datetime.now(UTC), new_files) if entry.warning]
     if expiring:
         warnings.append(f"the certificate {expiring[0].path} {expiring[0].warning}")
     return warnings
