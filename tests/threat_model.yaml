@@ -162,6 +162,8 @@ A tenant attacks the node through its volume:
   - unit/agent/volumes/test_on_node.py::test_a_tenant_cannot_direct_a_restore_out_of_its_volume
   - unit/agent/volumes/test_on_node.py::test_a_tenant_cannot_redirect_the_replaced_data
   - unit/agent/volumes/test_on_node.py::test_a_copy_cannot_fill_the_disk
+  - unit/agent/volumes/test_set_aside.py::test_the_pods_of_a_mount_point_cannot_redirect_the_deletion
+  - unit/agent/volumes/test_set_aside.py::test_data_returns_only_to_a_claim_with_its_name_and_survives_an_interruption
 
 A tenant escalates through Helm:
   - integration/test_chart_installer.py::test_an_editor_of_release_records_does_not_gain_the_rights_of_helm

@@ -73,8 +73,9 @@ def delete_the_namespace(operator: Operator) -> None:
     written = {pod: in_pod(operator, pod, FILL) for pod in ("db-0", "db-1")}
     run(operator, "kubectl delete namespace shop")
     lab.wait(lambda: set_aside(operator)["worker-1"] == ["deleted"] * 2, 90, "status shows both claims")
-    assert "61 MB in 2 directories" in run(operator, "kubectl nodebake status --cluster || true")
-    assert "61 MB in 2 directories" in lab.machine("worker-1").run("nodebake status", check=False).stdout
+    for name, command in {"control-1": "nodebake status --cluster", "worker-1": "nodebake status"}.items():
+        status = lab.machine(name).run(command, check=False).stdout
+        assert re.search(r"6\d MB in 2 directories", status), status
     assert "no node reports" in run(operator, "! kubectl nodebake restore default/data-db-1 --yes")
 
     assert "namespace: a new one" in run(operator, "kubectl nodebake restore shop/data-db-1 --yes")
@@ -122,6 +123,6 @@ def free(operator: Operator) -> None:
     assert "not confirmed" in run(operator, "! echo n | kubectl nodebake free --node worker-1")
     for name in ("worker-1", "control-1"):
         run(operator, f"echo y | kubectl nodebake free --node {name}")
-        assert not lab.machine(name).run("ls /srv/volumes/claims/.nodebake/*/", check=False).stdout
+        assert not lab.machine(name).run("find /srv/volumes/claims/.nodebake -mindepth 2").stdout
     lab.wait(lambda: not any(set_aside(operator).values()), 60, "status shows no set-aside data")
     assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"

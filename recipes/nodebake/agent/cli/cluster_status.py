@@ -179,8 +179,8 @@ def text(rows: Sequence[MachineRow]) -> str:
     paragraphs = [table([("MACHINE", "ROLE", "HEALTH", "NODE", "KUBELET", "POSITION"), *cells])]
     if problems := [(row.name, row.problem) for row in rows if row.problem]:
         paragraphs.append(f"problems\n{table(problems, indent=2)}")
-    if amounts := [(row.name, row.set_aside.describe(row.name)) for row in rows if row.set_aside.count]:
-        paragraphs.append(f"set aside\n{table(amounts, indent=2)}")
+    if amounts := [(row.name, row.set_aside.describe()) for row in rows if row.set_aside.count]:
+        paragraphs.append(f"set aside\n{table(amounts, indent=2)}\n{listing.advice('MACHINE')}")
     reasons: dict[str, list[str]] = {}
     for row in rows:
         reasons.setdefault(row.reason, []).append(row.name)

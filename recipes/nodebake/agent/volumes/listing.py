@@ -51,13 +51,17 @@ class Listing:
         largest = sorted(entries, key=lambda entry: -(entry.size or 0))[:_MAX_ENTRIES]
         return cls(len(entries), sum(entry.size or 0 for entry in entries), largest)
 
-    def describe(self, node: str) -> str:
-        """Return one line for status."""
-        amount = f"{describe_size(self.size)} in {self.count} {'directory' if self.count == 1 else 'directories'}"
-        return f"{amount}. To see or delete the data: kubectl nodebake free --node {node}"
+    def describe(self) -> str:
+        """Return the amount for status."""
+        return f"{describe_size(self.size)} in {self.count} {'directory' if self.count == 1 else 'directories'}"
 
 
 _LISTING = Reader(Listing, "a node's list of set-aside data", "That node writes the list again within five minutes")
+
+
+def advice(node: str) -> str:
+    """Return the line of status that names the command."""
+    return f"To see or delete that data: kubectl nodebake free --node {node}"
 
 
 def describe_size(size: int | None) -> str:

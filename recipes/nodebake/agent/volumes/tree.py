@@ -56,7 +56,8 @@ def usable_bytes(directory: Path) -> int:
 
 def used_bytes(directory: Path) -> int:
     """Return the space that deleting a directory would free."""
-    return int(run_checked("du", "--summarize", "--one-file-system", "--block-size=1", str(directory)).split()[0])
+    # On overlayfs, files have another device than their directory, so --one-file-system would skip them.
+    return int(run_checked("du", "--summarize", "--block-size=1", str(directory)).split()[0])
 
 
 def unpack(stream: IO[bytes], end_mark: bytes, destination: Path) -> list[str]:

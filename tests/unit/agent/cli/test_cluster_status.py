@@ -61,7 +61,7 @@ def test_the_space_of_set_aside_data_is_shown(cluster: Mock, capsys: pytest.Capt
     cluster.nodes["worker-9"]["metadata"]["annotations"] = {ANNOTATION: '{"count": 2, "size": 3000000000}'}
     cluster.nodes["worker-10"]["metadata"]["annotations"] = {ANNOTATION: '{"count": "damaged"}'}
     assert cluster_status.show(as_json=False) == 0
-    assert "set aside\n  worker-9  3.0 GB in 2 directories." in capsys.readouterr().out
+    assert "set aside\n  worker-9  3.0 GB in 2 directories\n" in capsys.readouterr().out
     cluster_status.show(as_json=True)
     assert [row["set_aside"]["count"] for row in json.loads(capsys.readouterr().out)["machines"]] == [0, 0, 2, 0]
 

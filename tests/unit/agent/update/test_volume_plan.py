@@ -160,6 +160,18 @@ def test_a_rollback_prints_the_commands_and_takes_no_copy(site: Site, target: Ta
     assert site.cluster.rollout.advice in capsys.readouterr().out
 
 
+def test_a_rollback_keeps_the_claims_that_a_recorded_command_would_delete(
+    site: Site, target: Target, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scale = "kubectl -n shop scale statefulset/db --replicas=0"
+    monkeypatch.setattr(volume_plan.restore, "stop_commands", lambda *_: ([scale], []))
+    site.finish(SECOND)
+    spec = {"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}
+    monkeypatch.setattr(volume_plan.restore, "get_object", lambda *_: {"spec": spec})
+    advice = advice_of_rollback(site)
+    assert '"whenScaled":"Retain"' in advice[advice.index(scale) - 1]
+
+
 def test_many_commands_stay_out_of_the_rollout(site: Site, target: Target, capsys: Output) -> None:
     site.claims += [claim(f"shop/db-{number}") for number in range(1, 400)]
     site.finish(SECOND)

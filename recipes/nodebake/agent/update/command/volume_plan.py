@@ -158,6 +158,8 @@ def rollback_advice(system: System, build: Build) -> str:
     try:
         with masters.connect(system) as api:
             records = Checkpoint(api, build).read(Kind.COPY, _SAVED_COPY)
+            # Version 0.4.0 has recorded commands that can delete claims, and the update may have changed the policy.
+            commands = {name: restore.keeping_claims(api, copy.stop, copy.start) for name, copy in records.items()}
     except UnreadableRecord as error:  # advice must not stop a rollback
         return f"A rollback restores no volume, and cannot name the copies from before the update: {error}"
     if not records:
@@ -170,10 +172,10 @@ def rollback_advice(system: System, build: Build) -> str:
         " rollback has finished or paused. They set the present data aside, with all changes since the copy:"
     ]
     for group in by_workloads.values():
-        first = next(iter(group.values()))
+        stop, start = commands[next(iter(group))]
         lines += [f"  # {name}: {record.text}" for name, record in group.items()]
         restores = [_restore_command(name, record) for name, record in group.items() if record.id]
-        lines += [f"  {command}" for command in (*first.stop, *restores, *first.start)]
+        lines += [f"  {command}" for command in (*stop, *restores, *start)]
     return "\n".join(lines)
 
 
