@@ -21,7 +21,7 @@ from nodebake.builder.credentials import store
 from nodebake.builder.formats import archive
 from nodebake.builder.model.cluster import User
 from nodebake.builder.render import overlays
-from nodebake.protocol import manifest, paths
+from nodebake.protocol import manifest, os_image, paths
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.manifest import ManifestKind, fingerprint_of
 from nodebake.protocol.payload import mount_point
@@ -40,6 +40,7 @@ mountpoint() { false; }
 mount() { echo "mount $*"; }
 umount() { true; }
 chpasswd() { echo "chpasswd $* $(cat)"; }
+pwconv() { echo pwconv; }
 """
 
 
@@ -73,7 +74,7 @@ def stranger(tmp_path_factory: pytest.TempPathFactory) -> store.Secrets:
 
 def run(folder: Path, *arguments: object, shell: str = "sh") -> subprocess.CompletedProcess[str]:
     """Run the program. It only prints the commands that mount layers and start the agent."""
-    text = re.sub(r"(?<=[= ])/(?=run/|var/|etc/|dev/disk)", f"{folder}/", PROGRAM.read_text())
+    text = re.sub(r"(?<=[= ])/(?=run/|var/|etc/|dev/disk|usr/lib/nodebake)", f"{folder}/", PROGRAM.read_text())
     text = text.replace("set -eu\n", f"set -eu\n{STAND_INS}").replace("$(field entry)", "echo $(field entry)")
     (folder / "program").write_text(text)
     return subprocess.run([shell, folder / "program", *map(str, arguments)], capture_output=True, text=True, timeout=60)
@@ -116,7 +117,12 @@ def test_an_installation_sets_the_passwords_before_it_needs_the_payload(tarballs
     shutil.copy(tarballs.thin, folder / "node.tar")
     done = run(tmp_path, "install")
     assert done.returncode == MISSING
-    assert re.findall("chpasswd --encrypted (.*)", done.stdout) == ["a:$6$a$b/.", "c:$y$c"]
+    assert re.findall("chpasswd --encrypted (.*)", done.stdout) == ["a:$6$a$b/.", "c:$y$c"], "the site's own Linux"
+    version_file = tmp_path / os_image.VERSION_FILE.lstrip("/")
+    version_file.parent.mkdir(parents=True)
+    version_file.touch()
+    assert "pwconv\nchpasswd --encrypted root:$7$" in run(tmp_path, "install").stdout
+    assert (tmp_path / paths.MANAGED_ROOT_PASSWORD.lstrip("/")).exists()
 
 
 def test_only_the_payload_of_the_same_build_belongs_to_a_thin_tarball(tarballs: Tarballs, tmp_path: Path) -> None:

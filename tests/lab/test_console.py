@@ -76,11 +76,11 @@ def terminal(script: str, folder: Path) -> Iterator[Terminal]:
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def log_in(console: Server | Terminal, user: str) -> None:
+def log_in(console: Server | Terminal, user: str, password: str = PASSWORD) -> None:
     console.send(f"{user}\r")
     console.expect("Password: ", 120)
-    console.send(f"{PASSWORD}\r")
-    console.expect(":~$ ", 300)
+    console.send(f"{password}\r")
+    console.expect(":~# " if user == "root" else ":~$ ", 300)
 
 
 @pytest.mark.parametrize("device", ["ide-cd", "usb-storage"])
@@ -134,12 +134,11 @@ def test_the_second_port_has_all_prompts_and_the_password_needs_no_network(bake:
 
 
 def test_the_documented_qemu_command_installs_a_machine(bake: Baker) -> None:
-    account, commands = map(textwrap.dedent, re.findall(r"(?s)```\w+\n(.*?) *```", PAGE.read_text()))
-    with (bake.project.clusters / "single.yaml").open("a") as file:
-        file.write(account.replace("HASH", password_hash()))
+    [commands] = map(textwrap.dedent, re.findall(r"(?s)```\w+\n(.*?) *```", PAGE.read_text()))
     bake.project.remember("single")
     bake.project.doit("cluster=recipes/clusters/single.yaml")
+    password = bake.project.doit("reveal", "only", "cluster=recipes/clusters/single.yaml").stdout.split()[-1]
     with terminal(commands, bake.project.root) as console:
         for text in ("step 5 of 5", "only login: ", "checking programs, users, kernel and ports"):
             console.expect(text)
-        log_in(console, "admin")
+        log_in(console, "root", password)

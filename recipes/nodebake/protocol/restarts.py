@@ -53,6 +53,7 @@ READ_AT_EACH_USE = (
     paths.IDENTITY_PART,
     f"{paths.REGISTRY_PIECES}/*",
     paths.ACCOUNTS,
+    paths.CONSOLE_PASSWORD,
     paths.NETWORK,  # impact() has a rule for this file
     paths.PROGRAM_DIGESTS,
     paths.ADDON_LIST,
@@ -96,7 +97,7 @@ HOST_UNITS: Mapping[str, Sequence[str]] = {
 # Without a restart, a canary would not show what these files do to the services.
 _SYSTEMD_DEFAULTS = ("/etc/systemd/system.conf", "/etc/systemd/system.conf.d/*", f"{_UNITS}/service.d/*")
 # Like the files in paths.MACHINE_SETTINGS, these settings can break a machine without restarting anything.
-_HOST_SETTINGS = (paths.ACCOUNTS, "/etc/containerd/certs.d/*")
+_HOST_SETTINGS = (paths.ACCOUNTS, paths.CONSOLE_PASSWORD, "/etc/containerd/certs.d/*")
 # Units that choose a network device when they start
 DEVICE_BOUND_UNITS = frozenset({"flanneld.service", "api-vip.service"})
 # Unit -> files that its programs read although none of its files names them

@@ -21,7 +21,7 @@ from typing import Any
 from nodebake.builder import addons
 from nodebake.builder.artifacts import charts, sbom
 from nodebake.builder.artifacts.payload import BuiltPayload, versions, wanted_links
-from nodebake.builder.credentials import certificates, machine_certificates, pki, store, tokens
+from nodebake.builder.credentials import certificates, console_passwords, machine_certificates, pki, store, tokens
 from nodebake.builder.formats import archive, targz
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, HelmChart, Node, Role
@@ -170,6 +170,8 @@ def own_files(
     if node.system is not None:
         is_plane = node.role == "control-plane"
         files += machine.settings_files(node.system, runs_kubelet=node.runs_kubelet, runs_api_server=is_plane)
+    if cluster.has_os_image:
+        files.append(_console_password(cluster, node, secrets))
     if fetch is not None:
         files.append(_fetch_program())
     if node.runs_kubelet:
@@ -310,6 +312,15 @@ def content_users(cluster: Cluster, secrets: store.Secrets) -> File:
     if revisions := {name: revision for name in servers if (revision := secrets.iso_revision(name))}:
         document["revisions"] = revisions
     return File(agent_paths.CONTENT_USERS, data=json.dumps(document).encode() + b"\n")
+
+
+def _console_password(cluster: Cluster, node: Node, secrets: store.Secrets) -> File:
+    """Return the file with the hash of root's password. It is empty if the cluster file disables the password."""
+    password_hash = cluster.console_password
+    if password_hash is True:
+        password = secrets.console_passwords(node.name)[0]
+        password_hash = console_passwords.hashed(password, f"{secrets.cluster_id} {node.name}")
+    return File(agent_paths.CONSOLE_PASSWORD, data=f"{password_hash}\n".encode() if password_hash else b"", mode=0o600)
 
 
 @cache  # all machines with thin media have the same program
