@@ -46,7 +46,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths as agent_paths
 from nodebake.protocol.archive import END, Archive, read_manifest
 from nodebake.protocol.errors import InstallError
-from nodebake.protocol.facts import Facts
+from nodebake.protocol.facts import Facts, removed_kubelets
 from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.manifest import Manifest, ManifestKind, verify
 from nodebake.protocol.payload import ALWAYS_ALLOWED, LARGEST_RATIO, NODE_FILES
@@ -157,6 +157,7 @@ def own_files(
             install_by=_rfc3339(life.install_by),
             fetch=fetch,
             generation=lineage.generation.number,
+            removed=removed_kubelets(facts),
         ),
         File(agent_paths.SIGNING_PUBLIC_KEY, data=secrets.signing.public_pem),
         network.node_file(cluster, node),
