@@ -26,7 +26,7 @@ from nodebake.builder.tasks.steps.report import Report
 from nodebake.builder.tasks.steps.settings import NetplanCheck, SettingsCheck
 from nodebake.builder.tasks.steps.sources import Binaries, Images, Packages
 from nodebake.builder.tasks.steps.update import UpdateBundle, iso_tasks
-from nodebake.builder.tasks.stops import check_stops
+from nodebake.builder.tasks.stops import check_stops, first_task
 from nodebake.builder.util.installation import RECIPES
 
 ensure_main()
@@ -73,7 +73,7 @@ def task__stops() -> Task:
 def task__debian() -> Task:
     """choose the versions of Debian's packages, for the operating system and all payloads together"""
     choose = action(lock_debian_versions, build, is_update())
-    return {"actions": [choose], "task_dep": ["_stops"], "uptodate": [False]}
+    return {"actions": [choose], "task_dep": [first_task(command_line.tasks)], "uptodate": [False]}
 
 
 def task__check() -> Tasks:
@@ -114,7 +114,7 @@ def task__isos() -> Task:
 
 def task_binaries() -> Tasks:
     """download or build the components"""
-    return tasks(binaries, after=["_stops"])
+    return tasks(binaries, after=[first_task(command_line.tasks)])
 
 
 def task_packages() -> Tasks:
@@ -182,8 +182,7 @@ def task_boot() -> Tasks:
 
 def task_admin() -> Task:
     """write the administrators' files: admin.conf, kubectl-nodebake, trust.tar.gz, known_hosts"""
-    is_alone = list(command_line.tasks) == ["admin"]  # in an emergency, no stop may withhold a kubeconfig
-    return task(AdminFiles(build), after=["_store" if is_alone else "_stops"])
+    return task(AdminFiles(build), after=[first_task(command_line.tasks)])
 
 
 def task_report() -> Task:

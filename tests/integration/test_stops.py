@@ -50,7 +50,7 @@ def test_a_site_stops_until_the_printed_lines_are_pasted(tmp_path, warm_cache):
         '  - "rejected-upgrade:PersistentVolumeClaim/default/second"'
     ]
     assert history.read_bytes() == recorded and not list(site.build.parent.glob("updates/*.tar"))
-    for words in ("diff", "info", "admin", "rekey control-1", "reveal control-1"):
+    for words in ("diff", "info", "admin binaries", "rekey control-1", "reveal control-1"):
         site.doit(*words.split())
     objects.write_text("\n---\n".join([claim("first"), claim("second", "2Gi"), OPTED_OUT]))
     site.doit("node:control-1")

@@ -24,6 +24,7 @@ from nodebake.builder.sources.binaries import with_sources
 from nodebake.builder.tasks.steps.admin import kubeconfigs
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
+from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.rotation import CA, KINDS
 
 
@@ -131,7 +132,8 @@ def encrypt(build: Build, recipients: Sequence[str]) -> None:
     if (public := build.cluster.public_certificate) and public.key_file:
         print(f"{public.key_file} is not encrypted. After a build, the store has a copy: remove keyFile and that file.")
     for warning in secret_files.warnings(build):
-        build.host.progress.warn(warning)
+        if not warning.matches(build.cluster.acknowledged_warnings):
+            build.host.progress.note(warning_line(warning))  # warn() leaves stops to a build
 
 
 def decrypt(build: Build) -> None:

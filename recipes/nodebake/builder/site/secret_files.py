@@ -31,7 +31,11 @@ def warnings(build: Build) -> list[BakeWarning]:
     if build.scratch or not shutil.which("git"):
         return []
     tracked = _tracked_files(build.cluster.file.resolve().parent)
-    files = _secret_files(build) | _secret_manifests(build)
+    manifests = _secret_manifests(build)
+    files = _secret_files(build) | manifests
+    # Whoever has acknowledged all password files has not accepted a leak of these.
+    own_kinds = dict.fromkeys(manifests, Kind.SECRET_MANIFEST_IN_GIT)
+    own_kinds[build.site_key.path()] = Kind.CLUSTER_KEYS_IN_GIT
     found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
     for path, content in files.items():
         if path.resolve() in tracked:
@@ -39,7 +43,7 @@ def warnings(build: Build) -> list[BakeWarning]:
                 f"git tracks {path}, which contains {content}. Remove it from the repository with `git rm --cached`, "
                 "and add it to .gitignore. If it was committed, replace the secret"
             )
-            found.append(BakeWarning(Kind.SECRET_IN_GIT, text, path.name))
+            found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
         elif path.is_file() and _would_be_committed(path.resolve(), build):
             text = (
                 f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it "

@@ -15,7 +15,9 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_SECRET_OF_STORE: Final = re.compile(r".*\.(key|passphrase|password|seed)|(?!cluster\.)\w.*\.json|journal")
+_SECRET_OF_STORE: Final = re.compile(
+    r".*\.(key|passphrase|seed)|console/.*|journal|(last-build|ssh-host-keys|tokens)\.json"
+)
 _AGE_KEY: Final = re.compile(rb"AGE-SECRET-KEY-1[0-9A-Z]{58}")
 _MAX_KEY_FILE_BYTES: Final = 4096  # a repository may have gigabytes of images
 
@@ -27,7 +29,8 @@ def warnings(build: Build, tracked: Collection[Path]) -> Iterator[BakeWarning]:
         tracked: Files that git tracks, as absolute paths without symbolic links in their directories.
     """
     store = build.store_dir.resolve()
-    if any(_SECRET_OF_STORE.fullmatch(path.name) and path.is_relative_to(store) for path in tracked):
+    in_store = [path.relative_to(store).as_posix() for path in tracked if path.is_relative_to(store)]
+    if any(map(_SECRET_OF_STORE.fullmatch, in_store)):
         yield _warning(store, "the cluster's unencrypted keys", "follow recipes/docs/runbook/rotate-cluster-keys.md")
     for path in sorted(path for path in tracked if _opens(path, store / ENCRYPTED)):
         remedy = "encrypt the store for a new key, and then follow recipes/docs/runbook/rotate-cluster-keys.md"

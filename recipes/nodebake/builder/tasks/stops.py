@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable
+from typing import Final
 
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.site import history
@@ -13,6 +14,14 @@ from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.installation import with_installed_paths
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
+
+# An emergency may need a kubeconfig. The other tasks write nothing that goes to the site.
+_EXEMPT: Final = frozenset({"admin", "binaries", "os", "packages"})
+
+
+def first_task(requested: Iterable[str]) -> str:
+    """Return the task with which all work begins: the check for stops, unless only exempt tasks are requested."""
+    return "_store" if {name.partition(":")[0] for name in requested} <= _EXEMPT else "_stops"
 
 
 def check_stops(build: Build) -> None:

@@ -91,7 +91,13 @@ class Kind(StrEnum):
         "secret-in-git",
         Group.STOP,
         "file name",
-        "git tracks a password file, a private key or the manifest of a Secret that the cluster file or `key=` names",
+        "git tracks a password file or a private key that the cluster file or `key=` names",
+    )
+    SECRET_MANIFEST_IN_GIT = (
+        "secret-manifest-in-git",
+        Group.STOP,
+        "file name",
+        "git tracks a file of `extraObjects` that has the values of a Secret",
     )
     CLUSTER_KEYS_IN_GIT = (
         "cluster-keys-in-git",

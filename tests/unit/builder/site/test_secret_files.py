@@ -114,5 +114,5 @@ def test_a_secrets_manifest_that_git_tracks_stops_the_build(host: Host, fields: 
 
     warnings = secret_files.warnings(build)
 
-    assert [warning.name for warning in warnings if warning.stops] == ["secret-in-git:login.yaml"] * stops
+    assert [warning.name for warning in warnings if warning.stops] == ["secret-manifest-in-git:login.yaml"] * stops
     assert "hunter2" not in str(warnings)

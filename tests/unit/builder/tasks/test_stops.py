@@ -9,12 +9,13 @@ from dataclasses import replace
 import pyrage
 import pytest
 
+from nodebake.builder.commands import main
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.credentials import encryption
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.site import secret_files
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.builder.tasks.stops import check_stops
+from nodebake.builder.tasks.stops import check_stops, first_task
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
@@ -121,6 +122,26 @@ def test_the_encrypted_store_may_be_tracked_but_not_its_key(host, tmp_path):
     git(host, "add", copy)
     assert stops_in_git(host.create_build(file)) == ["cluster-keys-in-git:copy.txt"]
     assert stops_in_git(replace(build, key=Key(copy))) == ["secret-in-git:copy.txt"]
+
+
+def test_a_tracked_site_key_is_one_of_the_clusters_keys(host, monkeypatch):
+    monkeypatch.setattr("nodebake.builder.credentials.site_key.directory", lambda: host.root / "keys")
+    (host.root / "site").mkdir()
+    build = host.record(host.file("site/ha.yaml"))
+    git(host, "add", "--all")
+    assert stops_in_git(build) == [f"cluster-keys-in-git:{build.site_key.path().name}"]
+
+
+def test_encrypt_names_a_tracked_secret_and_still_works(host, capsys):
+    git(host, "add", "password")
+    build = host.record(host.file("ha.yaml", FILE + REGISTRY))
+    main.encrypt(build, [str(pyrage.x25519.Identity.generate().to_public())])
+    assert "[secret-in-git:password]" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("tasks", ["node:a", "admin update", "os lab", "boot", "*", "build/ha/seeds/a.iso"])
+def test_only_tasks_without_artifacts_for_the_site_are_exempt(tasks):
+    assert first_task(tasks.split()) == "_stops" and first_task(["admin", "os:amd64"]) == "_store"
 
 
 def test_a_tracked_kubeconfig_is_found_from_a_subdirectory(host):
