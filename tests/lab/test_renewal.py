@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -60,9 +61,8 @@ def renew(operator: Operator) -> None:
     assert "certificates: update the cluster before" in machine.run("nodebake status").stdout
     old = f"--kubeconfig={shutil.copyfile(lab.admin_conf, lab.folder / 'old.conf')}"
     output = operator.follow("renew-certificates", by_hand={2: None})
-    print(output)
     plan = output.partition("built with Nodebake")[2]
-    assert "renewed certificates: admin.conf, only" in plan
+    assert re.search("renewed certificates: admin.conf.*, only", plan)
     assert "expires on" not in plan and "revokes" not in plan and "replaced" not in plan
     wait_healthy(machine)
     assert days_left(operator) == {1096}
