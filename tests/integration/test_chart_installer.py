@@ -683,7 +683,7 @@ def release_plan(stand: Stand, namespace: str, *, is_upgrade: bool = False) -> s
     title = f"{namespace}/app"
     ledger.put(stand.control_plane, replace(ledger.get(stand.admin), releases={title: ledger.Outcome("old")}))
     plan = RemovalPlan(stand.admin)
-    plan.add_releases(json.dumps({"charts": {title: "new"} if is_upgrade else {}}).encode())
+    plan.add_releases(json.dumps({"charts": [[title, "new"]] if is_upgrade else []}).encode())
     return "\n".join(plan.lines)
 
 

@@ -156,6 +156,9 @@ def test_only_the_machines_own_index_and_intact_blobs_are_accepted(site: Site) -
         bundles.read_index(system)
     file.write_text(text)
     write_atomic(site.target / f"ha/control-3/bundles/index-{'0' * 64}.json", "[")
+    with pytest.raises(AgentError, match=r"the index that control-3 has saved.*move its directory `bundles` away"):
+        bundles.read_index(system)
+    shutil.move(site.target / "ha/control-3/bundles", site.target / "ha/control-3/unreadable")
     site.finish_update(site.machine("control-2"), 2)
     assert bundles.read_index(system) == index
 

@@ -54,7 +54,7 @@ class Cluster:
 
     def call(self, method: str, path: str, body: Any = None, **options: object) -> Any:
         if "/configmaps" in path:
-            self.config_map = body or self.config_map
+            self.config_map = {} if method == "DELETE" else body or self.config_map
             return self.config_map
         if path.endswith("/nodes/worker-1"):
             if method == "PATCH":

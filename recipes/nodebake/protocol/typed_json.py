@@ -51,6 +51,7 @@ _JSON_NAMES = {
     tuple: "an array",
     dict: "an object",
 }
+_LARGE = 1 << 14  # bytes. Smaller records must not displace the facts of 5,000 machines from the cache
 _LONGEST_FIELD = 200  # characters in an error message. Keys can be untrusted input
 
 # Remedies that several records share
@@ -130,11 +131,11 @@ class Reader(Generic[_T]):
 
 
 def parse_cached(reader: Reader[_T], text: str | bytes) -> _T:
-    """Like reader.parse(), for a large record that several loops read. Callers must not change the result."""
-    return cast(_T, _cached_parse(reader, text))
+    """Like reader.parse(), but remember large records, which several loops read. Do not change the result."""
+    return reader.parse(text) if len(text) < _LARGE else cast(_T, _cached_parse(reader, text))
 
 
-_cached_parse = lru_cache(maxsize=16)(Reader.parse)
+_cached_parse = lru_cache(maxsize=12)(Reader.parse)
 
 
 class _Mismatch(Exception):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Relation, relation
@@ -168,7 +168,14 @@ class _InventoryFile:
     kubelets: tuple[_ListedKubelet, ...]
 
 
+class _ObjectFiles(NamedTuple):
+    """The part of an artifact's inventory that names the files in objects/, with their digests."""
+
+    objects: dict[str, str]
+
+
 INVENTORY_FILE = Reader(_InventoryFile, paths.INVENTORY, APPLY_AGAIN)
+_OBJECT_FILES = Reader(_ObjectFiles, paths.INVENTORY, APPLY_AGAIN)
 
 
 def parse(document: bytes, reader: Reader[_InventoryFile] = INVENTORY_FILE) -> Inventory:
@@ -222,7 +229,7 @@ def parse_artifact(read: Callable[[str], bytes]) -> DesiredState:
     """
     document = read("inventory.json")
     lists: dict[str, Json] = {}
-    for name, digest in json.loads(document)["objects"].items():
+    for name, digest in _OBJECT_FILES.parse(document).objects.items():
         data = read(f"objects/{name}")
         if hashlib.sha256(data).hexdigest() != digest:
             raise ValueError(f"objects/{name} and inventory.json come from different builds")

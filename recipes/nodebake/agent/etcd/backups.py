@@ -78,8 +78,7 @@ def create(environment: Mapping[str, str], *, is_before_update: bool = False) ->
         now = datetime.now(UTC)
         backup = retention.next_backup(listed(system), now, cluster_id, is_before_update=is_before_update)
         file = Path(paths.ETCD_BACKUPS, backup.name)
-        description = {**asdict(database.inspect(snapshot)), "installation": database.installation(snapshot)}
-        write_atomic(_description(file), json.dumps(description), mode=0o644)
+        _write_description(file, database.inspect(snapshot), database.installation(snapshot))
         rename_durably(encrypted, file)
         prune(system, budget=_SHARE * shutil.disk_usage(folder).total)
     return file
@@ -141,6 +140,10 @@ def contents(backup: Path) -> database.Contents:
 def installation(backup: Path) -> str:
     """Return the UID of kube-system in a backup that this machine has written, or "" if that UID is unknown."""
     return _read_description(backup).installation
+
+
+def _write_description(backup: Path, contents: database.Contents, installation: str) -> None:
+    write_atomic(_description(backup), json.dumps({**asdict(contents), "installation": installation}), mode=0o644)
 
 
 def _read_description(backup: Path) -> _Description:

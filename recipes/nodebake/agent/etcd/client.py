@@ -11,7 +11,7 @@ import ssl
 import subprocess
 import urllib.error
 import urllib.request
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,8 @@ from urllib.parse import urlsplit
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import ETCD_CLIENT_PORT, ETCD_METRICS_PORT
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
 
-from ..host.identity import parse_object
 from ..kube.client import Connection
 
 log = logging.getLogger(__name__)
@@ -209,7 +209,7 @@ class Etcd:
             with self._opener.open(request, timeout=seconds) as response:
                 content = json.loads(response.read())
         except urllib.error.HTTPError as error:
-            details = parse_object(error.read())
+            details = _error_details(error.read())
             if details.get("code") == _COMPACTED:
                 return {}
             raise EtcdError(
@@ -270,3 +270,10 @@ def encode(text: str) -> str:
 
 def _decode(text: str) -> str:
     return base64.b64decode(text).decode(errors="replace")
+
+
+def _error_details(body: bytes) -> Json:
+    """Return the JSON object of an error from etcd. Errors of its HTTP server are plain text."""
+    with suppress(ValueError, TypeError):
+        return dict(json.loads(body))
+    return {}

@@ -6,7 +6,6 @@ This module does not judge whether data is intact or complete: member/replay.py 
 
 from __future__ import annotations
 
-import json
 import mmap
 import os
 import re
@@ -14,6 +13,9 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
+
+from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from .client import EtcdError
 
@@ -49,6 +51,16 @@ class Contents:
     keys: tuple[str, ...] = ()
 
 
+class _About(NamedTuple):
+    """The value of ABOUT_KEY. See Contents."""
+
+    cluster: str = ""
+    kubernetes: str = ""
+
+
+_ABOUT = Reader(_About, f"the key {ABOUT_KEY.decode()} in etcd's data", "Use another backup or another member's data")
+
+
 def revision(path: Path) -> int | None:
     """Return the last revision of a database, or None if the file is missing or damaged. Only a few pages are read."""
     try:
@@ -73,13 +85,17 @@ def inspect(path: Path) -> Contents:
         with path.open("rb") as file:
             for _, message in _Tree(file.fileno()).bucket(b"key"):
                 key, value = _key_value(message)
-                if key == ABOUT_KEY or key.startswith(_SECRETS):
+                if key == ABOUT_KEY:
+                    values.setdefault(key, value)
+                elif key.startswith(_SECRETS):
                     values.setdefault(key, value[:256])
-        about = json.loads(values.pop(ABOUT_KEY, b"") or "{}")
+        about = _ABOUT.parse(values.pop(ABOUT_KEY, b"") or "{}")
+    except UnreadableRecord as error:
+        raise EtcdError(f"{path}: {error.problem}", error.remedy) from error
     except (OSError, *_DAMAGE) as error:
         raise EtcdError(f"cannot read the etcd database {path}: the file is missing or damaged") from error
     keys = {match[1].decode() for match in map(_ENCRYPTED.match, values.values()) if match}
-    return Contents(revision(path), about.get("cluster", ""), about.get("kubernetes", ""), tuple(sorted(keys)))
+    return Contents(revision(path), about.cluster, about.kubernetes, tuple(sorted(keys)))
 
 
 def installation(path: Path) -> str:

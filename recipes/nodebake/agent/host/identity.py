@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Annotated, NamedTuple
 
 from nodebake.protocol import paths
 from nodebake.protocol.restarts import ENVIRONMENT_FILES
+from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader, UnreadableRecord
 
 from . import generations
 from .system import System
@@ -30,30 +30,47 @@ class Machine:
     generation: int | None = None
 
 
+class _NodeJson(NamedTuple):
+    node: str = ""
+    role: str = ""
+    cluster: str = ""
+    cluster_id: Annotated[str, Key("clusterId")] = ""
+    arch: str = ""
+    generated: str = ""
+    install_by: Annotated[str | None, Key("installBy")] = None
+    release: str = ""
+
+
+_NODE_JSON = Reader(_NodeJson, paths.NODE_JSON, APPLY_AGAIN)
+
+
 def identity(system: System) -> Machine:
     """Return the machine's identity from node.json. If that file is missing or damaged, use node.env."""
-    fields = parse_object(system.text(paths.NODE_JSON))
+    stored = _read(system)
     variables = environment(system)
-
-    def value(key: str, variable: str) -> str:
-        return str(fields.get(key, variables.get(variable, "")))
-
     generation = generations.running(system)
     return Machine(
-        node=value("node", "NODE_NAME"),
-        role=value("role", "ROLE"),
-        cluster=value("cluster", "CLUSTER_NAME"),
-        cluster_id=str(fields.get("clusterId", "")),
-        arch=value("arch", "ARCH"),
-        generated=parse_time(value("generated", "GENERATED")),
-        install_by=parse_time(value("installBy", "INSTALL_BY")),
+        node=stored.node or variables.get("NODE_NAME", ""),
+        role=stored.role or variables.get("ROLE", ""),
+        cluster=stored.cluster or variables.get("CLUSTER_NAME", ""),
+        cluster_id=stored.cluster_id,
+        arch=stored.arch or variables.get("ARCH", ""),
+        generated=parse_time(stored.generated or variables.get("GENERATED")),
+        install_by=parse_time(stored.install_by or variables.get("INSTALL_BY")),
         generation=generation.number if generation else None,
     )
 
 
 def release(system: System) -> str:
     """Return the name of the machine's payload, or "" if node.json is missing or damaged."""
-    return str(parse_object(system.text(paths.NODE_JSON)).get("release", ""))
+    return _read(system).release
+
+
+def _read(system: System) -> _NodeJson:
+    try:
+        return system.load(paths.NODE_JSON, _NODE_JSON) or _NodeJson()
+    except UnreadableRecord:  # status and `nodebake apply` have to work, so that the machine can be repaired
+        return _NodeJson()
 
 
 def environment(system: System) -> dict[str, str]:
@@ -66,15 +83,6 @@ def environment(system: System) -> dict[str, str]:
         except ValueError:
             continue
     return variables
-
-
-def parse_object(text: str | bytes | None) -> dict[str, Any]:
-    """Parse a JSON object. Any other text gives an empty object."""
-    try:
-        value = json.loads(text or "{}")
-    except (ValueError, RecursionError):
-        return {}
-    return value if isinstance(value, dict) else {}
 
 
 def parse_time(text: object) -> datetime | None:

@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 
 from nodebake.protocol import netplan, os_image, paths
 from nodebake.protocol.tables import table
+from nodebake.protocol.typed_json import UnreadableRecord
+from nodebake.protocol.versions import VERSIONS_FILE
 
 from ..host.files import write_atomic
 from ..host.identity import identity
@@ -86,6 +88,6 @@ def _addresses(system: System) -> str:
 
 def _kubernetes_version(system: System) -> str:
     try:
-        return str(json.loads(system.text(paths.VERSIONS) or "")["kubernetes"])
-    except (ValueError, KeyError, TypeError):
+        return (system.load(paths.VERSIONS, VERSIONS_FILE) or {}).get("kubernetes", "unknown")
+    except UnreadableRecord:
         return "unknown"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.controller import apply_report, deployment, inventory
+from nodebake.agent.controller import apply_report, deployment, inventory, inventory_configmap
 from nodebake.agent.controller.apply_round import ApplyRound
 from nodebake.agent.controller.charts.installer import ChartInstaller
 from nodebake.agent.controller.charts.ledger import Ledger, Outcome
@@ -30,6 +31,7 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.rollout import Rollout, RolloutState
 from nodebake.protocol.target import Build, ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 from tests.support import samples
 
@@ -129,3 +131,24 @@ def test_only_the_identity_quotes_an_authority() -> None:
     assert len(changed) == 4
     for item in changed:
         assert {parts.PART_LABEL, parts.AUTHORITY_LABEL, ADDON_LABEL} <= item["metadata"]["labels"].keys()
+
+
+@pytest.mark.parametrize(
+    ("on_disk", "rollout", "is_replaced"),
+    [
+        pytest.param(FIRST, None, True, id="installed"),
+        pytest.param(UPDATE, RUNNING, True, id="running"),
+        pytest.param(replace(UPDATE, is_finished=True), None, True, id="finished"),
+        pytest.param(UPDATE, replace(RUNNING, state=RolloutState.PAUSED), False, id="paused"),
+        pytest.param(UPDATE, replace(RUNNING, state=RolloutState.ABORTED), False, id="aborted"),
+        pytest.param(replace(FIRST, is_restored=True), None, False, id="restored"),
+    ],
+)
+def test_an_unreadable_inventory_record_deploys_nothing_without_a_plan(
+    on_disk: ClusterTarget, rollout: Rollout | None, is_replaced: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "record").write_text(ClusterRecord(target=on_disk).to_json())
+    damaged = inventory_configmap.read({"metadata": {"resourceVersion": "1"}})
+    refusal = pytest.raises(UnreadableRecord, match=r"nodebake-inventory: the field data is missing.*delete configmap")
+    with nullcontext() if is_replaced else refusal:
+        deployment.check_replacement(api_with(rollout), tmp_path / "record", NEW if rollout else OLD, damaged)

@@ -6,12 +6,14 @@ releases with their digests too, so that the files of two artifacts are never mi
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Annotated, NamedTuple
 
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import APPLY_AGAIN, Key, Reader
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,19 +35,42 @@ class HelmRelease:
     definitions: Sequence[str] = ()
 
 
+class _Release(NamedTuple):
+    title: str
+    digest: str
+
+
+class _Listed(NamedTuple):
+    """The part of an inventory that concerns Helm. `charts` is None without the key helmCharts."""
+
+    charts: Sequence[_Release] | None = None
+    without_wait: Annotated[Sequence[str], Key("chartsWithoutWait")] = ()
+
+
+class _Entry(NamedTuple):
+    digest: str
+    chart: str  # SHA-256 of the archive
+    values: str
+    definitions: Sequence[str]
+
+
+_LISTED = Reader(_Listed, "the Helm releases of an inventory", APPLY_AGAIN)
+_ENTRIES = Reader(dict[str, _Entry], f"{paths.CHARTS}/releases.json", APPLY_AGAIN)
+
+
 def has_helm(inventory: bytes) -> bool:
     """Return whether the cluster file of an inventory's build has the key helmCharts."""
-    return "charts" in json.loads(inventory)
+    return _LISTED.parse(inventory).charts is not None
 
 
 def digests(inventory: bytes) -> dict[str, str]:
     """Return NAMESPACE/NAME -> HelmRelease.digest for the releases of an inventory, in the cluster file's order."""
-    return dict(json.loads(inventory).get("charts", ()))
+    return dict(_LISTED.parse(inventory).charts or ())
 
 
 def awaited(inventory: bytes) -> set[str]:
     """Return NAMESPACE/NAME of the releases for whose workloads an update waits."""
-    return set(digests(inventory)).difference(json.loads(inventory).get("chartsWithoutWait", ()))
+    return set(digests(inventory)).difference(_LISTED.parse(inventory).without_wait)
 
 
 def read(artifact: Path, inventory: bytes) -> dict[str, HelmRelease]:
@@ -60,12 +85,10 @@ def read(artifact: Path, inventory: bytes) -> dict[str, HelmRelease]:
         AgentError: The list belongs to another artifact, for example while the files are being replaced.
     """
     file = artifact / "charts" / "releases.json"
-    entries = json.loads(file.read_bytes())
-    if {title: entry["digest"] for title, entry in entries.items()} != digests(inventory):
+    entries = _ENTRIES.parse(file.read_bytes())
+    if {title: entry.digest for title, entry in entries.items()} != digests(inventory):
         raise AgentError(f"{file} and inventory.json come from different builds")
     return {
-        title: HelmRelease(
-            title, entry["digest"], file.with_name(f"{entry['chart']}.tgz"), entry["values"], entry["definitions"]
-        )
+        title: HelmRelease(title, entry.digest, file.with_name(f"{entry.chart}.tgz"), entry.values, entry.definitions)
         for title, entry in entries.items()
     }

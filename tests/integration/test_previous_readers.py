@@ -1,0 +1,107 @@
+"""The previous release reads what this version writes. Both run during an update, and after its rollback.
+
+If a test fails, a format has changed in a way that the previous release cannot follow. Many of its readers refuse a
+new field, and all refuse a new member of an enum. Put the new fact into a record of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodebake.builder.artifacts.charts import Package
+from nodebake.builder.artifacts.payload import NOT_BUILT
+from nodebake.builder.model.cluster import HelmChart
+from nodebake.builder.model.machine import DataDisk, MachineSettings
+from nodebake.builder.util.errors import Location
+from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.typed_json import Reader
+from tests.lab.previous_release import PREVIOUS
+from tests.support import artifacts, record_readers, samples
+from tests.support.layout import IMAGES
+from tests.support.record_readers import plain, read_all
+from tests.support.record_values import all_readers
+from tests.support.record_writers import Writer
+
+SEEDS = range(12)  # more than the largest enum has members
+# The readers that record_readers.py does not have to use
+NOT_SHARED = (
+    "builder.",  # a build host refuses the site of a later version
+    "agent.etcd.member.data._ENDING_FILE",  # exists only while one command runs
+    "protocol.target.TARGET",  # is read as a part of the cluster's record and of the rollout
+    "agent.install.accounts._MANAGED",  # name -> bool, which has no fields
+    "agent.update.coordinator.readiness._BASELINE",  # title -> number, which has no fields
+)
+
+
+@pytest.fixture(scope="module")
+def machines(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, dict[str, Any]]:
+    """Directory of a control plane -> Writer.written."""
+    folder = tmp_path_factory.mktemp("records")
+    archive = folder / "chart.tgz"
+    archive.write_bytes(b"chart")
+    chart = HelmChart("shop", "default", archive.name, Location(archive), file=archive)
+    disks = MachineSettings(disks=(DataDisk("/dev/vdb", "ext4", "/data"),))
+    plane = samples.node("control-1", "control-plane", 11, runs_etcd=True, system=disks)
+    cluster = samples.ha(nodes=(plane, samples.node("worker-1", "worker", 21)), helm_charts=(chart,), has_helm=True)
+    packages = {chart: Package("d" * 64, archive, ())}
+    lineage = Lineage(Generation(7, "a" * 12), frozenset({"b" * 12}), frozenset({"c" * 12}))
+    secrets = artifacts.secrets(folder, cluster)
+    files = artifacts.all_node_files(
+        cluster, plane, secrets, NOT_BUILT, image=IMAGES, lineage=lineage, packages=packages
+    )
+    writers = {folder / str(seed): Writer(folder / str(seed), seed) for seed in SEEDS}
+    for writer in writers.values():
+        writer.write_all(files)
+    return {root: writer.written for root, writer in writers.items()}
+
+
+def known_part(current: Any, previous: Any) -> Any:
+    """Return a result of plain() without the fields that the previous release's records lack."""
+    if isinstance(current, dict) and isinstance(previous, dict):
+        if current.keys() == previous.keys() == {"record"}:
+            current = {"record": {name: item for name, item in current["record"].items() if name in previous["record"]}}
+        return {key: known_part(item, previous.get(key)) for key, item in current.items()}
+    if isinstance(current, list) and isinstance(previous, list) and len(current) == len(previous):
+        return list(map(known_part, current, previous))
+    return current
+
+
+def test_this_version_reads_what_its_writers_have_stored(machines: dict[Path, dict[str, Any]]) -> None:
+    for root, written in machines.items():
+        records = read_all(root)
+        assert plain({name: records[name] for name in written}) == plain(written)
+
+
+@pytest.mark.slow
+def test_the_previous_release_reads_the_same(machines: dict[Path, dict[str, Any]], tmp_path: Path) -> None:
+    PREVIOUS.extract(tmp_path / "release")
+    environment = {"PYTHONPATH": str(tmp_path / "release" / "recipes")}
+    program = [sys.executable, "-P", record_readers.__file__, *machines]
+    result = subprocess.run(program, env=environment, capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (0, "")
+    output = json.loads(result.stdout)
+    assert output["version"] == PREVIOUS.version
+    for root, previous in zip(machines, output["machines"], strict=True):
+        for name, record in plain(read_all(root)).items():
+            assert previous[name] == known_part(record, previous[name]), name
+
+
+@pytest.mark.slow
+def test_no_record_of_the_previous_release_is_left_out(
+    machines: dict[Path, dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used = set()
+    convert = Reader.convert
+    monkeypatch.setattr(Reader, "convert", lambda reader, value: (used.add(reader.kind), convert(reader, value))[1])
+    read_all(next(iter(machines)))
+    PREVIOUS.extract(tmp_path / "release")
+    package = tmp_path / "release" / "recipes" / "nodebake"
+    unused = [name for name, reader in all_readers().items() if reader.kind not in used]
+    in_old_modules = [name for name in unused if package.joinpath(*name.split(".")[:-1]).with_suffix(".py").exists()]
+    assert [name for name in in_old_modules if not name.startswith(NOT_SHARED)] == []

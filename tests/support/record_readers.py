@@ -1,0 +1,208 @@
+"""Read each record that machines store or exchange, with the functions that the agent uses.
+
+This file also runs as a program with the source of the previous release, so it uses only what both versions have. The
+program reads the machines in the folders that it gets as arguments, and prints the results as JSON.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import sys
+from collections.abc import Mapping
+from contextlib import nullcontext
+from dataclasses import fields, is_dataclass
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+from nodebake.agent.content import index as content_index
+from nodebake.agent.content.node_users import NodeUsers
+from nodebake.agent.controller import inventory, inventory_configmap, object_record
+from nodebake.agent.controller.charts import ledger, release_rollback, releases
+from nodebake.agent.controller.checkpoint import Checkpoint, Kind
+from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd.member import data, peers, recover, roster
+from nodebake.agent.host import data_disks, generations, identity
+from nodebake.agent.host.system import System
+from nodebake.agent.install import accounts, changes, cluster_record, entry, machine_settings, removed_logins, rollback
+from nodebake.agent.kube.client import ApiError
+from nodebake.agent.restore.bundles import Index
+from nodebake.agent.restore.progress import Progress
+from nodebake.agent.status import cluster_objects, target
+from nodebake.agent.update.command import node_files, volume_plan
+from nodebake.agent.update.machine import activation
+from nodebake.agent.volumes import survey
+from nodebake.protocol import image_catalog, paths, rotation, update_round, versions
+from nodebake.protocol.choices import Choices
+from nodebake.protocol.descent import Head
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.installer_settings import Settings
+from nodebake.protocol.parts import PartDescription
+from nodebake.protocol.rollout import MachineReport, Rollout
+from nodebake.protocol.target import Build
+
+BUILD = Build(Generation(1, "a" * 12))
+BACKUP = "/backup"
+VOLUME = f"{survey.VOLUMES}/volume"
+CLAIM = {"metadata": {"uid": "claim"}}
+RESULT_FILE = f"{paths.UPDATE_RUNTIME}/result.json"
+
+
+class Api:
+    """An API server that keeps its objects in a file."""
+
+    def __init__(self, root: Path) -> None:
+        self._file = root / "api.json"
+        self._objects = json.loads(self._file.read_text()) if self._file.exists() else {}
+
+    def call(self, method: str, path: str, body: Any = None, **_: object) -> Any:
+        if method == "GET":
+            if path not in self._objects:
+                raise ApiError(404, path)
+            return self._objects[path]
+        if method == "POST":
+            path += f"/{body['metadata']['name']}"
+        self._objects[path] = body | {"metadata": body.get("metadata", {}) | {"resourceVersion": "1"}}
+        self._file.write_text(json.dumps(self._objects))
+        return self._objects[path]
+
+    def items(self, path: str, labelSelector: str) -> list[Any]:
+        wanted = [term.split("=") for term in labelSelector.split(",") if "=" in term]
+        found = (item for key, item in self._objects.items() if key.startswith(path))
+        return [item for item in found if all(item["metadata"]["labels"][key] == value for key, value in wanted)]
+
+
+def read_all(root: Path) -> dict[str, Any]:
+    """Return name -> the record, for a machine from record_writers.py."""
+    system = System(root)
+    api = Api(root)
+    with patch("nodebake.agent.kube.masters.connect", lambda *_: nullcontext(api)):
+        return _node_files(system) | _state(system) | _messages(system) | _etcd(system) | _cluster(system, api)
+
+
+def _node_files(system: System) -> dict[str, Any]:
+    artifact = system.path(paths.INVENTORY).parent
+    listed = inventory.read_artifact(artifact).inventory
+    with patch.object(paths, "ETCD_ROSTER", system.path(paths.ETCD_ROSTER)):
+        members = roster.read()
+    return {
+        "identity": identity.identity(system),
+        "generation and facts": Head.from_files(system.read),
+        "inventory": listed,
+        "releases": releases.read(artifact, listed.document),
+        "roster": members,
+        "keys": rotation.read(system.path(paths.KEY_STATE)),
+        "versions": versions.installed(system.path(paths.VERSIONS)),
+        "settings": PartDescription.parse(system.text(paths.SETTINGS_PART)),
+        "content users": NodeUsers(system.path(paths.CONTENT_USERS))._current(),
+        "accounts": {name: list(_values(account)) for name, account in accounts._wanted(system).items()},
+        "data disks": data_disks.listed(system),
+    }
+
+
+def _values(account: Any) -> Any:
+    return (account["keys"], account["passwordHash"]) if isinstance(account, dict) else account  # a dict in 0.4.0
+
+
+def _state(system: System) -> dict[str, Any]:
+    with patch.object(entry, "_command", lambda *_: []), patch.object(entry, "run", lambda *_, **__: Mock(code=0)):
+        impact = entry.check(system, Mock())
+    failure = entry._failure(system, "", "")
+    artifact = Mock(node_files=system, units=lambda: ["kubelet.service", "etcd.service"])
+    return {
+        "cluster record": generations.record(system),
+        "highest generation": generations.highest(system),
+        "finished generation": generations.last_finished(system),
+        "credentials source": rollback.credentials_digest(system),
+        "activation": activation.load(system),
+        "impact": impact,
+        "failure": [failure.exit_code, failure.problem, failure.remedy],
+        "pending restarts": changes._pending(system, artifact),
+        "original sysctls": machine_settings._original_sysctls(system),
+        "removed logins": removed_logins.read(system),
+        "choices": Choices.read(system.root),
+        "position": target.state(system),
+        "last rollout": target.pause_warnings(system),
+        "controller's report": cluster_objects.read_report(system),
+        "content index": content_index.Index(system.root).load(has_blobs=False),
+        "site restore": Progress.load(system),
+        "upload result": backup_target._last_result(system),
+        "backup description": [backups.contents(system.path(BACKUP)), backups.installation(system.path(BACKUP))],
+    }
+
+
+def _messages(system: System) -> dict[str, Any]:
+    return {
+        "rollout": Rollout.parse(json.loads(system.read("rollout"))),
+        "report": MachineReport.parse(json.loads(system.read("report"))),
+        "head": Head.parse(system.read("head")),
+        "round": update_round.parse(system.read("round")),
+        "catalog": image_catalog.parse(system.read("catalog")),
+        "installer settings": Settings.parse(system.text("installer")),
+        "site index": Index.parse(system.text("site index")),
+    }
+
+
+def _etcd(system: System) -> dict[str, Any]:
+    with patch.object(database, "_Tree", lambda _: Mock(bucket=lambda _: [(b"", b"")])):
+        about = database.ABOUT_KEY, system.read("about")
+        with patch.object(database, "_key_value", lambda _: about), patch.object(database, "revision", lambda _: 1):
+            contents = database.inspect(system.path("about"))
+    # 0.4.0 has _parse_candidates().
+    parse_candidates = getattr(recover, "_parse_candidates", None) or recover._CANDIDATES.parse
+    return {
+        "record in etcd": cluster_record._decode(base64.b64decode(system.read("etcd record"))),
+        "about": [contents.cluster, contents.kubernetes],
+        "member record": data.read_record(system.path("member")),
+        "member state": _answer(system.read("member state"), peers.parse_state),
+        "candidates": _answer(system.read("candidates"), parse_candidates),
+    }
+
+
+def _answer(message: bytes, parse: Any) -> Any:
+    """Let another etcd machine send a message."""
+    connection = nullcontext(Mock(recv=Mock(side_effect=[message, b""])))
+    context = Mock(wrap_socket=Mock(return_value=connection))
+    with patch("socket.create_connection", Mock(return_value=connection)), patch.object(peers, "_is_member"):
+        return peers._ask_machine("https://peer:2380", peers.STATE, parse, context)
+
+
+def _cluster(system: System, api: Api) -> dict[str, Any]:
+    checkpoint = Checkpoint(api, BUILD)
+    with (
+        patch.object(release_rollback, "StoredRelease"),
+        patch.object(release_rollback, "Revision", lambda *arguments: arguments[-1]),
+    ):
+        release = release_rollback.ReleaseRollback(api, "a/b", checkpoint.read(Kind.RELEASE)["a/b"])
+    return {
+        "object record": object_record.get(api),
+        "ledger": ledger.get(api),
+        "inventory record": inventory_configmap.get(api),
+        "undo: base": checkpoint.base(),
+        "undo: build": node_files.saved_objects(checkpoint).objects,
+        "undo: copies": volume_plan.rollback_advice(system, BUILD),
+        "undo: release": [release.saved, release.outcome, release._saved_objects],
+        "repository": survey.Record.read(api),
+        "result of a copy": survey.Claim("a/b", CLAIM, api.call("GET", VOLUME), [], Mock()).result,
+    }
+
+
+def plain(value: Any) -> Any:
+    """Return a value as JSON. A dataclass or a named tuple becomes {"record": its fields}."""
+    if is_dataclass(value):
+        return {"record": {field.name: plain(getattr(value, field.name)) for field in fields(value)}}
+    if hasattr(value, "_asdict"):
+        return {"record": plain(value._asdict())}
+    if isinstance(value, Mapping):
+        return {key: plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(item) for item in value]
+    if isinstance(value, set | frozenset):
+        return sorted(value)
+    return value if isinstance(value, str | int | float | None) else str(value)
+
+
+if __name__ == "__main__":
+    results = [plain(read_all(Path(folder))) for folder in sys.argv[1:]]
+    print(json.dumps({"version": versions.NODEBAKE_VERSION, "machines": results}))

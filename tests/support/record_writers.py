@@ -1,0 +1,175 @@
+"""Write each record that machines store or exchange, for record_readers.py.
+
+The values come from the records' types, so a new field or a new member of an enum is written too.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+from nodebake.agent.content import index as content_index
+from nodebake.agent.controller import inventory, inventory_configmap, object_record
+from nodebake.agent.controller.apply_report import ApplyReport
+from nodebake.agent.controller.charts import ledger, release_rollback
+from nodebake.agent.controller.checkpoint import Checkpoint, Kind, _SavedBase
+from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd.member import data, heal
+from nodebake.agent.etcd.member.recovery import Candidate
+from nodebake.agent.etcd.member.state import MemberRecord, MemberState
+from nodebake.agent.host import generations
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
+from nodebake.agent.install import changes, cluster_record, removed_logins, site_address
+from nodebake.agent.restore.bundles import Index
+from nodebake.agent.restore.progress import Progress
+from nodebake.agent.status.cluster_objects import Release
+from nodebake.agent.update.command import node_files, volume_plan
+from nodebake.agent.update.machine import activation
+from nodebake.agent.volumes import session, survey
+from nodebake.builder.model.files import File
+from nodebake.protocol import paths
+from nodebake.protocol.choices import Choices
+from nodebake.protocol.descent import Head
+from nodebake.protocol.exit_codes import ExitCode
+from nodebake.protocol.image_catalog import Catalog
+from nodebake.protocol.installer_settings import Settings
+from nodebake.protocol.manifest import Part
+from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.restarts import Impact
+from nodebake.protocol.rollout import MachineReport, Rollout
+from nodebake.protocol.target import Position
+from nodebake.protocol.update_round import UpdateRound
+from tests.support.record_readers import BACKUP, BUILD, CLAIM, RESULT_FILE, VOLUME, Api
+from tests.support.record_values import example
+
+
+class Writer:
+    """Fills the directory of a control plane.
+
+    Attributes:
+        written: Name in record_readers.read_all() -> the value that a reader has to return, where that is simple.
+    """
+
+    def __init__(self, root: Path, seed: int) -> None:
+        self.written: dict[str, Any] = {}
+        self._system = System(root)
+        self._api = Api(root)
+        self._seed = seed
+
+    def write_all(self, files: Sequence[File]) -> None:
+        """`files` are the node files of a real build."""
+        for file in files:
+            if file.data is not None:
+                self._system.path(file.path).parent.mkdir(parents=True, exist_ok=True)
+                self._system.path(file.path).write_bytes(file.data)
+        with patch("os.fsync"):
+            self._generations()
+            self._state()
+            self._reports()
+            self._messages()
+            self._etcd()
+            self._config_maps()
+            self._undo_records()
+
+    def _new(self, kind: Any, name: str = "", **fixed: Any) -> Any:
+        value = example(kind, self._seed)
+        if fixed:
+            value = value._replace(**fixed) if isinstance(value, tuple) else replace(value, **fixed)
+        if name:
+            self.written[name] = value
+        return value
+
+    def _write(self, path: str, content: Any) -> None:
+        write_atomic(self._system.path(path), content if isinstance(content, str | bytes) else json.dumps(content))
+
+    def _generations(self) -> None:
+        head = generations.of_node_files(self._system)
+        self._write(paths.CLUSTER_RECORD, self._new(ClusterRecord, "cluster record").to_json())
+        self._write(paths.HIGHEST_GENERATION, self._new(Head, "highest generation").to_json())
+        self._write(paths.FINISHED_GENERATION, self._new(Head, "finished generation").to_json())
+        self._write(
+            paths.CREDENTIALS_SOURCE, head.lineage.document() | {"digest": self._new(str, "credentials source")}
+        )
+
+    def _state(self) -> None:
+        system = self._system
+        activation._store(system, self._new(activation.Activation, "activation"))
+        changes.remember(system, Impact(["kubelet.service"], ["etcd.service"]))
+        self._write(paths.ORIGINAL_SYSCTLS, self._new(dict[str, str], "original sysctls"))
+        removed_logins._add(system, self._new(set[str], "removed logins"), self._seed)
+        choices = self._new(Choices, "choices", interfaces={})
+        for path, content in choices.files().items():
+            self._write(path, content)
+        site_address.store(system, choices.site)
+        content_index.Index(system.root).write(self._new(dict[str, content_index.Entry], "content index"))
+        self._new(Progress, "site restore").store(system)
+        self._write(paths.UPLOAD_RESULT, asdict(self._new(backup_target._Result, "upload result")))
+        contents, installation = self.written["backup description"] = [self._new(database.Contents), self._new(str)]
+        backups._write_description(system.path(BACKUP), contents, installation)
+
+    def _reports(self) -> None:
+        failure = {"code": ExitCode.DISK_ERROR, "problem": "problem", "remedy": "remedy"}
+        self._write(RESULT_FILE, {"impact": self._new(Impact, "impact")._asdict(), **failure})
+        self._write(paths.POSITION, [self._new(Position), "reason"])
+        self._write(paths.LAST_ROLLOUT, self._new(Rollout).document())
+        digest = inventory.parse(self._system.read(paths.INVENTORY)).digest
+        self._write(paths.CONTROLLER_STATUS, asdict(self._new(ApplyReport, artifact=digest, deployed="build")))
+        charts = {"deployed": "build", "warnings": ["warning"], "releases": [asdict(self._new(Release))]}
+        self._write(paths.CHARTS_STATUS, charts)
+
+    def _messages(self) -> None:
+        self._write("rollout", self._new(Rollout, "rollout").document())
+        self._write("report", asdict(self._new(MachineReport, "report")))
+        self._write("head", self._new(Head, "head").to_json())
+        manifest = self._new(UpdateRound, "round", included=(Part("files", "a" * 64, 1),)).as_manifest()
+        self._write("round", manifest.signed(b"", lambda _: b"signature"))
+        self._write("catalog", self._new(Catalog, "catalog").encode())
+        self._write("installer", self._new(Settings, "installer settings").to_json())
+        self._write("site index", self._new(Index, "site index").to_json())
+
+    def _etcd(self) -> None:
+        member = Mock()
+        cluster_record._swap(Mock(member=member), self._new(ClusterRecord, "record in etcd"))
+        self._write("etcd record", member.call.call_args.args[1]["success"][0]["request_put"]["value"])
+        with patch("nodebake.protocol.versions.installed", lambda: {"kubernetes": "v1.37.1"}):
+            heal._describe_cluster(member, Mock(cluster="cluster"))
+        self._write("about", member.put.call_args.args[1])
+        self.written["about"] = ["cluster", "v1.37.1"]
+        data._write_record(self._system.path("member"), self._new(MemberRecord, "member record"))
+        lineage = self._new(Head).lineage.to_json()
+        state = self._new(MemberState, "member state", lineage=lineage, cluster_lineage=lineage)
+        self._write("member state", json.dumps(state, default=asdict))
+        self._write("candidates", json.dumps(self._new(list[Candidate], "candidates"), default=asdict))
+
+    def _config_maps(self) -> None:
+        api = self._api
+        entries = example(dict[str, object_record.AppliedObject], 2 * self._seed)
+        record = self._new(object_record.ObjectRecord, "object record", entries=entries, removed=[min(entries)])
+        object_record.modify(api, lambda _: record)
+        outcomes = self._new(dict[str, ledger.Outcome])
+        attempts = dict.fromkeys(outcomes, self._new(ledger.Attempt))
+        hooks = dict.fromkeys(outcomes, self._new(ledger.HookRun))
+        helm = self._new(ledger.Ledger, releases=outcomes, attempts=attempts, hooks=hooks, version=None)
+        self.written["ledger"] = ledger.put(api, helm)
+        listed = inventory.parse(self._system.read(paths.INVENTORY))
+        deployed = inventory.parse(listed.document + b" ")
+        stored = inventory_configmap.InventoryRecord(listed, True, self._new(dict[str, str]), "1", deployed, self._seed)
+        inventory_configmap.put(api, stored)
+        self.written["inventory record"] = stored
+        session.note(api, **asdict(self._new(survey.Record, "repository")))
+        claim = Mock(manifest=CLAIM, volume={"metadata": {"name": Path(VOLUME).name}})
+        survey.record(api, claim, self._new(survey.Result, "result of a copy"))
+
+    def _undo_records(self) -> None:
+        checkpoint = Checkpoint(self._api, BUILD)
+        checkpoint.save(Kind.BASE, "", self._new(_SavedBase, inventory=self._system.text(paths.INVENTORY))._asdict())
+        checkpoint.save(Kind.BUILD, "", self._new(node_files._SavedBuild)._asdict())
+        checkpoint.save(Kind.COPY, "a/copied", self._new(volume_plan._SavedCopy).document())
+        checkpoint.save(Kind.COPY, "a/not-copied", volume_plan._SavedCopy("NOT COPIED").document())
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "password"}}
+        checkpoint.save(Kind.RELEASE, "a/b", self._new(release_rollback._SavedRelease, objects=[secret])._asdict())
