@@ -128,6 +128,7 @@ def test_diff_has_json_and_exit_codes(operator: Operator, runner: BuildHost) -> 
     assert (code, document["changed"], document["errors"]) == (1, True, [])
     assert (groups["new"]["machines"], groups["removed"]["machines"]) == (["worker-2"], ["worker-1"])
     assert "/etc/kubernetes/kubelet.yaml" in groups["changed"]["modified"]
+    assert "/etc/kubernetes/authorization.yaml" in groups["changed"]["added"]
     assert "kubelet.service" in groups["changed"]["restarts"] and groups["changed"]["versions"] == {}
     runner.file.write_text(f"{SITE}networking: {{dnsDomain: other.local}}\n")
     code, document = runner.json("diff", "--exit-code", operator.key)
