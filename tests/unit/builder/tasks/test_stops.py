@@ -8,15 +8,19 @@ from dataclasses import replace
 
 import pyrage
 import pytest
+from doit.control import TaskControl
 
-from nodebake.builder.commands import main
+from nodebake.builder.commands import graph, main
+from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.credentials import encryption
 from nodebake.builder.credentials.encryption import Key
 from nodebake.builder.site import secret_files
+from nodebake.builder.tasks.doit_plugin import runner
 from nodebake.builder.tasks.prepare import prepare_build
-from nodebake.builder.tasks.stops import check_stops, first_task
+from nodebake.builder.tasks.stops import check_stops
 from nodebake.builder.util.errors import BakeErrors
+from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from tests.support.build_host import FILE, Host
@@ -139,9 +143,21 @@ def test_encrypt_names_a_tracked_secret_and_still_works(host, capsys):
     assert "[secret-in-git:password]" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("tasks", ["node:a", "admin update", "os lab", "boot", "*", "build/ha/seeds/a.iso"])
-def test_only_tasks_without_artifacts_for_the_site_are_exempt(tasks):
-    assert first_task(tasks.split()) == "_stops" and first_task(["admin", "os:amd64"]) == "_store"
+def test_each_task_that_writes_for_the_site_waits_for_the_stops(host, monkeypatch):
+    def needs(name):
+        return {name}.union(*(needs(other) for other in tasks[name].task_dep))
+
+    monkeypatch.setattr(command_line, "build", host.create_build(host.file("ha.yaml")))
+    monkeypatch.setattr(command_line, "tasks", ["*"])
+    dodo = graph.load(PROJECT / "dodo.py")
+    public = [task.name for task in runner.create_tasks(dodo) if not task.name.startswith("_")]
+    exempt = set()
+    for name in public:
+        command_line.tasks = [name]
+        tasks = TaskControl(runner.create_tasks(dodo)).tasks
+        if "_stops" not in needs(name) and any(tasks[other].actions for other in needs(name)):
+            exempt.add(name if name == "lab:down" else name.partition(":")[0])
+    assert exempt == {"admin", "binaries", "lab:down", "os", "packages", "schema"}
 
 
 def test_a_tracked_kubeconfig_is_found_from_a_subdirectory(host):
