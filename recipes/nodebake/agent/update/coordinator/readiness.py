@@ -79,6 +79,11 @@ def record_baseline(system: System, current: ClusterTarget, proposed: ClusterTar
         log.warning("cannot record which workloads are already down: %s. The rollout may wait for them", error)
 
 
+def read_baseline(api: Api, target: ClusterTarget) -> dict[str, int]:
+    """Return what record_baseline() has stored for a target: title of a workload -> the size of its shortfall."""
+    return _BASELINE.parse(get_object(api, _PATH).get("data", {}).get(_checkpoint(target), "{}"))
+
+
 def unstable(system: System, target: ClusterTarget) -> Sequence[str]:
     """Return title and reason of the workloads that are less stable than before a finished update, or an error."""
     try:
@@ -145,7 +150,7 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
     ready_pods -= sum(len(item.unstable) for item in shortfalls)
     if not shortfalls:
         return Readiness(ready_pods=ready_pods)
-    baseline = _BASELINE.parse(get_object(api, _PATH).get("data", {}).get(_checkpoint(target), "{}"))
+    baseline = read_baseline(api, target)
     own = {name for name, entry in object_record.get(api).entries.items() if entry.is_own}
     joined, offline = listing.node_names(api)
     # A new worker joins after the update that adds replicas for it.

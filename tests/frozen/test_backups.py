@@ -1,0 +1,134 @@
+"""The backups and the copies that each release has left at a backup target can be restored."""
+
+from __future__ import annotations
+
+import base64
+import io
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from nodebake.agent.content.index import FINISHED, parse_entries
+from nodebake.agent.content.store import IMAGE, Store
+from nodebake.agent.controller import object_record
+from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.host import generations
+from nodebake.agent.host.system import System
+from nodebake.agent.install import cluster_record
+from nodebake.agent.kube.client import Api
+from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
+from nodebake.agent.restore import bundles
+from nodebake.agent.volumes import added_images, catalog, repository, restore, tree
+from nodebake.builder.model.cluster import BackupTarget
+from nodebake.protocol import paths
+from tests.frozen.samples import CLUSTER, Sample
+from tests.lab.lost_site import ADDED_IMAGE
+from tests.support import backup_programs, content, samples
+from tests.support.layout import Layout, on_loopback
+from tests.support.members import Members
+from tests.support.plane import is_ready
+
+pytestmark = pytest.mark.needs("age")
+
+
+def etcd_backups(sample: Sample) -> list[Path]:
+    """Return the backup from before the update, and that from after it."""
+    return sorted((sample.unpack("target") / CLUSTER / "control-1").glob("*.age"))
+
+
+@pytest.mark.usefixtures("age")
+def test_the_backups_have_the_records_of_etcd(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
+    plane = sample.machine("control-1")
+    for name in ("ETCD_BACKUP_KEY", "RETIRED_BACKUP_KEYS", "ETCD_BACKUPS"):
+        monkeypatch.setattr(paths, name, str(plane.path(getattr(paths, name))))
+    for file, generation in zip(etcd_backups(sample), sample.generations, strict=True):
+        with backups.opened(file) as snapshot:
+            assert database.inspect(snapshot) == backups.contents(Path(paths.ETCD_BACKUPS, file.name))
+            assert database.installation(snapshot) == sample.machine("worker-1").text(paths.JOINED_CLUSTER)
+            record = cluster_record.in_snapshot(snapshot)
+        if sample.version != "0.3.0":  # the move takes this record from the machines' disks
+            assert record.finished and record.finished.generation == generation
+            assert record.target and record.target.build.generation == generation
+
+
+def test_recover_brings_back_the_objects(sample: Sample, binaries: Path) -> None:
+    members = Members(sample.folder / "new", on_loopback(samples.single()), binaries)
+    [(name, machine)] = members.machines.items()
+    for path in (paths.ETCD_BACKUP_KEY, paths.ENCRYPTION_CONFIGURATION, paths.VERSIONS):
+        shutil.copyfile(sample.machine("control-1").path(path), machine.path(path))
+    credential = machine.path("/run/credentials/kube-apiserver.service/encryption.yaml")  # the layout's own copy
+    shutil.copyfile(machine.path(paths.ENCRYPTION_CONFIGURATION), credential)
+    with ExitStack() as stack:
+        stack.callback(members.off)
+        members.on()
+        members.ready()
+
+        backup = str(etcd_backups(sample)[-1])
+        result = members.nodebake(name, "recover", backup, "--yes", f"--end-cluster={members.cluster(name)}")
+
+        assert result.returncode == 0, result.stdout + result.stderr
+        server = stack.enter_context(machine.running("kube-apiserver.service"))
+        authority = kubernetes_ca(System(machine.root))
+        identity = Identity(authority, sample.folder / "admin.pem", "tester", "system:masters")
+        api = Api(f"https://{machine.localhost}:6443", authority.certificate, identity)
+        stack.callback(api.close)
+        server.until_true(lambda: is_ready(api), "ready")
+        secret = api.call("GET", "/api/v1/namespaces/default/secrets/kept")
+        assert base64.b64decode(secret["data"]["key"]) == b"value"
+        entry = object_record.get(api).entries["ConfigMap default/motd"]
+        config_map = api.call("GET", entry.path)
+        assert (config_map["metadata"]["uid"], config_map["data"]) == (entry.uid, {"message": "updated"})
+
+
+@pytest.fixture(scope="module")
+def programs(module_path: Path) -> dict[str, str]:
+    return backup_programs.unpack(module_path)
+
+
+@pytest.mark.built
+def test_everything_at_the_target_comes_back(
+    sample: Sample, programs: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plane = sample.machine("control-1")
+    monkeypatch.setattr(backup_target, "mount_point", lambda _: None)  # only root could mount the directory
+    with sample.read_whole("target") as target:
+        backup_programs.configure(plane, BackupTarget(str(target)), programs)
+        copies = backup_target.listed(plane)
+        assert [copy.backup.is_before_update for copy in copies] == [True, False]
+        for copy, file in zip(copies, etcd_backups(sample), strict=True):
+            assert backup_target.download(plane, copy.name, sample.folder).stat().st_size == file.stat().st_size
+        if sample.version != "0.3.0":  # which uploads nothing else
+            backup_target.require_own(plane, sample.machine("worker-1").text(paths.JOINED_CLUSTER) or "")
+            check_volume(plane, sample.folder / "volume")
+            check_bundles_and_image(sample, plane)
+
+
+def check_volume(plane: System, volume: Path) -> None:
+    found = catalog.read(plane)
+    assert not found.problems
+    assert [copy.before for copy in found.copies if copy.before] == [2]
+    [copy] = found.last_good_copies()
+    assert (copy.name, copy.node, copy.is_consistent) == ("default/data", "worker-1", True)
+    end_mark = b"end of the copy"
+    tree.unpack(io.BytesIO(b"".join(restore.chunks_of(copy)) + end_mark), end_mark, volume)
+    assert (volume / "note").read_text() == "saved\n"
+    copy.repository.run("check", "--read-data")
+
+
+def check_bundles_and_image(sample: Sample, plane: System) -> None:
+    """The content service of a new control plane gets what the frozen one had."""
+    cluster = on_loopback(samples.single())
+    machine = Layout(sample.folder / "new/root", cluster, cluster.nodes[0])
+    index = bundles.read_index(plane)
+    assert index.generation == 2 and index.record.target == generations.record(plane).target
+    with content.serving(machine):
+        client = content.client(machine)
+        bundles.download(plane, client, index)
+        bundles.publish(client, index)
+        assert added_images.restore(client, repository.of_keys(plane)[-1]) == [ADDED_IMAGE]
+        restored = parse_entries(client.send("GET", "/entries"))
+    frozen = Store(plane.path(paths.CONTENT_STORE), limit=0).entries
+    for name in (FINISHED, IMAGE + ADDED_IMAGE):
+        assert restored[name].blobs == frozen[name].blobs
