@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol import paths
+from nodebake.protocol import archive, paths, update_round
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.target import Position
 from nodebake.protocol.versions import NODEBAKE_VERSION
@@ -36,7 +36,7 @@ from tests.lab.updates import (
     releases,
     restarted_since,
 )
-from tests.support.doit_runs import last_bundle, size_with_blobs
+from tests.support.doit_runs import last_bundle
 
 CONTROL_PLANES = ("control-1", "control-2", "control-3")
 WORKER = "worker-1"
@@ -91,10 +91,13 @@ def update(site: Site) -> None:
     lab = site.lab
     old_releases = releases(lab)
     containers = web_containers(lab)
+    old_blobs = payload_blobs(lab)
     change_payloads(site.project)
     plane = lab.machine("control-1")
     bundle = carry(plane, build(lab, site.project, "kubelet: {maxPods: 90}"))
-    assert size_with_blobs(last_bundle(lab.build)) < 40e6, "no unchanged layer of Kubernetes is included"
+    with last_bundle(lab.build).open("rb") as file:
+        included = {part.digest for part in update_round.parse(archive.read_manifest(file)).included}
+    assert included & payload_blobs(lab) == payload_blobs(lab) - old_blobs, "the bundle has only the changed layers"
 
     result = plane.run(f"nodebake update {bundle} --yes --canary=10", check=False, timeout=WHOLE)
 
@@ -292,6 +295,12 @@ def wait_healthy(lab: Lab) -> None:
     for machine in lab.machines.values():
         machine.wait(partial(machine.run, "nodebake status >&2"), BOOT, "the machine is healthy")
     checks.wait_ready(lab, BOOT)
+
+
+def payload_blobs(lab: Lab) -> set[str]:
+    """Return the digests of the layers and images in the last build."""
+    records = (lab.build / f"payloads/{node.role}-{node.arch}.json" for node in lab.cluster.nodes)
+    return {blob["part"][1] for record in records for blob in json.loads(record.read_text())["blobs"]}
 
 
 def activated_machines(output: str) -> list[str]:
