@@ -197,13 +197,11 @@ def _on_disk(listing: Listing) -> restarts.Files:
 
 
 def _built(last: LastBuild) -> dict[str, Machine]:
-    outlines = {
-        key: {name: restarts.Content(*content) for name, content in listing.items()}
-        for key, listing in last.outlines.items()
-    }
     settings = {key: listing_of(last.shared_files(key)) for key in last.settings}
     return {
-        name: Machine(outlines[machine["outline"]], settings[machine["settings"]] | listing_of(last.own_files(name)))
+        name: Machine(
+            last.outlines[machine["outline"]], settings[machine["settings"]] | listing_of(last.own_files(name))
+        )
         for name, machine in last.machines.items()
     }
 
