@@ -37,7 +37,8 @@ def working_tree(folder: Path) -> measure.Run:
 
 def first_build(title: str, clone: Path) -> measure.Run:
     """Install Nodebake and build the sample, with empty caches beside the clone. Print and return the times."""
-    caches = [f"{name}={clone.with_name(name)}" for name in ("GOCACHE", "GOMODCACHE", "XDG_CACHE_HOME")]
+    variables = ("GOCACHE", "GOMODCACHE", "XDG_CACHE_HOME", "XDG_DATA_HOME")
+    caches = [f"{name}={clone.with_name(name)}" for name in variables]
     script = f"({COMMANDS}) 2>&1 | tee doit.log"
     run = measure.run(["env", "-u", "PYTHONPATH", *caches, "bash", "-o", "pipefail", "-c", script], clone)
     log = (clone / "doit.log").read_text()

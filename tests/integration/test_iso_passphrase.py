@@ -90,7 +90,7 @@ def test_rekey_replaces_the_passphrase_and_keeps_recovery_keys_readable(
     key, encrypted = encryption.new_recovery_key(recovery.recipient(before.recovery_identity))
     log = tmp_path / "console.log"
     log.write_bytes(b"other text\r\n" + encrypted.replace(b"\n", b" \r\n") + b"a prompt:")
-    after = store.rekey(build.store_dir, build.cluster, ["control-1"], now=NOW, kinds=KINDS)
+    after = store.rekey(build.store_dir, build.cluster, ["control-1"], now=NOW, kinds=KINDS, key=build.key)
     assert after.iso_passphrases["control-1"] != before.iso_passphrases["control-1"]
 
     capsys.readouterr()
