@@ -21,7 +21,7 @@ import pytest
 import yaml
 
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.credentials import pki, site_key, store
+from nodebake.builder.credentials import console_passwords, pki, site_key, store
 from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.credentials.store_key import Key
@@ -153,6 +153,10 @@ class BuildHost:
         secrets = self.secrets
         objects = yaml.safe_load((self.project.clusters / "objects.yaml").read_text())
         parts = [*values(secrets).values(), objects["stringData"]["password"].encode()]
+        for machine in secrets.tokens:
+            [password] = secrets.console_passwords(machine)
+            password_hash = console_passwords.hashed(password, f"{secrets.cluster_id} {machine}")
+            parts += [password.encode(), password_hash.rpartition("$")[2].encode()]
         pairs = (secrets.service_account, secrets.signing)
         keys = [*(pair.private_pem for pair in pairs), *(pair.key_pem for pair in secrets.authorities.values())]
         # In PKCS #8 for P-256, the secret begins after 48 characters of base64. In OpenSSH's format, it is after the
