@@ -23,7 +23,8 @@ from nodebake.agent.status import addons, cluster_objects, etcd_disk, first_boot
 from nodebake.agent.update import bundle, progress
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import on_node, repository
+from nodebake.agent.volumes import expiry, on_node, repository, set_aside
+from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import facts, netplan, paths, restarts, rotation, versions
 from nodebake.protocol.parts import PartDescription
 from nodebake.protocol.rollout import RolloutState
@@ -49,22 +50,23 @@ def test_a_control_plane(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> Non
         check_etcd(system)
 
 
-def test_a_worker(sample: Sample, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_worker(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
     with sample.read_whole("worker-1"):
         system = sample.machine("worker-1")
         check_identity(sample, system, "worker-1", generation=1)  # the update has changed none of its files
         check_installation(sample, system, generation=1)
         check_cluster_record(sample, system)
         assert len(system.text(paths.JOINED_CLUSTER) or "") == 36
-        [volume] = system.path("/srv/volumes/claims").glob("pvc-*")
-        assert (volume / "note").read_text() == "saved\n"
-        on_node.inspect("volume", str(volume), 0)
-        state = json.loads(capsys.readouterr().out)
-        assert not state["is_lost"]
-        if sample.version != "0.3.0":
-            [name] = state["replaced"]
-            on_node.replace("volume", str(volume), 0, "", "", name)
-            assert (volume / "note").read_text() == "replaced\n"
+        [volume] = system.glob("/srv/volumes/claims/pvc-*")
+        assert system.text(f"{volume}/note") == "saved\n"
+        assert not Directory(system, volume).is_lost(0)
+        if sample.version != "0.3.0":  # which has no restore
+            set_aside.remember(system, volume)
+            [entry] = expiry.entries(system)
+            assert (entry.claim, entry.days_left) == ("default/data", None), "replaced data never expires"
+            monkeypatch.setattr(on_node, "System", lambda: system)
+            on_node.replace("volume", volume, 0, "", "", entry.name)
+            assert system.text(f"{volume}/note") == "replaced\n"
 
 
 def check_identity(sample: Sample, system: System, name: str, generation: int) -> None:
