@@ -309,7 +309,8 @@ Another user is on the build host:
   - unit/builder/credentials/test_store.py::test_a_store_that_others_can_read_is_refused
   - unit/builder/credentials/test_encryption.py::test_the_encrypted_file_contains_no_plain_secret
   - unit/builder/credentials/test_encryption.py::test_only_the_key_opens_the_encrypted_store
-  - integration/test_secrecy.py::test_only_the_store_and_the_artifacts_contain_secrets
+  - integration/test_site_key.py::test_a_new_host_needs_a_clone_and_the_key
+  - integration/test_secrecy.py::test_only_the_artifacts_contain_secrets
   - integration/test_secrecy.py::test_proc_shows_no_secret
 
 Files in `build/` are changed:
