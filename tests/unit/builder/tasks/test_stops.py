@@ -147,7 +147,7 @@ def test_each_task_that_writes_for_the_site_waits_for_the_stops(host, monkeypatc
     def needs(name):
         return {name}.union(*(needs(other) for other in tasks[name].task_dep))
 
-    monkeypatch.setattr(command_line, "build", host.create_build(host.file("ha.yaml")))
+    monkeypatch.setattr(command_line, "build", host.create_build(host.file("ha.yaml", f"{FILE}media: {{type: thin}}")))
     monkeypatch.setattr(command_line, "tasks", ["*"])
     dodo = graph.load(PROJECT / "dodo.py")
     public = [task.name for task in runner.create_tasks(dodo) if not task.name.startswith("_")]
@@ -158,6 +158,19 @@ def test_each_task_that_writes_for_the_site_waits_for_the_stops(host, monkeypatc
         if "_stops" not in needs(name) and any(tasks[other].actions for other in needs(name)):
             exempt.add(name if name == "lab:down" else name.partition(":")[0])
     assert exempt == {"admin", "binaries", "lab:down", "os", "packages", "schema"}
+
+
+def test_a_build_that_continues_reports_only_the_stops(host, monkeypatch):
+    git(host, "add", "password")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY))
+    monkeypatch.setattr(build, "examine_host", lambda: None)
+    monkeypatch.setattr(command_line, "build", build)
+    monkeypatch.setattr(command_line, "tasks", ["update"])
+    tasks = runner.create_tasks(graph.load(PROJECT / "dodo.py"))
+    outcome = runner.run(tasks, ["update"], build.paths.folder, always=False, keep_going=True)
+    [error] = outcome.errors
+    assert outcome.exit_code == 1 and not outcome.has_worked and "secret-in-git:password" in error
+    assert not build.ownership.history().records
 
 
 def test_a_tracked_kubeconfig_is_found_from_a_subdirectory(host):

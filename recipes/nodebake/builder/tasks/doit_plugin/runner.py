@@ -11,7 +11,7 @@ from typing import Any
 
 from doit.control import TaskControl
 from doit.dependency import Dependency
-from doit.exceptions import InvalidTask
+from doit.exceptions import InvalidTask, TaskFailed, UnmetDependency
 from doit.loader import load_tasks
 from doit.reporter import ZeroReporter
 from doit.runner import Runner as DoitRunner
@@ -24,6 +24,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES, WorkerPool
 
 MIN_PARALLEL_TASKS = 20  # fewer are finished before a pool of processes has started
+_SKIPPED = TaskFailed("a task that this one needs has failed")
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,10 @@ class Runner(DoitRunner):  # type: ignore[misc]
             while pool:
                 self._finish_next(pool)
 
+    def _handle_task_error(self, node: Any, base_fail: Any) -> None:
+        # With --continue, doit counts a task that it skips after a failure as an unexpected error.
+        super()._handle_task_error(node, _SKIPPED if isinstance(base_fail, UnmetDependency) else base_fail)
+
     def _execute_in_worker(self, name: str) -> tuple[Any, Any, list[Path]]:
         """Run a task in a worker process. Return its failure or None, its values, and the files to sync."""
         task = self._tasks[name]
@@ -141,7 +146,8 @@ class Reporter(ZeroReporter):  # type: ignore[misc]
             print(task.title(), flush=True)
 
     def add_failure(self, task: Any, fail: Any) -> None:
-        self.errors.append(f"{fail.message}\n{''.join(fail.traceback)}".rstrip())
+        if fail is not _SKIPPED:
+            self.errors.append(f"{fail.message}\n{''.join(fail.traceback)}".rstrip())
 
     def runtime_error(self, msg: str) -> None:
         self.errors.append(msg)
