@@ -23,7 +23,7 @@ from nodebake.agent.status import addons, cluster_objects, etcd_disk, first_boot
 from nodebake.agent.update import bundle, progress
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import expiry, on_node, repository, set_aside
+from nodebake.agent.volumes import expiry, repository, set_aside
 from nodebake.agent.volumes.directory import Directory
 from nodebake.protocol import facts, netplan, paths, restarts, rotation, versions
 from nodebake.protocol.parts import PartDescription
@@ -50,7 +50,7 @@ def test_a_control_plane(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> Non
         check_etcd(system)
 
 
-def test_a_worker(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker(sample: Sample) -> None:
     with sample.read_whole("worker-1"):
         system = sample.machine("worker-1")
         check_identity(sample, system, "worker-1", generation=1)  # the update has changed none of its files
@@ -64,9 +64,8 @@ def test_a_worker(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
             set_aside.remember(system, volume)
             [entry] = expiry.entries(system)
             assert (entry.claim, entry.days_left) == ("default/data", None), "replaced data never expires"
-            monkeypatch.setattr(on_node, "System", lambda: system)
-            on_node.replace("volume", volume, 0, "", "", entry.name)
-            assert system.text(f"{volume}/note") == "replaced\n"
+            with set_aside.taken(system, entry) as replaced:
+                assert (replaced / "note").read_text() == "replaced\n"
 
 
 def check_identity(sample: Sample, system: System, name: str, generation: int) -> None:
