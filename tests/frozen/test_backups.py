@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import shutil
+import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from nodebake.agent.install import cluster_record
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
 from nodebake.agent.restore import bundles
-from nodebake.agent.volumes import added_images, catalog, repository, restore, tree
+from nodebake.agent.volumes import added_images, catalog, repository, restore
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from tests.frozen.samples import CLUSTER, Sample
@@ -101,19 +102,18 @@ def test_everything_at_the_target_comes_back(
             assert backup_target.download(plane, copy.name, sample.folder).stat().st_size == file.stat().st_size
         if sample.version != "0.3.0":  # which uploads nothing else
             backup_target.require_own(plane, sample.machine("worker-1").text(paths.JOINED_CLUSTER) or "")
-            check_volume(plane, sample.folder / "volume")
+            check_volume(plane)
             check_bundles_and_image(sample, plane)
 
 
-def check_volume(plane: System, volume: Path) -> None:
+def check_volume(plane: System) -> None:
     found = catalog.read(plane)
     assert not found.problems
     assert [copy.before for copy in found.copies if copy.before] == [2]
     [copy] = found.last_good_copies()
     assert (copy.name, copy.node, copy.is_consistent) == ("default/data", "worker-1", True)
-    end_mark = b"end of the copy"
-    tree.unpack(io.BytesIO(b"".join(restore.chunks_of(copy)) + end_mark), end_mark, volume)
-    assert (volume / "note").read_text() == "saved\n"
+    with tarfile.open(fileobj=io.BytesIO(b"".join(restore.chunks_of(copy)))) as archive:
+        assert archive.extractfile("./note").read() == b"saved\n"
     copy.repository.run("check", "--read-data")
 
 
