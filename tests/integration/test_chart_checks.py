@@ -475,9 +475,15 @@ def test_doit_builds_a_cluster_with_a_chart(warm_cache: None, tmp_path: Path) ->
     migration.write_text(migration.read_text().replace("Never", "OnFailure"))
     output = project.doit(cluster, "diff").stdout
     assert "Helm release default/web" in output and "payload: unknown" in output and "-secret" not in output
-    assert "[rejected-upgrade:Job/default/migrate]" in project.doit(cluster, "node", "update").stdout
+    line = '  - "rejected-upgrade:Job/default/migrate"\n'
+    assert line in project.doit(cluster, "node", "update", fails=True).stdout
+    unacknowledged = file.read_text()
+    file.write_text(f"{unacknowledged}acknowledgedWarnings:\n{line}")
+    project.doit(cluster, "node", "update")
     values.write_text("ui: {message: third-secret}")
-    assert "default/migrate cannot be upgraded from generation 1" in project.doit(cluster, "node", "update").stdout
+    project.doit(cluster, "node", "update")
+    file.write_text(unacknowledged)
+    assert "default/migrate cannot be upgraded from generation 1" in project.doit(cluster, "update", fails=True).stdout
     assert "rejected-upgrade" not in project.doit(cluster, "update", "since=4").stdout
     project.doit(cluster, "verify", "build/charts/nodes/control-1.tar")
     file.write_text(file.read_text().replace(entry, ""))

@@ -37,7 +37,7 @@ def test_each_prediction_is_true_or_declared_unknown(warm_cache: None, unsquashf
     write_image(host, "app", 100)
     edit(host.file, "media: {type: thin}", "operatingSystem: {type: none}", "images: [app.tar]")
     edit(host.file, "downloads: {hosts: [{host: example.test}]}")
-    edit(host.file, "helmCharts: [{name: app, chart: app.tgz}]")
+    edit(host.file, "helmCharts: [{name: app, chart: app.tgz}]", "acknowledgedWarnings: [rejected-upgrade]")
     build = (*(f"node:{name}" for name in MACHINES), f"mirror={mirror}")
     host.doit(*build)
 
