@@ -19,13 +19,12 @@ from nodebake.agent.update.command import node_plan
 from nodebake.agent.update.coordinator import evicted_pods
 from nodebake.protocol.rollout import Assignment, MachineReport, Phase, RolloutState
 from nodebake.protocol.types import Json
-from tests.integration import test_rollout
-from tests.integration.test_rollout import PODS, READY, STARTED, WORKERS, Cluster
+from tests.support.draining_cluster import PODS, READY, STARTED, WORKERS, Cluster, cluster, stand
 from tests.support.plane import UNDO_RECORDS, Stand, eventually
 from tests.support.removals import INSTALLATION
 
-stand = test_rollout.stand
-cluster = test_rollout.cluster
+__all__ = ["cluster", "stand"]
+
 DRAINING = replace(STARTED, assignments={"worker-1": Assignment.DRAIN}, is_reboot=True)
 SCRATCH = {"volumes": [{"name": "scratch", "emptyDir": {}}]}
 

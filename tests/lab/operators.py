@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from tests.conftest import Project
 from tests.lab.lab import Lab
+from tests.lab.scenario import BOOT
 from tests.lab.updates import BUNDLE, WHOLE, carry
 from tests.support import runbook
 from tests.support.doit_runs import last_bundle
@@ -76,6 +77,10 @@ class Operator:
         output = self._type(step.text, procedure.machine, procedure.fill(step.commands), answer)
         assert all(procedure.fill(text) in output for text in step.promised), (step, output)
         return output
+
+    def run(self, script: str) -> str:
+        """Run a script on the workstation, and return all output."""
+        return self.lab.namespaces.run(self.lab.workstation(f"exec 2>&1; {script}"), timeout=BOOT).stdout
 
     def update(self) -> str:
         """Update the cluster after a login on control-1."""

@@ -8,7 +8,6 @@ import re
 from tests.lab import checks, workload
 from tests.lab.operators import Operator
 from tests.lab.scenario import Baker, install, run_steps, switched_on
-from tests.lab.test_volumes import run
 
 SHOP = "kubectl -n shop"
 FILL = "busybox head -c 30000000 /dev/urandom >/data/file; busybox sha256sum /data/file"
@@ -44,8 +43,8 @@ def deploy(operator: Operator, node: str, replicas: int) -> None:
 
 
 def in_pod(operator: Operator, pod: str, script: str) -> str:
-    run(operator, f"{SHOP} wait --for=create pod/{pod}; {SHOP} wait --for=condition=Ready --timeout=150s pod/{pod}")
-    return run(operator, f"{SHOP} exec {pod} -- sh -c '{script}'")
+    operator.run(f"{SHOP} wait --for=create pod/{pod}; {SHOP} wait --for=condition=Ready --timeout=150s pod/{pod}")
+    return operator.run(f"{SHOP} exec {pod} -- sh -c '{script}'")
 
 
 def set_aside(operator: Operator) -> dict[str, list[str]]:
@@ -60,10 +59,10 @@ def set_aside(operator: Operator) -> dict[str, list[str]]:
 def scale_down(operator: Operator) -> None:
     deploy(operator, "worker-1", 2)
     written = in_pod(operator, "db-1", FILL)
-    run(operator, f"{SHOP} scale statefulset/db --replicas=1; {SHOP} wait --for=delete --timeout=90s pvc/data-db-1")
-    output = run(operator, "kubectl nodebake restore shop/data-db-1 --yes")  # at once, so it may have to wait
+    operator.run(f"{SHOP} scale statefulset/db --replicas=1; {SHOP} wait --for=delete --timeout=90s pvc/data-db-1")
+    output = operator.run("kubectl nodebake restore shop/data-db-1 --yes")  # at once, so it may have to wait
     assert "new data: deleted-" in output, output
-    run(operator, f"{SHOP} scale statefulset/db --replicas=2")
+    operator.run(f"{SHOP} scale statefulset/db --replicas=2")
     assert in_pod(operator, "db-1", SUM) == written
 
 
@@ -71,14 +70,14 @@ def delete_the_namespace(operator: Operator) -> None:
     """One claim returns before its namespace does. The other has been created again, on another node."""
     lab = operator.lab
     written = {pod: in_pod(operator, pod, FILL) for pod in ("db-0", "db-1")}
-    run(operator, "kubectl delete namespace shop")
+    operator.run("kubectl delete namespace shop")
     lab.wait(lambda: set_aside(operator)["worker-1"] == ["deleted"] * 2, 90, "status shows both claims")
     for name, command in {"control-1": "nodebake status --cluster", "worker-1": "nodebake status"}.items():
         status = lab.machine(name).run(command, check=False).stdout
         assert re.search(r"6\d MB in 2 directories", status), status
-    assert "no node reports" in run(operator, "! kubectl nodebake restore default/data-db-1 --yes")
+    assert "no node reports" in operator.run("! kubectl nodebake restore default/data-db-1 --yes")
 
-    assert "namespace: a new one" in run(operator, "kubectl nodebake restore shop/data-db-1 --yes")
+    assert "namespace: a new one" in operator.run("kubectl nodebake restore shop/data-db-1 --yes")
     assert lab.machine("worker-1").run("sha256sum /srv/volumes/claims/*/file").stdout[:64] == written["db-1"][:64]
 
     deploy(operator, "control-1", 1)
@@ -89,19 +88,19 @@ def delete_the_namespace(operator: Operator) -> None:
 
 def follow_the_refusal(operator: Operator, command: str) -> str:
     """Run a restore between the commands that its first attempt prints, and return its output."""
-    refusal = run(operator, f"! {command}")
+    refusal = operator.run(f"! {command}")
     stop, start = ("; ".join(re.findall(r"(?m)^ +(kubectl .*)", part)) for part in refusal.split("After the restore"))
-    return run(operator, f"set -e; {stop}; {command}; {start}")
+    return operator.run(f"set -e; {stop}; {command}; {start}")
 
 
 def stop_as_printed(operator: Operator) -> None:
     """The printed commands keep the claim, and leave the StatefulSet as it was."""
     state = f"{SHOP} get pvc/data-db-0 statefulset/db -o jsonpath='{{..uid}} {{..whenScaled}}'"
-    before = run(operator, state)
-    [replaced] = re.findall(r"replaced-\w+", run(operator, "kubectl nodebake free --node control-1 --dry-run"))
+    before = operator.run(state)
+    [replaced] = re.findall(r"replaced-\w+", operator.run("kubectl nodebake free --node control-1 --dry-run"))
     follow_the_refusal(operator, f"kubectl nodebake restore shop/data-db-0 --copy {replaced} --yes")
     assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"
-    assert run(operator, state) == before
+    assert operator.run(state) == before
 
 
 def end_a_pod_with_scratch_space(operator: Operator) -> None:
@@ -120,9 +119,9 @@ def end_a_pod_with_scratch_space(operator: Operator) -> None:
 def free(operator: Operator) -> None:
     lab = operator.lab
     assert set_aside(operator) == {"control-1": ["replaced"], "worker-1": ["deleted"]}
-    assert "not confirmed" in run(operator, "! echo n | kubectl nodebake free --node worker-1")
+    assert "not confirmed" in operator.run("! echo n | kubectl nodebake free --node worker-1")
     for name in ("worker-1", "control-1"):
-        run(operator, f"echo y | kubectl nodebake free --node {name}")
+        operator.run(f"echo y | kubectl nodebake free --node {name}")
         assert not lab.machine(name).run("find /srv/volumes/claims/.nodebake -mindepth 2").stdout
     lab.wait(lambda: not any(set_aside(operator).values()), 60, "status shows no set-aside data")
     assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"

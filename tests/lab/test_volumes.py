@@ -23,11 +23,6 @@ def test_claims_are_restored_and_pods_wait_for_lost_data(bake: Baker) -> None:
         run_steps(operator, save, restore_and_return, try_the_copy, inherit_the_volumes, lose_the_worker)
 
 
-def run(operator: Operator, script: str) -> str:
-    """Run a script on the workstation, and return all output."""
-    return operator.lab.namespaces.run(operator.lab.workstation(f"exec 2>&1; {script}"), timeout=BOOT).stdout
-
-
 def in_pod(operator: Operator, script: str) -> str:
     checks.wait_pods(operator.lab, "app=files", 1, 150)
     return operator.lab.kubectl("exec", "deployment/files", "--", "sh", "-c", script).stdout
@@ -46,42 +41,42 @@ def save(operator: Operator) -> None:
     checks.apply(operator.lab, *(workload.claim(kind, name)[0] for name, kind in CLASSES.items()), deployment)
     in_pod(operator, "for volume in /data/*; do echo saved >$volume/file; done")
     wait_healthy(operator.lab.machine("worker-1"))
-    run(operator, "kubectl nodebake backup volumes")
+    operator.run("kubectl nodebake backup volumes")
 
 
 def restore_and_return(operator: Operator) -> None:
     in_pod(operator, "echo changed >/data/disk/file")
-    refusal = run(operator, "! kubectl nodebake restore default/disk --yes")
+    refusal = operator.run("! kubectl nodebake restore default/disk --yes")
     assert "kubectl -n default scale deployment/files --replicas=0" in refusal, refusal
 
     scale = "kubectl scale deployment/files --replicas"
-    by_hand = {2: lambda: run(operator, f"{scale}=0"), 4: lambda: run(operator, f"{scale}=1")}
+    by_hand = {2: lambda: operator.run(f"{scale}=0"), 4: lambda: operator.run(f"{scale}=1")}
     output = operator.follow("restore-a-volume", "control-1", by_hand, NAMESPACE="default", CLAIM="disk")
     assert in_pod(operator, "busybox cat /data/disk/file") == "saved\n"
 
     [way_back] = re.findall("To get it back: (.*)", output)
-    run(operator, f"{scale}=0; {way_back} --yes; {scale}=1")
+    operator.run(f"{scale}=0; {way_back} --yes; {scale}=1")
     assert in_pod(operator, "busybox cat /data/disk/file") == "changed\n"
 
 
 def try_the_copy(operator: Operator) -> None:
-    run(operator, "kubectl nodebake restore default/directory --as trial --yes")
+    operator.run("kubectl nodebake restore default/directory --as trial --yes")
     checks.apply(operator.lab, workload.pod_with_claim("reader", "busybox cat /data/file", "trial"))
     checks.wait_phase(operator.lab, "reader", "Succeeded")
     assert operator.lab.kubectl("logs", "reader").stdout == "saved\n"
     operator.lab.kubectl("delete", "pod/reader", "pvc/trial")
-    run(operator, "kubectl nodebake restore default/disk --output copy.tar")
-    assert run(operator, "tar -xOf copy.tar ./file") == "changed\n", "the way back has copied the claim again"
+    operator.run("kubectl nodebake restore default/disk --output copy.tar")
+    assert operator.run("tar -xOf copy.tar ./file") == "changed\n", "the way back has copied the claim again"
 
 
 def inherit_the_volumes(operator: Operator) -> None:
     """A container has no disk that survives it, so the worker only forgets its volumes, as a new installation does."""
     worker = operator.lab.machine("worker-1")
-    run(operator, "kubectl scale deployment/files --replicas=0; kubectl wait --for=delete pods -l app=files")
+    operator.run("kubectl scale deployment/files --replicas=0; kubectl wait --for=delete pods -l app=files")
     of_another_claim = "import os; os.setxattr('/srv/disk', 'trusted.nodebake.bound', b'1')"
     worker.run("python3", "-c", of_another_claim)
     worker.run(f"rm -r {paths.KNOWN_VOLUMES}; systemctl restart kubelet")
-    run(operator, "kubectl scale deployment/files --replicas=1")
+    operator.run("kubectl scale deployment/files --replicas=1")
     problems = worker.wait(
         lambda: worker.run("cat", paths.LOST_VOLUMES).stdout, 90, "status names the inherited volume"
     )
@@ -89,7 +84,7 @@ def inherit_the_volumes(operator: Operator) -> None:
     assert "default/disk" in remedy
     assert not operator.lab.kubectl("get", "pods", "--field-selector=status.phase=Running", "-o=name").stdout
 
-    run(operator, f"{remedy} --yes; kubectl delete pods -l app=files")
+    operator.run(f"{remedy} --yes; kubectl delete pods -l app=files")
     assert in_pod(operator, "busybox cat /data/disk/file /data/directory/file") == "changed\nsaved\n"
 
 
@@ -105,13 +100,13 @@ def lose_the_worker(operator: Operator) -> None:
     worker.wait(lambda: int(worker.run(count).stdout) == len(CLASSES), 120, "status names all claims")
     cluster_status = "nodebake status --cluster | grep 'the data of'"
     plane.wait(lambda: plane.run(cluster_status), 120, "the cluster's status names a claim")
-    run(operator, "! kubectl nodebake backup volumes default/disk")
+    operator.run("! kubectl nodebake backup volumes default/disk")
     assert "local-volume" not in worker.run("cat /proc/self/mountinfo").stdout
 
-    run(operator, "kubectl cordon worker-1; kubectl taint node worker-1 repair=true:NoSchedule")
+    operator.run("kubectl cordon worker-1; kubectl taint node worker-1 repair=true:NoSchedule")
     for arguments in ("default/provisioned", "default/disk", "default/directory --empty"):
-        run(operator, f"kubectl nodebake restore {arguments} --yes")
-    run(operator, "kubectl uncordon worker-1; kubectl taint node worker-1 repair-; kubectl delete pods -l app=files")
+        operator.run(f"kubectl nodebake restore {arguments} --yes")
+    operator.run("kubectl uncordon worker-1; kubectl taint node worker-1 repair-; kubectl delete pods -l app=files")
     assert in_pod(operator, "busybox grep '' /data/*/file") == "/data/disk/file:changed\n/data/provisioned/file:saved\n"
     wait_healthy(worker)
     lab.wait(lambda: not checks.items(lab, "jobs", "--all-namespaces"), 60, "all Jobs are deleted")

@@ -17,7 +17,7 @@ from nodebake.protocol.descent import Head
 from tests.support import samples
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
-from tests.unit.builder.credentials.test_console_passwords import crypt
+from tests.support.libcrypt import crypt
 
 CLUSTER = FILE + "pools: [{name: worker, role: worker, count: 2, firstAddress: 192.168.10.21}]\n"
 HASH = f"$6$salt${'a' * 86}"

@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import re
 
 from nodebake.builder.credentials import console_passwords
+from tests.support.libcrypt import crypt
 
 SEED = bytes(range(32))
-
-
-def crypt(password: str, setting: str) -> str:
-    function = ctypes.CDLL("libcrypt.so.1").crypt
-    function.restype = ctypes.c_char_p
-    return function(password.encode(), setting.encode()).decode()
 
 
 def test_libcrypt_accepts_the_hash_for_its_password_only() -> None:
