@@ -19,6 +19,7 @@ from nodebake.builder.model.history import History
 from nodebake.builder.site import facts
 from nodebake.builder.site.last_build import LastBuild
 from nodebake.builder.util.errors import BakeErrors
+from nodebake.protocol.descent import Head
 from tests.support import charts, company_ca, samples
 from tests.support.build_host import NOW, Host
 from tests.support.certificates import private_ca
@@ -311,7 +312,7 @@ def test_each_change_reaches_a_machine_or_is_refused(tmp_path: Path) -> None:
         preview = diff.preview_of(build, cluster)
         for role, _ in cluster.payloads:  # a full build would stop here
             preview.audit.payload(node_recipe.settings(cluster, role, node_recipe.any_images({})), role)
-        return diff._planned(preview, LastBuild(), History().lineage)
+        return diff._planned(preview, LastBuild(), Head(History().lineage))
 
     def worker_facts(cluster: Cluster, name: str) -> list[str | None]:
         preview = diff.preview_of(build, cluster)
