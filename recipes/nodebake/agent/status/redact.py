@@ -34,6 +34,8 @@ _SPACED = re.compile(
     r"(?<!\S)((?:--?(?:password|passwd|token|secret)|auth_pass|(?:wpa-)?psk)[ \t]+)(\S+)", re.IGNORECASE
 )
 _LOGIN = re.compile(r"(?<!\S)((?:-u|--user)[ \t]+[^\s:]+:)(\S+)")
+_DELIMITER = re.compile(r"""[\s"',;&}\]@]""")  # ends a value in the patterns above
+_STAND_IN = "NodebakeKnownValue"  # unlike REDACTED, it has no delimiter
 _WORD_LENGTH = 10  # at least
 _WORD = re.compile(rf"[A-Za-z0-9+/_=-]{{{_WORD_LENGTH},}}")
 
@@ -100,6 +102,8 @@ class Redactor:
         """Return the text without secrets."""
         text = _PEM_END.sub(REDACTED, text)
         text = _PEM.sub(REDACTED, text)
+        for value in filter(_DELIMITER.search, self._phrases):  # a pattern would remove only its beginning
+            text = text.replace(value, _STAND_IN)
         text = _HEADER.sub(rf"\g<1>{REDACTED}", text)
         text = _BEARER.sub(rf"\g<1>{REDACTED}", text)
         text = _URL.sub(rf"\g<1>{REDACTED}", text)
@@ -110,7 +114,7 @@ class Redactor:
         text = _PASSWORD_HASH.sub(REDACTED, text)
         text = _JWT.sub(REDACTED, text)
         text = _BOOTSTRAP_TOKEN.sub(REDACTED, text)
-        for value in self._phrases:
+        for value in (_STAND_IN, *self._phrases):
             text = text.replace(value, REDACTED)
         redact_word = cache(self._redact_word)  # logs repeat most of their words
         return _WORD.sub(lambda match: redact_word(match[0]), text)

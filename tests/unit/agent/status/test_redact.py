@@ -40,6 +40,12 @@ def test_a_known_password_is_removed_inside_a_longer_word(password, template) ->
     assert Redactor([password]).redact(template.format(password)) == template.format(REDACTED)
 
 
+@pytest.mark.parametrize("password", ["Tr0ub&4dor3xyz", "correct horse battery", "first;second", "first@second"])
+@pytest.mark.parametrize("template", ["password={} next", "--password {} next", "https://user:{}@registry.example"])
+def test_no_end_of_a_known_password_stays(password: str, template: str) -> None:
+    assert Redactor([password]).redact(template.format(password)) == Redactor().redact(template.format("unknown"))
+
+
 def test_age_keys_are_removed_in_each_form(tmp_path: Path) -> None:
     system = System(tmp_path)
     unknown = str(x25519.Identity.generate())
