@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import hashlib
 import os
 import re
 import time
@@ -36,6 +37,7 @@ RESERVED = "lost+found"  # on a disk of its own, the only place beside the data 
 EXISTING = "existing"  # for `nodebake restore --copy`: the data of an inherited volume
 _MARK = "trusted.nodebake.bound"  # pods can neither read nor write this namespace
 _HELD = "held"  # the mark of a mount point that must be held again after a reboot
+_MAX_NAME = 255  # bytes in a file name
 
 
 @dataclass(frozen=True)
@@ -93,7 +95,7 @@ class Directory:
         self.work = self.path / RESERVED / "nodebake" if self.is_mount else work_beside(self.path)
         self.content = self.path if self.is_mount else self.work / "held"
         self._system = system
-        self._state = system.path(paths.VOLUME_RUNTIME) / quote(path, safe="")
+        self._state = system.path(paths.VOLUME_RUNTIME) / _file_name(path)
         self._new_since = self._state / "new-since"  # the monotonic clock, because the date may be wrong at boot
         self._known = system.path(paths.KNOWN_VOLUMES) / self._state.name
 
@@ -252,6 +254,12 @@ def pods_with(volume: str) -> list[str]:
     """Return the UIDs of the pods into which the kubelet has mounted a PersistentVolume, even if they do not run."""
     pattern = re.compile(rf".*/pods/([^/]+)/volumes/kubernetes\.io~local-volume/{re.escape(volume)}")
     return sorted({match[1] for match in map(pattern.fullmatch, _mount_points()) if match})
+
+
+def _file_name(path: str) -> str:
+    """Return a file name that stands for a path. A tenant can give its claim a name that is almost too long."""
+    name = quote(path, safe="")
+    return name if len(name) <= _MAX_NAME else hashlib.sha256(name.encode()).hexdigest()
 
 
 def _mount_points() -> list[str]:

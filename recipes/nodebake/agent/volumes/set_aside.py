@@ -93,15 +93,20 @@ def remember(system: System, volume: str) -> None:
         files.write_atomic(record, "")
 
 
-def mark_ephemeral(system: System, volume: str, *, is_ephemeral: bool) -> None:
-    """Tell the helper pod whether a provisioned volume is a pod's scratch space, which is not worth keeping."""
-    if claim_of(volume):
-        directory = Directory(system, volume)
-        if is_ephemeral and directory.path.exists():
-            directory.create_work()
+def prepare_teardown(system: System, volume: str, *, is_ephemeral: bool) -> None:
+    """Create the place to which the helper pod moves a provisioned volume. Later, the volume may have filled the disk.
+
+    Args:
+        is_ephemeral: The volume is a pod's scratch space, which is not worth keeping.
+    """
+    if not claim_of(volume):
+        return
+    directory = Directory(system, volume)
+    (directory.work / _EPHEMERAL).unlink(missing_ok=True)
+    if directory.path.exists():
+        directory.create_work()
+        if is_ephemeral:
             (directory.work / _EPHEMERAL).touch()
-        else:
-            (directory.work / _EPHEMERAL).unlink(missing_ok=True)
 
 
 def claim_directories(system: System) -> list[str]:

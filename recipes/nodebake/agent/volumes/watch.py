@@ -115,7 +115,7 @@ class Watcher:
         try:
             set_aside.remember(self._system, volume.path)
             is_ephemeral = use.is_ephemeral and use.pod_uid in owners
-            set_aside.mark_ephemeral(self._system, volume.path, is_ephemeral=is_ephemeral)
+            set_aside.prepare_teardown(self._system, volume.path, is_ephemeral=is_ephemeral)
         except (AgentError, OSError) as error:  # a full disk must not keep pods from their volumes
             log.warning("cannot record the volume %s: %s", volume.path, error)
         return volume

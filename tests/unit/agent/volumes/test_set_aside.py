@@ -119,10 +119,37 @@ def test_the_teardown_keeps_the_data_that_an_interrupted_restore_holds(node: Nod
 
 def test_empty_and_ephemeral_volumes_leave_nothing(node: Node) -> None:
     scratch = node.provision("shop/job-scratch")
-    set_aside.mark_ephemeral(node.system, scratch, is_ephemeral=True)
+    set_aside.prepare_teardown(node.system, scratch, is_ephemeral=True)
     node.delete(scratch)
     node.delete(node.provision(data=b""))
     assert [path.name for path in node.system.path(CLAIMS).rglob("*")] == [".nodebake"]
+
+
+def test_a_claim_that_has_filled_its_disk_can_be_deleted_and_freed(node: Node) -> None:
+    volume = node.provision()
+    set_aside.prepare_teardown(node.system, volume, is_ephemeral=False)
+    node.system.path("/run").mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "run", node.system.path("/run")], check=True)
+    subprocess.run(["mount", "-o", "remount,nr_inodes=100", node.system.root], check=True)
+    with pytest.raises(OSError, match="No space left"):
+        for number in range(100):
+            node.system.path(f"{volume}/{number}").touch()
+    node.delete(volume)
+    command.free(["shop/db"], dry_run=False, yes=True)
+    assert [path.name for path in node.system.path(CLAIMS).rglob("*")] == [".nodebake"]
+
+
+def test_a_claim_with_the_longest_name_returns_and_expires(node: Node) -> None:
+    claim = f"shop/{'x' * 209}"  # its directory's name has 255 characters
+    origin = node.delete(node.provision(claim))
+    [entry] = set_aside.scan(node.system)
+    volume = node.provision(claim, b"")
+    on_node.replace("pv", volume, 1, "", "", entry.name, origin)
+    assert node.system.path(f"{volume}/file").read_text() == "orders"
+    node.delete(volume)
+    node.start()
+    node.run_for(7 * DAY_S)
+    assert not node.claims()
 
 
 def test_only_a_deleted_claim_expires_and_only_after_seven_days_of_running(node: Node) -> None:
