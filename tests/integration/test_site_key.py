@@ -11,7 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -52,6 +52,10 @@ class Site:
 
     def open(self, key: Path | None = None) -> Build:
         return Host(self.root).create_build(self.root / "ha.yaml", key=Key(key))
+
+    def encrypt(self, *recipients: str, key: Path | None = None, accept: str = "") -> None:
+        build = self.open(key)
+        main.encrypt(replace(build, host=replace(build.host, accepted=frozenset([accept]))), recipients)
 
     def build(self, *workers: int, key: Path | None = None) -> Build:
         """Add workers to the cluster file, and build."""
@@ -129,6 +133,10 @@ def new_identity(file: Path) -> Path:
     file.touch(0o600)
     file.write_text(f"{pyrage.x25519.Identity.generate()}\n")
     return file
+
+
+def public(identity: Path) -> str:
+    return Key(identity).recipients()[0]
 
 
 def test_git_clean_loses_no_key(site: Site, keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -235,18 +243,10 @@ def test_an_encrypted_store_keeps_its_recipients(site: Site, keys: Path, tmp_pat
     site.build()
     site_key_file = stores.key_of(site.store).rename(tmp_path / "site-key")
     team = [new_identity(tmp_path / name) for name in ("alice", "bob")]
-    main.encrypt(site.open(site_key_file), [Key(file).recipients()[0] for file in team])
+    site.encrypt(*map(public, team), key=site_key_file)
     with terminal():
         secrets = site.build(1, key=team[0]).secrets
     assert site.open(team[1]).secrets == secrets and list(keys.iterdir()) == []
-
-
-def test_encrypt_with_a_key_file_opens_the_store_with_the_site_key(site: Site, tmp_path: Path) -> None:
-    site.build()
-    own = new_identity(tmp_path / "own")
-    main.encrypt(site.open(own), [])
-    site.build(key=own)
-    assert "wrong key" in str(site.error())
 
 
 def test_a_pipeline_changes_no_file_of_a_store_whose_gitignore_is_committed(site: Site) -> None:
@@ -258,6 +258,120 @@ def test_a_pipeline_changes_no_file_of_a_store_whose_gitignore_is_committed(site
     with terminal():
         clone.build()
     assert clone.status() == ""
+
+
+# ---- doit encrypt ---------------------------------------------------------------------------------------------------
+
+
+def test_the_site_key_stays_when_colleagues_come_and_go(site: Site, tmp_path: Path, capsys) -> None:
+    secrets = site.build().secrets
+    alice, bob = (new_identity(tmp_path / name) for name in ("alice", "bob"))
+    site.encrypt(public(alice), public(bob))
+    saved = stores.key_of(site.store).rename(tmp_path / "saved")  # Alice's host does not have it
+    capsys.readouterr()
+    site.encrypt(key=alice)
+    assert public(bob) in capsys.readouterr().out.partition("no longer open")[2]
+    assert site.open(saved).secrets == site.open(alice).secrets == secrets
+    with pytest.raises(BakeError, match="wrong key"):
+        site.build(key=bob)
+
+
+def test_the_site_key_is_removed_only_on_request(site: Site, tmp_path: Path) -> None:
+    site.build()
+    site.shell(COMMIT)
+    own = new_identity(tmp_path / "own")
+    passphrase = new_identity(tmp_path / "passphrase")
+    passphrase.write_text("correct horse\n")
+    with pytest.raises(BakeError, match="accept=noSiteKey"):
+        site.encrypt(key=passphrase)
+    with pytest.raises(BakeError, match="accept=lockout"):
+        site.encrypt(public(own), accept="noSiteKey")
+    assert site.status() == ""
+    site.encrypt(key=own, accept="noSiteKey")
+    site.encrypt(key=own)
+    site.build(key=own)
+    assert "wrong key" in str(site.error())
+
+
+def test_a_key_that_git_tracks_can_be_replaced(site: Site, tmp_path: Path) -> None:
+    site.build()
+    leaked = shutil.copy(stores.key_of(site.store), site.root / "leaked")
+    site.shell(COMMIT)
+    [warning] = secret_files.warnings(site.open())
+    assert "accept=noSiteKey" in warning.text
+    new, joined = (new_identity(tmp_path / name) for name in ("new", "joined"))
+    joined.write_text(leaked.read_text() + new.read_text())
+    site.encrypt(public(new), key=joined, accept="noSiteKey")
+    assert secret_files.warnings(site.build(key=new)) == []
+
+
+def test_nobody_locks_themselves_out_by_adding_a_colleague(site: Site, tmp_path: Path) -> None:
+    alice, bob = (new_identity(tmp_path / name) for name in ("alice", "bob"))
+    secrets = site.build(key=alice).secrets
+    with pytest.raises(BakeError, match="accept=lockout"):
+        site.encrypt(public(bob), key=alice)
+    site.encrypt(public(bob), key=alice, accept="lockout")
+    assert site.open(bob).secrets == secrets
+    with pytest.raises(BakeError, match="wrong key"):
+        site.build(key=alice)
+
+
+def test_plain_files_are_removed_only_for_a_key_that_works(plain: Site, tmp_path: Path) -> None:
+    before = plain.plain_files()
+    plain.shell("ssh-keygen -q -t ed25519 -N secret -f ../locked; ssh-keygen -q -t ed25519 -N '' -f ../open")
+    for key in (None, tmp_path / "locked", tmp_path / "open"):
+        with pytest.raises(BakeError, match=r"accept=lockout|without a passphrase"):
+            plain.encrypt(str(tmp_path / "locked.pub"), key=key)
+    assert plain.plain_files() == before and plain.status() == ""
+    plain.encrypt(str(tmp_path / "open.pub"), key=tmp_path / "open")
+    assert plain.plain_files() == {}
+    plain.build(key=tmp_path / "open")
+
+
+def test_a_new_site_can_be_encrypted_for_any_recipient(site: Site, tmp_path: Path) -> None:
+    own = new_identity(tmp_path / "own")
+    site.encrypt(public(own))
+    site.build(key=own)
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o644])
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("ssh-ed25519 AAAA alice\n", "a public key .*: doit encrypt /.*/file$"),
+        ("# our team\nage1abc\n", "a public key .*: doit encrypt /.*/file$"),
+        ("ecdsa-sha2-nistp256 AAAA\n", "a public key .*Ed25519, RSA"),
+        ("# the passphrase\ncorrect horse\n", "a comment"),
+    ],
+)
+def test_a_public_line_is_no_passphrase(site: Site, tmp_path: Path, text: str, message: str, mode: int) -> None:
+    file = tmp_path / "file"
+    file.write_text(text)
+    file.chmod(mode)
+    with pytest.raises(BakeError, match=f"(?s){message}"):
+        site.encrypt(key=file)
+    assert not site.store.exists()
+
+
+@pytest.mark.slow
+def test_a_store_whose_passphrase_is_a_public_key_opens_and_can_be_repaired(plain: Site, tmp_path: Path) -> None:
+    own, mistaken = (new_identity(tmp_path / name) for name in ("own", "mistaken"))
+    mistaken.write_text(public(own))
+    encryption.encrypt(plain.store, Key(mistaken), [])
+    plain.encrypt(str(mistaken), key=mistaken, accept="lockout")
+    plain.build(key=own)
+
+
+def test_a_build_after_decrypt_keeps_the_recipients(site: Site, keys: Path, tmp_path: Path) -> None:
+    secrets = site.build().secrets
+    bob = new_identity(tmp_path / "bob")
+    site.encrypt(public(bob))
+    saved = stores.key_of(site.store).rename(tmp_path / "saved")
+    main.decrypt(site.open(bob))
+    with terminal():
+        site.build(key=bob)
+    site.encrypt(key=bob)
+    assert site.open(saved).secrets == secrets and list(keys.iterdir()) == []
 
 
 # ---- places where a key would be lost -------------------------------------------------------------------------------
@@ -356,6 +470,16 @@ def test_a_missing_key_is_an_error_even_with_plain_files(both: Site, keys: Path)
     with terminal():
         assert "its key is missing" in str(both.error())
     assert not keys.exists()
+
+
+def test_plain_files_survive_the_loss_of_the_site_key(both: Site, keys: Path) -> None:
+    secrets = both.open().secrets
+    shutil.rmtree(keys)
+    both.follow()
+    with terminal():
+        both.build()
+    both.shell(f"{COMMIT}; git clean -fdx")
+    assert both.build().secrets == secrets
 
 
 def test_a_pulled_copy_updates_the_plain_files(both: Site) -> None:

@@ -15,7 +15,7 @@ from nodebake.builder.commands.diff import describe, preview_of
 from nodebake.builder.commands.result import Result
 from nodebake.builder.commands.validate import fetch, run_checks
 from nodebake.builder.commands.verify import Verifier
-from nodebake.builder.credentials import encryption, store
+from nodebake.builder.credentials import encryption, recipients, store
 from nodebake.builder.credentials.profiles import admin_owner
 from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
@@ -119,21 +119,40 @@ def verify(build: Build, names: Sequence[str]) -> None:
         raise BakeErrors(errors)
 
 
-def encrypt(build: Build, recipients: Sequence[str]) -> None:
-    """Encrypt the secret store with a passphrase, or for age recipients."""
+def encrypt(build: Build, arguments: Sequence[str]) -> None:
+    """Encrypt the secret store with a passphrase, or for age recipients. A refusal changes no file."""
+    if not arguments:
+        build.key.check_secret()
+    build.ownership.require_store()
+    before = encryption.read_recipients(build.store_dir, build.key)
+    after = recipients.choose(before, arguments, build.key, build.host.accepted)
+    if build.ownership.cluster_id() or (build.store_dir / encryption.RECORD).exists():  # a new site has nothing to lose
+        recipients.check_access(after, build.key, build.host.accepted)
     _renew_store(build)
-    encryption.encrypt(build.store_dir, build.key, recipients)
-    print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}, and removed its plaintext files.")
+    encryption.encrypt(build.store_dir, build.key, after.lines)
+    print(f"Encrypted the secret store as {build.store_dir / encryption.ENCRYPTED}. No plaintext file is left there.")
     print(
         "Artifacts (kubeconfigs, seeds, tarballs) still contain secrets, and backups may contain the plaintext files."
     )
-    print("Only this passphrase, or the keys of these recipients, open the store from now on. Save them.")
+    _print_recipients(before, after)
     print("Commit the store together with the cluster file, its ID, history and lock file.")
     if (public := build.cluster.public_certificate) and public.key_file:
         print(f"{public.key_file} is not encrypted. After a build, the store has a copy: remove keyFile and that file.")
     for warning in secret_files.warnings(build):
         if not warning.matches(build.cluster.acknowledged_warnings):
             build.host.progress.note(warning_line(warning))  # warn() leaves stops to a build
+
+
+def _print_recipients(before: recipients.Recipients, after: recipients.Recipients) -> None:
+    print("These keys open the store:" if after.lines else "Only this passphrase opens the store. Save it.")
+    for line in after.lines:
+        print(f"  {line}{' (the site key)' if line == after.site else ''}")
+    if removed := [line for line in before.lines if line not in after.lines]:
+        print("These keys no longer open it, but still open the versions in git:")
+        for line in removed:
+            print(f"  {line}{' (the site key)' if line == before.site else ''}")
+        if after.site:
+            print(f"If their owners also have the site key, repeat the command with accept={recipients.NO_SITE_KEY}.")
 
 
 def decrypt(build: Build) -> None:

@@ -196,6 +196,7 @@ _ROWS: Sequence[Command] = (
         "encrypt",
         with_lock(main.encrypt),
         "encrypt the secret store with a passphrase, with key=FILE, or for age recipients",
+        "The named recipients replace the earlier ones, but the site key stays.",
         operands={"RECIPIENT": "*"},
         options=_STORE,
     ),

@@ -25,6 +25,7 @@ from pathlib import Path
 
 import pyrage
 
+from nodebake.builder.credentials import recipients
 from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.util.atomic import fsync
 from nodebake.builder.util.errors import BakeError
@@ -42,10 +43,9 @@ _GIT_LINES = {
 }
 _COMMITTED_GITIGNORE = "!/.gitignore"  # a line in stores that Nodebake 0.4 has encrypted
 _RECIPIENTS = "age-recipients"  # one of the encrypted files; has the recipients of the next encryption, one per line
+_SITE_RECIPIENT = "site-recipient"  # has the one among them that belongs to the site key
+_RECIPIENT_FILES = (_RECIPIENTS, _SITE_RECIPIENT)
 TEMPORARY_SUFFIX = ".new"  # suffix of a file's name while the file is being written
-_RECIPIENT_REMEDY = (
-    "specify age1..., or a file with one recipient per line: age1... or an SSH public key (Ed25519, RSA)"
-)
 
 
 class PlainFiles:
@@ -105,11 +105,15 @@ class PlainFiles:
         """Return the names of all secret files, including incomplete ones that an interrupted process left behind."""
         paths = (path for path in self.directory.rglob("*") if not path.is_dir())
         names = (path.relative_to(self.directory).as_posix() for path in paths)
-        return sorted(name for name in names if not name.startswith(".") and name not in (ENCRYPTED, _RECIPIENTS))
+        return sorted(name for name in names if not name.startswith(".") and name not in (ENCRYPTED, *_RECIPIENT_FILES))
 
     def contents(self) -> dict[str, bytes]:
         """Return name -> content of all complete secret files."""
         return {name: self.read(name) for name in self.names() if not name.endswith(TEMPORARY_SUFFIX)}
+
+    def recipient_files(self) -> dict[str, bytes]:
+        """Return name -> content of the files that name the recipients. contents() leaves them out."""
+        return {name: self.read(name) for name in _RECIPIENT_FILES if self.exists(name)}
 
     def commit(self) -> None:
         """Do nothing: write() has already written each file."""
@@ -151,14 +155,14 @@ class EncryptedFiles(PlainFiles):
         pass
 
     def names(self) -> list[str]:
-        return sorted(name for name in self.files if name != _RECIPIENTS)
+        return sorted(name for name in self.files if name not in _RECIPIENT_FILES)
 
     def commit(self) -> None:
         if not self._changed:
             return
         data = _pack(self.files)
-        if recipients := self.files.get(_RECIPIENTS, b"").decode().splitlines():
-            data = pyrage.encrypt(data, [_parse_recipient(line, str(self._path)) for line in recipients])
+        if lines := _recipients_in(self).lines:
+            data = recipients.encrypt(data, lines, str(self._path))
         else:
             data = pyrage.passphrase.encrypt(data, self._key.passphrase(self._path))
         super().write(ENCRYPTED, data)
@@ -250,12 +254,41 @@ def add_encrypted_file(plain: PlainFiles, key: Key, recipient: Callable[[], str]
     Args:
         recipient: Returns the recipient. It is not called if the plain files still name earlier recipients.
     """
-    recipients = plain.read(_RECIPIENTS) if plain.exists(_RECIPIENTS) else f"{recipient()}\n".encode()
-    encrypted = EncryptedFiles(plain.directory, key, plain.contents() | {_RECIPIENTS: recipients})
+    recipient_files = plain.recipient_files()
+    if _RECIPIENTS not in recipient_files:
+        line = recipient()
+        is_site_key = line != key.only_recipient()  # a personal key must be as easy to remove as any other
+        recipient_files = _recipient_files([line], line if is_site_key else None)
+    encrypted = EncryptedFiles(plain.directory, key, plain.contents() | recipient_files)
     if plain.exists(RECORD):
         encrypted.commit()
         _update_plain_files(encrypted)
     return encrypted
+
+
+def read_recipients(directory: Path, key: Key) -> recipients.Recipients:
+    """Return the recipients of the store. Those of a decrypted store are the ones that it had before.
+
+    Raises:
+        BakeError: The store cannot be used, or the key does not match.
+    """
+    prepare(directory)
+    with locked(directory / ".lock"):
+        return _recipients_in(_open_files(directory, key))
+
+
+def _recipients_in(files: PlainFiles) -> recipients.Recipients:
+    contents = files.recipient_files()
+    lines = contents.get(_RECIPIENTS, b"").decode(errors="replace").splitlines()
+    site = contents.get(_SITE_RECIPIENT, b"").decode(errors="replace").strip()
+    return recipients.Recipients(lines, site if site in lines else None)
+
+
+def _recipient_files(lines: Sequence[str], site: str | None) -> dict[str, bytes]:
+    files = {_RECIPIENTS: "".join(f"{line}\n" for line in lines).encode()} if lines else {}
+    if site in lines:
+        files[_SITE_RECIPIENT] = f"{site}\n".encode()
+    return files
 
 
 def _open_files(directory: Path, key: Key) -> PlainFiles:
@@ -267,9 +300,9 @@ def _open_files(directory: Path, key: Key) -> PlainFiles:
     plain = PlainFiles(directory)
     if not plain.exists(ENCRYPTED):
         return plain
-    encrypted = EncryptedFiles(directory, key)
     if plain.exists(RECORD):
-        return _newer(plain, encrypted, key)
+        return _newer(plain, _open_copy(directory, key), key)
+    encrypted = EncryptedFiles(directory, key)
     leftovers = plain.names()
     for name in leftovers:
         if not name.endswith(TEMPORARY_SUFFIX) and encrypted.files.get(name) != plain.read(name):
@@ -278,8 +311,21 @@ def _open_files(directory: Path, key: Key) -> PlainFiles:
                 where=directory / name,
                 remedy="find out which of the two belongs to the cluster, and move the other file to another directory",
             )
-    _remove(plain, [*leftovers, _RECIPIENTS])
+    _remove(plain, [*leftovers, *_RECIPIENT_FILES])
     return encrypted
+
+
+def _open_copy(directory: Path, key: Key) -> EncryptedFiles:
+    """Open the encrypted file of a store that also has plain files. Those survive the loss of the key."""
+    try:
+        return EncryptedFiles(directory, key)
+    except BakeError as error:
+        command = shlex.join(["rm", "-f", *(str(directory / name) for name in (ENCRYPTED, *_RECIPIENT_FILES))])
+        remedy = (
+            f"{error.remedy}\n  -> If nobody has the key any more, continue with this host's plain files: "
+            f"run `{command}`, and build in a terminal"
+        )
+        raise BakeError(error.problem, where=error.where, remedy=remedy) from error
 
 
 def _newer(plain: PlainFiles, encrypted: EncryptedFiles, key: Key) -> EncryptedFiles:
@@ -291,7 +337,7 @@ def _newer(plain: PlainFiles, encrypted: EncryptedFiles, key: Key) -> EncryptedF
             return encrypted
         # The older file's own recipients are not used: they may include one that was removed since.
         if encrypted_revisions < plain_revisions and plain.exists(_RECIPIENTS):
-            return EncryptedFiles(plain.directory, key, plain.contents() | {_RECIPIENTS: plain.read(_RECIPIENTS)})
+            return EncryptedFiles(plain.directory, key, plain.contents() | plain.recipient_files())
     directory = plain.directory
     aside = directory.with_name(f"old-{directory.name}")
     commands = (["mv", directory, aside], ["mkdir", directory], ["mv", aside / ENCRYPTED, directory])
@@ -318,23 +364,24 @@ def _update_plain_files(encrypted: EncryptedFiles) -> None:
     changed = {name for name, data in encrypted.files.items() if not plain.exists(name) or plain.read(name) != data}
     if not changed:
         return
-    _remove(plain, sorted({*_recorded(plain, "files"), JOURNAL, _RECIPIENTS} - encrypted.files.keys()))
+    _remove(plain, sorted({*_recorded(plain, "files"), JOURNAL, *_RECIPIENT_FILES} - encrypted.files.keys()))
     for names in (changed - {RECORD}, changed & {RECORD}):
         for name in names:
             plain.write(name, encrypted.files[name])
         plain.sync([*names, *(str(folder) for name in names for folder in Path(name).parents[:-1])])
 
 
-def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
+def encrypt(directory: Path, key: Key, arguments: Sequence[str]) -> None:
     """Encrypt the store. An empty store can be encrypted, and an encrypted store can be encrypted again.
 
-    The plain files are removed after the encrypted file has been synced to disk.
+    The plain files are removed after the encrypted file has been synced to disk. The caller checks that somebody can
+    open the result (recipients.py).
 
     Args:
         directory: The store's directory.
         key: Decrypts the store if it is encrypted. If there are no recipients, the key's identities or passphrase
             encrypt the store. The user is then asked for a new passphrase, unless the key is a file.
-        recipients: age recipients (age1...), or files with age recipients and SSH public keys, one per line.
+        arguments: The new recipients, as recipients.read() takes them.
 
     Raises:
         BakeError: The store, the key or a recipient cannot be used.
@@ -344,23 +391,21 @@ def encrypt(directory: Path, key: Key, recipients: Sequence[str]) -> None:
         files = _open_files(directory, key)
         plain = PlainFiles(directory)
         contents = plain.contents() | files.contents()
-        lines = [line for argument in recipients for line in _parse_recipients(argument)]
+        lines = recipients.read(arguments)
         if isinstance(files, EncryptedFiles) and key.is_typed:
             key = Key()  # forget the old passphrase, so that the user is asked for a new one
         if not lines:
             lines = key.recipients()
-        if lines:
-            contents[_RECIPIENTS] = "".join(f"{line}\n" for line in lines).encode()
-        else:
+        if not lines:
             key.passphrase(directory / ENCRYPTED, new=True)
-        EncryptedFiles(directory, key, contents).commit()
-        _remove(plain, [_RECIPIENTS, RECORD])  # from now on, the other plain files count as leftovers
+        EncryptedFiles(directory, key, contents | _recipient_files(lines, _recipients_in(files).site)).commit()
+        _remove(plain, [*_RECIPIENT_FILES, RECORD])  # from now on, the other plain files count as leftovers
         _remove(plain, plain.names())
         write_git_files(directory)
 
 
 def decrypt(directory: Path, key: Key) -> None:
-    """Replace the encrypted file with plain files.
+    """Replace the encrypted file with plain files. The recipients stay, so that a later build locks nobody out.
 
     Raises:
         BakeError: The store is not encrypted, or the key does not match.
@@ -372,7 +417,7 @@ def decrypt(directory: Path, key: Key) -> None:
         if not isinstance(files, EncryptedFiles):
             raise BakeError("the secret store is not encrypted: there is nothing to do", where=directory)
         _update_plain_files(files)
-        _remove(plain, [_RECIPIENTS, LOCAL_COPY, ENCRYPTED])
+        _remove(plain, [LOCAL_COPY, ENCRYPTED])
         write_git_files(directory)
 
 
@@ -407,35 +452,6 @@ def _remove(files: PlainFiles, names: Sequence[str]) -> None:
                 parent.rmdir()
                 parent = parent.parent
     files.sync([ENCRYPTED])
-
-
-def _parse_recipients(argument: str) -> list[str]:
-    """Return the recipients in a command-line argument: a recipient, or a file with one per line.
-
-    Raises BakeError if the file cannot be read, has no recipient, or has an invalid one.
-    """
-    if argument.startswith("age1"):
-        _parse_recipient(argument, argument)
-        return [argument]
-    try:
-        text = Path(argument).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is not text"
-        raise BakeError(f"cannot read the recipients: {reason}", where=argument, remedy=_RECIPIENT_REMEDY) from error
-    numbered = [(number, line.strip()) for number, line in enumerate(text.splitlines(), start=1)]
-    recipients = {line: number for number, line in numbered if line and not line.startswith("#")}
-    if not recipients:
-        raise BakeError("the file contains no recipient", where=argument, remedy=_RECIPIENT_REMEDY)
-    for line, number in recipients.items():
-        _parse_recipient(line, f"{argument}:{number}")
-    return list(recipients)
-
-
-def _parse_recipient(line: str, where: str) -> object:
-    try:
-        return (pyrage.ssh if line.startswith("ssh-") else pyrage.x25519).Recipient.from_str(line)
-    except pyrage.RecipientError:  # the message omits the line, which may be a private key
-        raise BakeError("this is not a valid recipient", where=where, remedy=_RECIPIENT_REMEDY) from None
 
 
 def _pack(files: dict[str, bytes]) -> bytes:

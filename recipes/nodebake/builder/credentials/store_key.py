@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import getpass
 import os
 import shlex
@@ -14,6 +15,9 @@ import pyrage
 
 from nodebake.builder.credentials.site_key import SiteKey
 from nodebake.builder.util.errors import BakeError, os_errors
+
+_RECIPIENT_PREFIXES = (b"age1", b"ssh-ed25519", b"ssh-rsa")
+_PUBLIC_PREFIXES = (b"age1", b"ssh-", b"ecdsa-", b"sk-ssh-", b"sk-ecdsa-", b"---- BEGIN SSH2 PUBLIC KEY")
 
 
 class Key:
@@ -31,7 +35,7 @@ class Key:
         self.file = file
         self.site: SiteKey | None = None
         self._passphrase: str | None = None
-        self._contents: dict[Path, bytes] = {}
+        self._contents: dict[Path, tuple[bytes, int]] = {}  # with the file's mode
 
     def with_site(self, site: SiteKey) -> Key:
         """Return a key that also tries a site key. Both objects read the file only once, because it may be a pipe."""
@@ -76,6 +80,36 @@ class Key:
             remedy=f"{remedy}. If the file is damaged, restore it from version control or from a backup",
         )
 
+    def opens(self, data: bytes) -> bool:
+        """Return whether the site key or the file decrypts data that is encrypted for recipients."""
+        identities = [identity for file in self._identity_files() for identity in self._identities_in(file)]
+        try:
+            pyrage.decrypt(data, identities)
+        except pyrage.DecryptError:
+            return False
+        return True
+
+    def check_secret(self) -> None:
+        """Raise BakeError if the file's first line, which would become the passphrase, is a public key or a comment."""
+        if self.file is None:
+            return
+        content, _ = self._read(self.file)  # whatever its mode, because a public key is readable by everyone
+        if _is_identity(content):
+            return
+        text = content.removeprefix(codecs.BOM_UTF8).lstrip()
+        line = _first_entry(text).lstrip()
+        if line.startswith(_PUBLIC_PREFIXES):
+            remedy = "name an age key or an SSH public key (Ed25519, RSA) as a recipient: doit encrypt FILE"
+            if line.startswith(_RECIPIENT_PREFIXES):
+                remedy = f"name it as a recipient, without key=: doit encrypt {shlex.quote(str(self.file))}"
+            raise BakeError("cannot use a public key as the passphrase", where=self.file, remedy=remedy)
+        if text.startswith(b"#"):
+            raise BakeError(
+                "cannot use a comment as the passphrase",
+                where=self.file,
+                remedy="write a passphrase that does not begin with # on the first line, or use a file from age-keygen",
+            )
+
     def passphrase(self, where: Path, *, new: bool = False) -> str:
         """Return the passphrase, from the key file or from the terminal.
 
@@ -107,10 +141,11 @@ class Key:
             return []
         identities = self._identities_in(self.file)
         if not all(hasattr(identity, "to_public") for identity in identities):
+            quoted = shlex.quote(str(self.file))
             raise BakeError(
                 "cannot encrypt for an SSH private key",
                 where=self.file,
-                remedy=f"specify the public key: doit encrypt {shlex.quote(str(self.file))}.pub",
+                remedy=f"specify the public key too: doit encrypt {quoted}.pub key={quoted}",
             )
         return [str(identity.to_public()) for identity in identities]
 
@@ -119,11 +154,17 @@ class Key:
         has_one = self.file is not None and self._content(self.file).count(b"AGE-SECRET-KEY-") == 1
         return next(iter(self.recipients()), None) if has_one else None
 
-    def _identities(self, where: Path) -> list[Any]:
+    def _identity_files(self) -> list[Path]:
         files = self.site.find() if self.site else []
         # A passphrase beside the site key is the new one for `doit encrypt`, or is meant for another site.
-        if self.file and (_is_identity(self._content(self.file)) or not files):
+        if self.file and _is_identity(self._content(self.file)):
             files.append(self.file)
+        return files
+
+    def _identities(self, where: Path) -> list[Any]:
+        files = self._identity_files()
+        if self.file and not files:
+            files = [self.file]  # for the error that says what the file must contain
         if files:
             return [identity for file in files for identity in self._identities_in(file)]
         if self.site:
@@ -152,24 +193,30 @@ class Key:
         return identities
 
     def _content(self, file: Path) -> bytes:
+        content, mode = self._read(file)
+        if stat.S_ISREG(mode) and mode & 0o077:
+            raise BakeError(
+                "other users of this computer can read the key",
+                where=file,
+                remedy=f"run chmod go= {shlex.quote(str(file))}. If someone copied the key, replace it",
+            )
+        return content
+
+    def _read(self, file: Path) -> tuple[bytes, int]:
         if file not in self._contents:
             remedy = "correct the file's owner or permissions, or specify another file with key=FILE"
             with os_errors("cannot read the key", where=file, remedy=remedy), file.open("rb") as stream:
-                status = os.fstat(stream.fileno())
-                content = stream.read()
-            if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
-                raise BakeError(
-                    "other users of this computer can read the key",
-                    where=file,
-                    remedy=f"run chmod go= {shlex.quote(str(file))}. If someone copied the key, replace it",
-                )
-            self._contents[file] = content
+                self._contents[file] = (stream.read(), os.fstat(stream.fileno()).st_mode)
         return self._contents[file]
 
 
+def _first_entry(content: bytes) -> bytes:
+    """Return the first line that is neither empty nor a comment."""
+    return next((line for line in content.splitlines() if line.strip() and not line.startswith(b"#")), b"")
+
+
 def _is_identity(content: bytes) -> bool:
-    lines = [line for line in content.splitlines() if line.strip() and not line.startswith(b"#")]
-    return bool(lines) and lines[0].startswith((b"AGE-", b"-----BEGIN"))
+    return _first_entry(content).startswith((b"AGE-", b"-----BEGIN"))
 
 
 def _ask_passphrase(where: Path, new: bool) -> str:

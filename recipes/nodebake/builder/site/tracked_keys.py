@@ -11,6 +11,7 @@ from typing import Final
 import pyrage
 
 from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.credentials.recipients import NO_SITE_KEY
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
@@ -33,7 +34,10 @@ def warnings(build: Build, tracked: Collection[Path]) -> Iterator[BakeWarning]:
     if any(map(_SECRET_OF_STORE.fullmatch, in_store)):
         yield _warning(store, "the cluster's unencrypted keys", "follow recipes/docs/runbook/rotate-cluster-keys.md")
     for path in sorted(path for path in tracked if _opens(path, store / ENCRYPTED)):
-        remedy = "encrypt the store for a new key, and then follow recipes/docs/runbook/rotate-cluster-keys.md"
+        remedy = (
+            f"encrypt the store for a new key with accept={NO_SITE_KEY} (recipes/docs/reference/secrets.md), and then "
+            "follow recipes/docs/runbook/rotate-cluster-keys.md"
+        )
         yield _warning(path, "the key of the secret store", remedy)
     for path in map(Path.resolve, build.paths.kubeconfigs.values()):
         if path in tracked:

@@ -96,7 +96,7 @@ def test_only_the_key_opens_the_encrypted_store(directory: Path, identity: Path)
     )
     refused(lambda: encryption.decrypt(directory, Key(stranger)), "cannot decrypt the secret store: wrong key")
     encryption.decrypt(directory, Key(identity))
-    assert files(directory) == before
+    assert files(directory) == before | {"age-recipients": f"{identity_in(identity).to_public()}\n".encode()}
     refused(lambda: encryption.decrypt(directory, Key(identity)), "not encrypted")
 
 
@@ -218,7 +218,6 @@ def test_encrypting_again_changes_who_can_decrypt(directory: Path, identity: Pat
     assert store.open(directory, LARGER, now=NOW, key=Key(identity)).tokens.items() > secrets.tokens.items()
     refused(lambda: store.open(directory, CLUSTER, now=NOW, key=Key(passphrase)), "cannot find a usable key")
     encryption.decrypt(directory, Key(identity))
-    assert "age-recipients" not in files(directory)
     refused(lambda: encryption.encrypt(directory, Key(tmp_path / "ssh"), []), "doit encrypt", "ssh.pub")
 
 

@@ -154,7 +154,7 @@ def assert_store_is_refused(host: Host, site: Site, reason: str) -> None:
     assert (site.archive.read_bytes(), (host.root / "ha.history").read_bytes()) == before
 
 
-@pytest.mark.parametrize("command", [partial(main.rekey, names=["admin.conf"]), partial(main.encrypt, recipients=[])])
+@pytest.mark.parametrize("command", [partial(main.rekey, names=["admin.conf"]), partial(main.encrypt, arguments=[])])
 def test_a_reverted_store_stops_the_build(host: Host, site: Site, command: Callable[[Build], None]) -> None:
     """The store from before has a stolen kubeconfig, or a former colleague among its recipients."""
     before = site.archive.read_bytes()
