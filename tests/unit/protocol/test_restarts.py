@@ -291,6 +291,8 @@ STATELESS = (
     "install.",
     "host.identity",
     "kube.as_node",
+    "volumes.headroom",
+    "volumes.set_aside",
     "update.machine.early_keys",
     "update.machine.offers",
     "update.machine.new_machine",

@@ -697,7 +697,10 @@ def test_the_sample_files_are_valid(name: str) -> None:
 
 
 def test_the_cluster_files_of_the_lab_are_valid(tmp_path: Path) -> None:
-    (tmp_path / "busybox.tar").touch()
+    for name in ("busybox.tar", "objects.yaml", "values.yaml"):
+        (tmp_path / name).touch()
+    (tmp_path / "web").mkdir()
+    (tmp_path / "web/Chart.yaml").write_text("{apiVersion: v2, name: web, version: 1.0.0}\n")
     for unit in ("mnt-backups.mount", "srv-disk.mount"):
         (tmp_path / unit).write_text("[Install]\nWantedBy=local-fs.target\n")
     for file in (CLUSTERS.parents[1] / "tests/lab/clusters").iterdir():
