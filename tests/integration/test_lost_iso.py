@@ -43,7 +43,11 @@ PAGE = "revoke-a-control-plane-iso"
 LOST = "control-3"
 NOW = datetime.now(UTC)
 AGE_HEADER = b"age-encryption.org/v1\n"
-WITHOUT_SECRET = {paths.INVENTORY, "/etc/nodebake/objects/00-rights.yaml"}  # public IDs of tokens and administrators
+WITHOUT_SECRET = {
+    paths.INVENTORY,  # public IDs of tokens
+    "/etc/nodebake/objects/00-rights.yaml",  # public IDs of administrators
+    paths.CONSOLE_PASSWORD,  # the hash of 96 random bits, which nobody can guess
+}
 
 Iso = dict[str, bytes]  # path -> content
 

@@ -39,6 +39,8 @@ def content(file: File) -> Any:
     text = file.data.decode("utf-8", "surrogateescape")
     if file.path.endswith((".key", ".sig", ".pub", "ssh_host_ed25519_key")):
         return "a key or a signature"
+    if file.path.endswith("/console-password") and text.startswith("$7$"):
+        return "the hash of a generated password"
     is_of_registry = "/certs.d/" in file.path
     if file.path.endswith((".crt", "/machine.pem", "/machine-ca.pem")) and not is_of_registry:
         return certificate(file.data)

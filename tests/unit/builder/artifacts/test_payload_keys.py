@@ -52,6 +52,7 @@ VALUES: dict[str, Any] = {
     "ca": "4000d",
     "certSANs": ["api.example.internal"],
     "config": {"eventBurst": 9},
+    "consolePassword": False,
     "controlPlaneEndpoint": "api.example.internal:6443",
     "count": 150,
     "defaults": {"enforce": "restricted"},

@@ -231,7 +231,8 @@ def test_an_image_with_a_tag_and_a_digest_gets_both_names(sources: Sources) -> N
     assert (reference, DIGEST) in sources.pulls
     assert (image.reference, image.origin.source) == (reference, "operator")
     [catalog], _ = served_images.for_payload([image], {})
-    digests = [hashlib.sha256(blob).hexdigest() for blob in (PULLED_MANIFEST, PULLED_CONFIG, PULLED_LAYER, INDEX)]
+    blobs = (PULLED_MANIFEST, PULLED_CONFIG, PULLED_LAYER, INDEX)
+    digests = tuple(hashlib.sha256(blob).hexdigest() for blob in blobs)
     assert image_catalog.parse(catalog.data or b"").pinned == {
         f"harbor.test.invalid:5000/team/app@{DIGEST}": digests,
         "harbor.test.invalid:5000/team/app:1.0": digests,

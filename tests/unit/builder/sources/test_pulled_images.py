@@ -98,7 +98,7 @@ def test_a_tag_is_served_with_its_locked_digest_to_its_pools(tmp_path: Path) -> 
     digest = publish_index(tmp_path, APP, "s390x", "amd64", "arm64/v8")
     catalog = served(site(tmp_path, f"images: [{{image: {APP}, pools: [gpu]}}]"))
     assert f"sha256:{catalog.names[APP]}" == digest
-    assert catalog.blobs[catalog.names[APP]].pools == ["gpu"]
+    assert catalog.blobs[catalog.names[APP]].pools == ("gpu",)
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_an_artifact_is_served_completely_and_never_pinned(tmp_path: Path, has_i
     name = f"r.example/data@{upload(folder / 'manifests', content, '')['digest']}"
     build = site(tmp_path, f"images: [{{image: {name}, public: true}}]")
     assert [image.is_pinned for image in obtain(build, "arm64")] == [False]
-    assert served(build).public == {name: sorted(path.name[7:] for path in folder.glob("*/*"))}
+    assert served(build).public == {name: tuple(sorted(path.name[7:] for path in folder.glob("*/*")))}
     assert not build.host.progress.warning_log.entries
 
 
