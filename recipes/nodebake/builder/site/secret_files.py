@@ -50,7 +50,18 @@ def warnings(build: Build) -> list[BakeWarning]:
                 "to .gitignore"
             )
             found.append(BakeWarning(Kind.SECRET_NOT_IGNORED, text, path.name))
-    return found + _ignored_store(build, tracked)
+    return found + _ignored_store(build, tracked) + _refused_repository(build)
+
+
+def _refused_repository(build: Build) -> list[BakeWarning]:
+    """Return a warning if git refuses another user's repository, which then seems to track no file."""
+    if b"safe.directory" not in _git(build.cluster.file.resolve().parent, "rev-parse").stderr:  # in any language
+        return []
+    text = (
+        "cannot check whether git tracks a secret: the repository belongs to another user. Build as that user. "
+        "If you trust that user, you can instead run the command that `git status` prints"
+    )
+    return [BakeWarning(Kind.SKIPPED_CHECK, text, "git")]
 
 
 def _ignored_store(build: Build, tracked: set[Path]) -> list[BakeWarning]:

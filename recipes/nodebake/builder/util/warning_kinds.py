@@ -288,9 +288,9 @@ class Kind(StrEnum):
     SKIPPED_CHECK = (
         "skipped-check",
         Group.BUILD,
-        "`settings`, `objects`, `security-fixes` or a release",
-        "the build host cannot run the binaries for a check, finds no current security index, or cannot use a "
-        "chart's schema",
+        "`settings`, `objects`, `security-fixes`, `git` or a release",
+        "the build host cannot run the binaries for a check, finds no current security index, cannot use a "
+        "chart's schema, or git refuses another user's repository",
     )
     REVOKED_CREDENTIALS = (
         "revoked-credentials",

@@ -74,6 +74,18 @@ def test_validate_fails_and_names_the_stops(host):
     assert "[low-redundancy:etcd]" in result.text and "git tracks" not in result.text
 
 
+def test_a_repository_that_git_refuses_is_not_taken_for_none(host, monkeypatch):
+    git(host, "add", "password")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY))
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(host.file("gitconfig", "# no safe directories\n")))
+    assert [warning.name for warning in secret_files.warnings(build)] == ["skipped-check:git"]
+
+    git(host, "config", "--global", "--add", "safe.directory", host.root)
+    assert [warning.name for warning in secret_files.warnings(build)] == ["secret-in-git:password"]
+
+
 def test_a_rehearsal_does_not_stop(host):
     build = host.create_build(host.file("ha.yaml"), scratch=host.root / "lab")
     build.host.progress.warn(BakeWarning(Kind.NO_BACKUP_TARGET, "no backup", "shop/data"))
