@@ -70,7 +70,7 @@ def renew(operator: Operator) -> None:
     assert MACHINE in lab.kubectl("get", "nodes", old).stdout
     assert MACHINE in lab.kubectl("get", "nodes").stdout
     machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
-    status = updates.on_workstation(lab, f"kubectl nodebake status {old}")
+    status = updates.on_workstation(lab, f"kubectl nodebake status --cluster {old}")
     assert "this kubeconfig expires on" in status and "Certificates: rotate the CAs before" in status
 
 
