@@ -6,7 +6,9 @@ import base64
 import json
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache
+from typing import Any
 
 from ..host.system import System
 
@@ -142,11 +144,23 @@ def _find_secrets(text: str) -> Iterable[str]:
         yield from _secret_parts(value.strip("\"'"))
     for token in _BOOTSTRAP_TOKEN.findall(text):
         yield from _secret_parts(token)
-    try:
-        logins = json.loads(text)["auths"].values()
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        return
-    for login in logins:
+    with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        yield from _secrets_in_json(json.loads(text))
+
+
+def _secrets_in_json(document: Any) -> Iterable[str]:
+    """Yield the secrets that JSON hides from a search of its text: in Helm values, Secrets and registry logins."""
+    for release in document.values():
+        if isinstance(release, dict) and isinstance(release.get("values"), str):
+            yield from _find_secrets(release["values"])
+    for item in document.get("items", ()):
+        if item["kind"] == "Secret":
+            for key, value in (item.get("data") or {}).items():
+                decoded = base64.b64decode(value or "").decode(errors="replace").strip()
+                yield from _find_secrets(f"{key}: {decoded}")
+                if _NAMED.search(f"{key}: value"):
+                    yield decoded
+    for login in document.get("auths", {}).values():
         encoded = str(login.get("auth", "")) if isinstance(login, dict) else ""
         try:
             user_and_password = base64.b64decode(encoded).decode(errors="replace")

@@ -13,8 +13,10 @@ from pyrage import x25519
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.status.redact import REDACTED, Redactor
+from nodebake.builder.artifacts import charts
 from nodebake.builder.checks import secret_placement
 from nodebake.builder.credentials import pki
+from nodebake.builder.util import compact_json
 from nodebake.protocol import paths
 
 
@@ -73,3 +75,15 @@ def test_the_redactor_reads_each_file_in_which_the_build_may_place_a_secret(tmp_
         write_atomic(system.path(path), f"token: {value}\n")
     redactor = Redactor.for_machine(system)
     assert [path for path, value in values.items() if redactor.redact(value) != REDACTED] == []
+
+
+def test_the_operators_passwords_in_helm_values_and_secrets_are_removed(tmp_path: Path) -> None:
+    system = System(tmp_path)
+    values = 'auth:\n  password: plain-word\n  adminPassword: "quoted word"\n  user: postgres\n'
+    write_atomic(system.path(charts.RELEASES), json.dumps({"shop/db": {"values": values}}))
+    data = {"DB_PASSWORD": "encoded; word\n", "user": "postgres", "app.conf": "token = in-a-file\n"}
+    secret = {"kind": "Secret", "data": {key: base64.b64encode(text.encode()).decode() for key, text in data.items()}}
+    write_atomic(system.path("/etc/nodebake/objects/10-cluster.yaml"), compact_json.json_list([secret]).decode())
+    passwords = ("plain-word", "quoted word", "encoded; word", "in-a-file")
+    text = Redactor.for_machine(system).redact(" ".join(f"PW={password}" for password in passwords) + " postgres")
+    assert text == f"PW={REDACTED} " * 4 + "postgres"
