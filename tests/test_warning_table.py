@@ -64,7 +64,7 @@ rejected:shop/web
 remote-schema:shop/web  skipped-check:shop/web
 repeated-key
 revoked-credentials:worker-3
-secret-in-git:password  secret-in-git:password  secret-not-ignored:password
+secret-in-git:password
 secure-boot-modules:driver
 security-fixes
 shared-libraries:runc  missing-program:runc
@@ -133,7 +133,6 @@ def test_an_old_name_acknowledges_its_problem_and_no_other_stop(old):
         ("no-storage-class", "unserved-object:NetworkPolicy/shop/deny"),
         ("remote-schema", "skipped-check:security-fixes"),
         ("regenerated-secret", "changing-secret:Secret/shop/db"),
-        ("secret-not-ignored", "secret-in-git:password"),
     ],
 )
 def test_a_name_does_not_acknowledge_a_related_problem(old, new):

@@ -283,6 +283,13 @@ def test_an_application_that_would_continue_without_its_claim_stops_the_build(si
     assert "Deployment.apps app/plain would run without its data" in stops["app/plain"].text
 
 
+def test_a_needed_secret_that_has_left_the_objects_stops_the_build(site: Site) -> None:
+    site.objects = [deployment("db", container="envFrom: [{secretRef: {name: lost}}, {secretRef: {name: never}}]")]
+    for name in ("lost", "unused"):
+        site.previous[f"Secret {name}"] = {3: yaml.safe_load(item("Secret", name))}
+    assert [warning.name for warning in site.check().warnings if warning.stops] == ["lost-secret:default/lost"]
+
+
 def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> None:
     label = "hunter{{ .Values.count }}"
     image = "app:{{ .Values.count }}"

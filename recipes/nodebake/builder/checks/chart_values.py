@@ -191,7 +191,7 @@ def changing_secrets(
         if release.looked_up_kinds and title not in existing:  # the chart may keep a value that only the cluster has
             continue
         if keys := sorted({key for key, _ in _passwords(first.content) - _passwords(second.content)}):
-            remedy = "Set the value in the values file, or let the chart use an existing Secret"
+            remedy = "Set the value in a values file that git ignores, or let the chart use an existing Secret"
             problem = f"gets a new {', '.join(keys)} in each upgrade of its release"
             users = [item for item in others if _names(item.content, first.content)]
             if any(_has_claim(item.content) for item in (*installed, *upgraded, *users)):

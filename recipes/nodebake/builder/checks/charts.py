@@ -21,6 +21,7 @@ from nodebake.builder.checks import (
     definitions,
     effect,
     installation,
+    lost_secrets,
     names,
     prerequisites,
     refusals,
@@ -128,6 +129,7 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         examination.warnings.extend(effect.warnings(cluster, rendered, selection.noting(violation, outcome)))
         examination.warnings.extend(unprotected.warnings(cluster, rendered))
         examination.warnings.extend(abandoned_claims.warnings(selection, materials.previous))
+        examination.warnings.extend(lost_secrets.warnings(examination.warnings, materials.previous))
         examination.warnings.extend(upgrades.warnings(server, cluster, selection, outcome, redactor))
         selection.note_passed(outcome)
         if not is_foreseen:

@@ -11,12 +11,15 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+import yaml
+
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.site import tracked_keys
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
@@ -31,7 +34,7 @@ def warnings(build: Build) -> list[BakeWarning]:
     if build.scratch or not shutil.which("git"):
         return []
     tracked = _tracked_files(build.cluster.file.resolve().parent)
-    manifests = _secret_manifests(build)
+    manifests = _secret_manifests(build) | _secret_values(build)
     files = _secret_files(build) | manifests
     # Whoever has acknowledged all password files has not accepted a leak of these.
     own_kinds = dict.fromkeys(manifests, Kind.SECRET_MANIFEST_IN_GIT)
@@ -39,17 +42,15 @@ def warnings(build: Build) -> list[BakeWarning]:
     found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
     for path, content in files.items():
         if path.resolve() in tracked:
-            text = (
-                f"git tracks {path}, which contains {content}. Remove it from the repository with `git rm --cached`, "
-                "and add it to .gitignore. If it was committed, replace the secret"
-            )
-            found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
+            problem = f"git tracks {path}, which contains {content}. If it was committed, replace the secret"
+            remedy = "Remove the file from the repository with `git rm --cached`, add it to .gitignore"
         elif path.is_file() and _would_be_committed(path.resolve(), build):
-            text = (
-                f"git does not ignore {path}, which contains {content}. Move the file out of the repository, or add it "
-                "to .gitignore"
-            )
-            found.append(BakeWarning(Kind.SECRET_NOT_IGNORED, text, path.name))
+            problem = f"git does not ignore {path}, which contains {content}, so the next commit would publish it"
+            remedy = "Add the file to .gitignore"
+        else:
+            continue
+        text = f"{problem}. {remedy}, and save a copy elsewhere, because a clone will lack it"
+        found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
     return found + _ignored_store(build, tracked) + _refused_repository(build)
 
 
@@ -117,6 +118,37 @@ def _secret_manifests(build: Build) -> dict[Path, str]:
                     if kinds.group_kind(item) == ("", "Secret") and any(values):
                         files[file.path] = f"the values of the {kinds.title(item)}"
     return files
+
+
+def _secret_values(build: Build) -> dict[Path, str]:
+    """Return path -> description for the Helm values files that set a password."""
+    files = {}
+    for path in {path for chart in build.cluster.helm_charts for path in chart.values_files}:
+        with suppress(yaml.YAMLError, RecursionError, OSError):  # Helm reports a file that cannot be read
+            content = path.read_bytes()
+            nodes = list(yaml.compose_all(content, Loader=LOADER)) if b"password" in content.lower() else []
+            if key := _password_key(nodes):
+                files[path] = f"a value for {key}"
+    return dict(sorted(files.items()))
+
+
+def _password_key(nodes: list[yaml.Node]) -> str:
+    """Return a key that ends in "password" and has a text, or "". An alias is followed only once."""
+    visited = set()
+    while nodes:
+        node = nodes.pop()
+        if id(node) in visited or isinstance(node, yaml.ScalarNode):
+            continue
+        visited.add(id(node))
+        if isinstance(node, yaml.SequenceNode):
+            nodes += node.value
+            continue
+        for key, value in node.value:
+            is_text = value.tag == "tag:yaml.org,2002:str" and value.value
+            if is_text and re.fullmatch(r"[\w-]*password", str(key.value), re.IGNORECASE):
+                return str(key.value)
+            nodes.append(value)
+    return ""
 
 
 def _tracked_files(folder: Path) -> set[Path]:

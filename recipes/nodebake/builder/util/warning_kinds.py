@@ -60,6 +60,12 @@ class Kind(StrEnum):
         "an application would [continue without the claim's data](helm-charts.md#abandoned-claims), for example "
         "because its StatefulSet has another name",
     )
+    LOST_SECRET = (
+        "lost-secret",
+        Group.STOP,
+        "Secret",
+        "a workload needs a Secret that has left `extraObjects`, perhaps because this clone lacks its file",
+    )
     CHANGING_SECRET = (
         "changing-secret",
         Group.STOP,
@@ -91,13 +97,14 @@ class Kind(StrEnum):
         "secret-in-git",
         Group.STOP,
         "file name",
-        "git tracks a password file or a private key that the cluster file or `key=` names",
+        "git does not ignore a password file or a private key that the cluster file or `key=` names",
     )
     SECRET_MANIFEST_IN_GIT = (
         "secret-manifest-in-git",
         Group.STOP,
         "file name",
-        "git tracks a file of `extraObjects` that has the values of a Secret",
+        "git does not ignore a file of `extraObjects` that has the values of a Secret, or a Helm values file that has "
+        "a key ending in `password`",
     )
     CLUSTER_KEYS_IN_GIT = (
         "cluster-keys-in-git",
@@ -299,13 +306,6 @@ class Kind(StrEnum):
         "the last change has removed a machine or an administrator, [perhaps by "
         "mistake](../runbook/undo-a-build.md#a-machine-was-removed-by-mistake)",
     )
-    SECRET_NOT_IGNORED = (
-        "secret-not-ignored",
-        Group.BUILD,
-        "file name",
-        "git neither tracks nor ignores a password file, a private key or the manifest of a Secret, so the next "
-        "commit may include the file",
-    )
     HUGE_MEDIA = (
         "huge-media",
         Group.BUILD,
@@ -374,7 +374,6 @@ FORMER_KINDS: Final = {
     "one-load-balancer": Successor(Kind.LOW_REDUNDANCY, "load-balancer"),
     "pods-per-node": Successor(Kind.CLUSTER_SIZE, "pods-per-node"),
     "remote-schema": Successor(Kind.SKIPPED_CHECK, ".*/.*"),
-    "secret-in-git": Successor(Kind.SECRET_NOT_IGNORED),
     "shared-libraries": Successor(Kind.MISSING_PROGRAM, "[^/]+"),
     "total-pods": Successor(Kind.CLUSTER_SIZE, "total-pods"),
     "unchecked-objects": Successor(Kind.SKIPPED_CHECK, "objects"),

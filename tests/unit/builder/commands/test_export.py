@@ -123,10 +123,10 @@ def test_an_export_warns_of_advisories_and_of_a_password_in_git(outside: Build) 
     host.file(".gitignore", "/build/\n")
     host.file("password", "hunter2\n")
     settings = "versions: {runc: v1.5.0}\ndownloads: {hosts: [{host: a.test, username: u, passwordFile: password}]}\n"
-    build = host.create_build(host.file("ha.yaml", FILE + settings))
+    build = host.create_build(host.file("ha.yaml", f"{FILE}{settings}acknowledgedWarnings: [secret-in-git]\n"))
     exported(build)
     kinds = {warning.name.partition(":")[0] for warning in build.host.progress.warning_log.entries}
-    assert kinds == {"advisories", "secret-not-ignored"}
+    assert kinds == {"advisories", "secret-in-git"}
 
 
 def test_after_an_import_outdated_asks_no_server(outside: Build, inside: Build) -> None:

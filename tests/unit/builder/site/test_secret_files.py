@@ -15,6 +15,7 @@ from nodebake.builder.site import secret_files
 from nodebake.builder.util.errors import BakeError
 from tests.support import many_sites
 from tests.support.build_host import FILE, Host
+from tests.support.charts import package
 
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
 
@@ -116,3 +117,27 @@ def test_a_secrets_manifest_that_git_tracks_stops_the_build(host: Host, fields: 
 
     assert [warning.name for warning in warnings if warning.stops] == ["secret-manifest-in-git:login.yaml"] * stops
     assert "hunter2" not in str(warnings)
+
+
+@pytest.mark.parametrize(
+    ("values", "stops"),
+    [
+        ("auth: {postgresPassword: hunter2}", True),
+        ("a: 1\n---\nusers: [{name: a, password: 'hunter2'}]", True),
+        ("auth: {password: '', usePassword: true, existingSecretPasswordKey: key, adminPassword: null}", False),
+        ("a: &a [*a, *a]  # password: hunter2", False),
+    ],
+)
+def test_a_password_in_helm_values_stops_the_build_before_the_commit(host: Host, values: str, stops: bool) -> None:
+    subprocess.run(["git", "init", "--quiet", host.root], check=True)
+    host.file("values.yaml", values)
+    package(host.root / "db.tgz")
+    charts = "helmCharts: [{name: db, chart: db.tgz, valuesFile: values.yaml}]\n"
+    build = host.create_build(host.file("ha.yaml", FILE + charts))
+
+    warnings = secret_files.warnings(build)
+
+    assert [warning.name for warning in warnings if warning.stops] == ["secret-manifest-in-git:values.yaml"] * stops
+    assert "hunter2" not in str(warnings)
+    host.file(".gitignore", "/values.yaml\n")
+    assert secret_files.warnings(build) == []

@@ -66,8 +66,10 @@ def test_all_stops_are_listed_with_lines_that_acknowledge_them(host):
 
 def test_validate_fails_and_names_the_stops(host):
     file = host.file("ha.yaml", FILE + REGISTRY)
-    assert not run_checks(host.create_build(file)).errors, "git only might track the file"
-    git(host, "add", "password")
+    assert run_checks(host.create_build(file)).document["stops"] == ["secret-in-git:password"], "before the commit"
+    host.file(".gitignore", "/password\n")
+    assert not run_checks(host.create_build(file)).errors
+    git(host, "add", "--force", "password")
     result = run_checks(host.create_build(file))
     assert result.document["stops"] == ["secret-in-git:password"] and len(result.errors) == 1
     assert result.document["checks"][0]["status"] == "failed"
