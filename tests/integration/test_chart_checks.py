@@ -272,12 +272,13 @@ def test_an_application_that_would_continue_without_its_claim_stops_the_build(si
         "moved",
         f"{{{{ if {is_old} }}}}\n{mounting('own', 'moved')}\n{{{{ else }}}}\n{deployment('own')}\n{{{{ end }}}}",
     )
+    site.previous["app/first-name"] = {3: helm.ChartInputs(site.chart("second-name", claim("own")).read_bytes(), "")}
     site.objects = [mounting("new", "new"), mounting("moved, namespace: app", "moved")]
     site.previous["Deployment.apps old"] = {3: yaml.safe_load(mounting("old", "old"))}
 
     stops = {warning.subject: warning for warning in site.check().warnings if warning.kind == "abandoned-claim"}
 
-    assert stops.keys() == {"app/data-db-old-N", "app/plain", "default/old"}
+    assert stops.keys() == {"app/data-db-old-N", "app/plain", "default/old", "app/first-name"}
     assert all(warning.stops for warning in stops.values())
     assert "the new claim app/data-db-new-N would start empty" in stops["app/data-db-old-N"].text
     assert "Deployment.apps app/plain would run without its data" in stops["app/plain"].text

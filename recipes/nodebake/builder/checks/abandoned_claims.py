@@ -15,6 +15,7 @@ from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol.claims import name_of
 
 _REMEDY = "Restore the earlier name or value, or let the workload mount the existing claim"
 
@@ -36,16 +37,30 @@ def warnings(selection: Selection, previous: Forms) -> list[BakeWarning]:
             changes.append((f"the release {name}", earlier, part.isolated_objects))
             everything += part.isolated_objects
     in_use = _mounted(everything)
-    return [
-        BakeWarning(
-            Kind.ABANDONED_CLAIM, f"{source}: nothing mounts the claim {claim} any more, {why}. {_REMEDY}", claim
-        )
+    problems = {
+        claim: f"{source}: nothing mounts the claim {claim} any more, {consequence}"
         for source, old, new in changes
-        for claim, why in dict(find(old, new, in_use)).items()
-    ]
+        for claim, consequence in _abandoned(old, new, in_use)
+    }
+    problems.update(_renamed_releases(selection, previous))
+    return [BakeWarning(Kind.ABANDONED_CLAIM, f"{text}. {_REMEDY}", subject) for subject, text in problems.items()]
 
 
-def find(old: Sequence[Object], new: Sequence[Object], in_use: set[str]) -> Iterator[tuple[str, str]]:
+def _renamed_releases(selection: Selection, previous: Forms) -> Iterator[tuple[str, str]]:
+    """Yield the title and a description of each release whose chart returns under a new name, with new claims."""
+    removed = {
+        form.archive: name
+        for name, forms in previous.items()
+        for form in forms.values()
+        if isinstance(form, ChartInputs) and name not in selection.parts
+    }
+    for name, part in selection.parts.items():
+        if isinstance(part, Release) and name not in previous and (old_name := removed.get(part.inputs.archive)):
+            for claim in (claim for item in part.isolated_objects for claim in workload_claims.created(item)):
+                yield old_name, f"the release {old_name} is now {name}, whose claim {name_of(claim)} would start empty"
+
+
+def _abandoned(old: Sequence[Object], new: Sequence[Object], in_use: set[str]) -> Iterator[tuple[str, str]]:
     """Yield NAMESPACE/NAME and an explanation for each abandoned claim.
 
     A claim that leaves together with its workload is not abandoned, unless a new claim appears in its namespace.

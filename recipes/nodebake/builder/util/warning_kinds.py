@@ -56,7 +56,7 @@ class Kind(StrEnum):
     ABANDONED_CLAIM = (
         "abandoned-claim",
         Group.STOP,
-        "claim",
+        "claim, or renamed release",
         "an application would [continue without the claim's data](helm-charts.md#abandoned-claims), for example "
         "because its StatefulSet has another name",
     )
