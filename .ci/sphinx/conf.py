@@ -20,7 +20,7 @@ html_css_files = ["tables.css"]
 
 RUNBOOK = "recipes/docs/runbook/README"
 LISTED_LINK = re.compile(r"^- \[(.+?)\]\((\S+)\.md\)", re.MULTILINE)
-LAB_LINK = re.compile(r"\[([^]]+)\]\([./]*(tests/lab/\w+\.md)[^)]*\)")
+TEST_LINK = re.compile(r"\[([^]]+)\]\([./]*(tests/(?:frozen|lab)/\w+\.md)[^)]*\)")
 
 
 def groups(index: str) -> dict[str, list[str]]:
@@ -48,15 +48,15 @@ def write_group_pages(app: Sphinx) -> None:
         index.with_stem(group_page(heading)).write_text(text)
 
 
-def name_lab_file(link: re.Match[str]) -> str:
-    """Replace a link to the lab's records, which are not on the site, with their path."""
+def name_test_file(link: re.Match[str]) -> str:
+    """Replace a link to a page about tests, which is not on the site, with its path."""
     text, path = link.groups()
     return f"`{path}`" if text == path else f"{text} in the repository's `{path}`"
 
 
 def prepare_page(app: Sphinx, name: str, source: list[str]) -> None:
     text = source[0].replace("```mermaid", "```text")  # drawing the diagram would load a script from another host
-    text = LAB_LINK.sub(name_lab_file, text)
+    text = TEST_LINK.sub(name_test_file, text)
     if name == root_doc:
         for heading, entries in groups(text).items():
             text += toctree(entries, ":hidden:", f":caption: {heading}")
