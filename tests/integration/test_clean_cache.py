@@ -1,11 +1,14 @@
 """`doit clean --cache` is the only command that deletes from the download cache."""
 
+import pytest
+
 from nodebake.builder.model.files import Fetched, Image, Origin
 from nodebake.builder.sources import replaced_layers
 from nodebake.builder.sources.cache import Cache
 from tests.conftest import copy_project
 
 
+@pytest.mark.slow
 def test_only_replaced_layers_are_removed(tmp_path):
     project = copy_project(tmp_path)
     (tmp_path / "build/downloads").unlink()

@@ -212,6 +212,7 @@ def test_sites_with_the_same_name_have_different_keys(site: Site, keys: Path, tm
         encryption.EncryptedFiles(site.store, Key(stores.key_of(other.store)))
 
 
+@pytest.mark.slow
 def test_a_first_build_can_be_killed_at_each_step(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host = tmp_path / "host"
     shutil.copytree(site.root, host / "site", ignore=shutil.ignore_patterns(".git"))
@@ -512,6 +513,7 @@ def test_an_older_copy_is_brought_up_to_date(both: Site) -> None:
 
 
 @pytest.mark.parametrize("keeps_plain_files", [False, True])
+@pytest.mark.slow
 def test_a_person_decides_between_different_changes(both: Site, keeps_plain_files: bool) -> None:
     colleague = both.clone()
     theirs = colleague.build(1).secrets

@@ -52,6 +52,7 @@ def test_a_failure_stops_the_other_sites_unless_the_command_continues(doit: Doit
     assert (tmp_path / "sites/ams1.id").read_text() != (tmp_path / "sites/lon1.id").read_text()
 
 
+@pytest.mark.slow
 def test_a_key_in_a_pipe_opens_all_stores(doit: Doit, tmp_path: Path) -> None:
     (tmp_path / "sites/lon1.yaml").unlink()
     key = f"{pyrage.x25519.Identity.generate()}\n"
