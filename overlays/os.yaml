@@ -1,5 +1,5 @@
 # The operating system image: Debian 13's packages, unpacked without running their scripts. overlays/os/ has further files.
-# {arch} is amd64 or arm64.
+# {arch} is amd64 or arm64. {kernel} is the same, with rt- in front for `operatingSystem.kernel: realtime`.
 packages: # with their dependencies
   - "?essential"
   - apparmor
@@ -50,7 +50,7 @@ packages: # with their dependencies
   - tcpdump
   - vim-tiny
   # the kernel, and the firmware of network cards and storage adapters
-  - linux-image-{arch}
+  - linux-image-{kernel}
   - firmware-bnx2
   - firmware-bnx2x
   - firmware-intel-misc

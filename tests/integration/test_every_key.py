@@ -103,6 +103,7 @@ VALUES: dict[str, Any] = {
     "images.pools": ["pool"],
     "ingress": True,
     "interface": "eno2",
+    "kernel": "realtime",
     "kernelArgs": ["iommu=pt"],
     "kernelModules": ["nvme_tcp"],
     "kubelet.config": {"eventBurst": 9},

@@ -37,10 +37,10 @@ def tools(host: BuildHost) -> Iterator[Tools]:
 
 
 def test_modules_are_checked_and_completed(host: BuildHost, tools: Tools, tmp_path: Path) -> None:
-    definition = tree.Definition.read("amd64")
+    definition = tree.Definition.read("amd64", "standard")
     kernel = max(packages.obtain(definition.packages, "amd64", samples.ha(), host), key=lambda deb: deb.size)
     site = load(tmp_path, cluster("operatingSystem: {kernelModules: [nbd, snd-dummy]}"))
-    assert image.requested_modules(site, "amd64", image.left_out_modules("amd64", host)) == ["snd_dummy"]
+    assert image.requested_modules(site, "amd64", image.left_out_modules(site, "amd64", host)) == ["snd_dummy"]
     root = tmp_path / "root"
     left_out = tmp_path / "left-out"
     tree.unpack([kernel], definition, root, tmp_path / "vmlinuz", left_out)

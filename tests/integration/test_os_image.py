@@ -80,7 +80,7 @@ def test_scanners_find_the_packages_and_the_kernels_configuration(
     assert set(subprocess.check_output(query, text=True).splitlines()) == {
         f"{deb.origin.component} {deb.origin.version} install ok installed"
         for deb in system.packages
-        if deb.origin.component not in Definition.read("amd64").boot
+        if deb.origin.component not in Definition.read("amd64", "standard").boot
     }
     assert "CONFIG_MICROCODE=y" in (tmp_path / f"os/boot/config-{system.version.rpartition('-')[0]}").read_text()
 

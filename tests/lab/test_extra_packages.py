@@ -37,7 +37,7 @@ DROP_IN = "[Service]\nExecStartPre=+chown zabbix:zabbix /var/log/zabbix-agent -R
 def write_driver(project: Project, target: Path) -> None:
     """Write a vendor's package with an unsigned module that needs drm.ko, as graphics drivers do."""
     host = BuildHost(build=project.root / "build", progress=Lines(), choices=project.lock("packages"))
-    base = packages.obtain(Definition.read("amd64").packages, "amd64", samples.ha(), host)
+    base = packages.obtain(Definition.read("amd64", "standard").packages, "amd64", samples.ha(), host)
     kernel = next(deb for deb in base if re.match(r"linux-image-\d", deb.name))
     script = 'dpkg-deb --fsys-tarfile "$0" | tar -xO --wildcards "*/vgem.ko.xz"'
     module = lzma.decompress(subprocess.check_output(["sh", "-c", script, kernel.path]))

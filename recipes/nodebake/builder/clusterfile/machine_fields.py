@@ -117,8 +117,11 @@ def debian_package(text: str) -> str:
     # apt reads a final "-" as a request to remove the package.
     if not re.fullmatch("[a-z0-9][a-z0-9+.-]{0,98}[a-z0-9+]", text):
         raise Malformed("this is not a valid Debian package name", "Use a value like nvme-cli or debs/agent.deb.")
-    if text.startswith("linux-image-") or text.endswith("dkms"):
-        raise Malformed(f"cannot add {text}: the kernel is fixed", "Add compiled modules as a .deb file.")
+    if text.startswith("linux-image-"):
+        remedy = "Remove it. For the real-time kernel, set operatingSystem.kernel: realtime."
+        raise Malformed(f"cannot add {text}: the image has only one kernel", remedy)
+    if text.endswith("dkms"):
+        raise Malformed(f"cannot add {text}: the build compiles no modules", "Add compiled modules as a .deb file.")
     return text
 
 

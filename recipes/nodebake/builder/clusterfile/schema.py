@@ -22,7 +22,7 @@ from pydantic_core import ErrorDetails, PydanticCustomError
 
 from nodebake.builder.clusterfile import fields, ipv6_fields, kernel_args, locations, machine_fields
 from nodebake.builder.clusterfile.locations import Document, YamlValue
-from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, KeyType, Media, Role
+from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, Kernel, KeyType, Media, Role
 from nodebake.builder.model.findings import Loc
 from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.model.versions import SERIES
@@ -460,6 +460,7 @@ class OperatingSystem(SystemSettings):
         "debian",
         description="debian: ISOs install Debian 13, and updates renew it; none: machines have their own Linux",
     )
+    kernel: Kernel = Field("standard", description="Debian's kernel to install. realtime: the one with PREEMPT_RT")
     extra_packages: list[DebianPackage] = Field(
         [], description="Debian packages or .deb files to add to the operating system. Their scripts do not run"
     )

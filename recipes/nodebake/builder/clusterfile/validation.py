@@ -242,6 +242,7 @@ class _Rules:
     def _check_operating_system(self) -> None:
         system = self.spec.operating_system
         for group, key, value in (
+            ("operatingSystem", "kernel", system.kernel != "standard"),
             ("operatingSystem", "extraPackages", system.extra_packages),
             ("operatingSystem", "diskEncryption", system.disk_encryption),
             ("media", "isoPassphrase", self.spec.media.iso_passphrase),

@@ -30,6 +30,7 @@ Arch = Literal["amd64", "arm64"]
 Role = Literal["control-plane", "worker", "etcd", "load-balancer"]
 LoadBalancer = Literal["local", "nodes", "external"]
 Media = Literal["full", "thin"]
+Kernel = Literal["standard", "realtime"]
 Approval = Literal["inventory", "group"]
 KeyType = Literal["ecdsa-p256", "ecdsa-p384", "rsa-2048", "rsa-3072", "rsa-4096"]
 Source = Literal["release", "modules"]
@@ -468,6 +469,7 @@ class Cluster:
     console_password: bool | str = field(default=True, repr=False)  # True: generated. A text is a hash, see crypt(5)
     max_file_size: int | None = None  # bytes in each piece of a bundle or an export; None: whole files
     operating_system: Literal["debian", "none"] = "debian"
+    kernel: Kernel = "standard"
     extra_packages: tuple[str, ...] = ()  # Debian packages for the operating system image
     local_packages: tuple[LocalPackage, ...] = ()  # the .deb files among extraPackages
     absent_architectures: tuple[Arch, ...] = ()  # in a rehearsal: those of the site that the lab cannot run

@@ -71,7 +71,7 @@ class LastBuild:
 
     def left_out_modules(self, build: Build, arch: Arch) -> list[str]:
         """Return the left-out modules of the locked kernel. If the cache lacks it, return those of the last build."""
-        return system_image.left_out_modules(arch, build.host) or self.left_out.get(arch, [])
+        return system_image.left_out_modules(build.cluster, arch, build.host) or self.left_out.get(arch, [])
 
     def shared_files(self, settings: str) -> Iterator[File]:
         """Yield the node files that machines share, for a key of the attribute `settings`."""

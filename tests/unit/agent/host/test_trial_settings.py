@@ -73,4 +73,4 @@ def test_the_way_back_is_shown_before_a_kernel_can_hang() -> None:
 
 
 def test_the_image_collects_crash_records_of_a_failed_trial() -> None:
-    assert "systemd-pstore.service" in Definition.read("amd64").enabled
+    assert "systemd-pstore.service" in Definition.read("amd64", "standard").enabled

@@ -73,6 +73,7 @@ VALUES: dict[str, Any] = {
     "installBy": "30d",
     "interface": "eno1",
     "isoPassphrase": True,
+    "kernel": "realtime",
     "kernelArgs": ["iommu=pt"],
     "kernelModules": ["nvme_tcp"],
     "keyType": "ecdsa-p384",

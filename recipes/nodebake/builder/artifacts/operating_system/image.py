@@ -78,11 +78,11 @@ class _Packages(NamedTuple):
     modules: list[str]
 
 
-def definition_digest(arch: Arch) -> str:
+def definition_digest(cluster: Cluster, arch: Arch) -> str:
     """Return a digest (hex) of everything in Nodebake that affects the image."""
     files = [*_own_files(), *overlays.render(overlays.OVERLAYS / overlays.INITRD, {})]
     contents = [(file.path, file.mode, file.data, file.link) for file in files]
-    return hashlib.sha256(repr([_LAYOUT, Definition.read(arch), contents]).encode()).hexdigest()
+    return hashlib.sha256(repr([_LAYOUT, Definition.read(arch, cluster.kernel), contents]).encode()).hexdigest()
 
 
 def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
@@ -91,10 +91,10 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
     Raises:
         BakeError: Packages cannot be obtained, or extraPackages cannot work in the image.
     """
-    definition = Definition.read(arch)
+    definition = Definition.read(arch, cluster.kernel)
     debs = _packages(definition, cluster, arch, host)
     all_debs = [*debs.base, *debs.extra, *debs.boot]
-    inputs = [definition_digest(arch), *(deb.sha256 for deb in all_debs), *debs.modules]
+    inputs = [definition_digest(cluster, arch), *(deb.sha256 for deb in all_debs), *debs.modules]
     key = hashlib.sha256(" ".join(inputs).encode()).hexdigest()
     entry = LockEntry(host, SECTION, key)
     built: dict[str, Any] | None = entry.verified()
@@ -127,7 +127,7 @@ def obtain(cluster: Cluster, arch: Arch, host: BuildHost) -> OsImage:
 
 def debian_requests(cluster: Cluster, arch: Arch) -> list[Request]:
     """Return the requests for the packages of the image: boot loaders, the base, and the base with extras."""
-    definition = Definition.read(arch)
+    definition = Definition.read(arch, cluster.kernel)
     requests = [Request.of(definition.boot, "only", arch), Request.of(definition.packages, "whole", arch)]
     # Resolve all together: the image may already satisfy a dependency that has alternatives.
     local = [package for package in cluster.local_packages if package.suits(arch)]
@@ -139,12 +139,12 @@ def requested_modules(cluster: Cluster, arch: Arch, left_out: Iterable[str]) -> 
     return sorted(set(map(modules.name_of, cluster.kernel_modules(arch))).intersection(left_out))
 
 
-def left_out_modules(arch: Arch, host: BuildHost) -> list[str]:
+def left_out_modules(cluster: Cluster, arch: Arch, host: BuildHost) -> list[str]:
     """Return the names of the kernel's modules that the image normally leaves out, sorted.
 
     Nothing is downloaded: the result is empty while the cache lacks the locked kernel.
     """
-    definition = Definition.read(arch)
+    definition = Definition.read(arch, cluster.kernel)
     names: list[str] = []
     with packages.reading(host.choices):
         for deb in Request.of(definition.packages, "whole", arch).entry(host).claimed() or ():
@@ -187,7 +187,7 @@ def _packages(definition: Definition, cluster: Cluster, arch: Arch, host: BuildH
             f"{min(name for name in base_names if name.startswith('linux-image-'))}",
         )
     base = [deb for deb in debs if deb.origin.component in base_names]
-    left_out = left_out_modules(arch, host) if cluster.kernel_modules(arch) else []
+    left_out = left_out_modules(cluster, arch, host) if cluster.kernel_modules(arch) else []
     return _Packages(base, extra, loaders, requested_modules(cluster, arch, left_out))
 
 

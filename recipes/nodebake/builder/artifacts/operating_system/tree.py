@@ -15,7 +15,7 @@ from pathlib import Path
 import yaml
 from debian.debfile import DebFile
 
-from nodebake.builder.model.cluster import Arch
+from nodebake.builder.model.cluster import Arch, Kernel
 from nodebake.builder.model.files import Fetched, File
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian import packages, runtime
@@ -51,9 +51,11 @@ class Definition:
     masked: Sequence[str]
 
     @classmethod
-    def read(cls, arch: Arch) -> Definition:
+    def read(cls, arch: Arch, kernel: Kernel) -> Definition:
         text = (overlays.OVERLAYS / "os.yaml").read_text(encoding="utf-8")
-        fields = yaml.load(text.replace("{arch}", arch), Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
+        flavour = f"rt-{arch}" if kernel == "realtime" else arch
+        text = text.replace("{arch}", arch).replace("{kernel}", flavour)
+        fields = yaml.load(text, Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
         fields["boot"] += fields.pop("microcode")[arch]
         return cls(**fields)
 

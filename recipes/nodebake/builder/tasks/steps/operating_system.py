@@ -33,7 +33,7 @@ class OperatingSystems(ArchitectureStep):
     def inputs(self, key: Arch) -> Mapping[str, object]:
         cluster = self.build.cluster
         return {
-            "definition": image.definition_digest(key),
+            "definition": image.definition_digest(cluster, key),
             "packages": [*cluster.extra_packages, *map(str, cluster.local_packages)],
             "modules": cluster.kernel_modules(key),
             "versions": [request.entry(self.build.host).claimed() for request in image.debian_requests(cluster, key)],

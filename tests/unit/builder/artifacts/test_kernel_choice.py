@@ -1,0 +1,29 @@
+"""A cluster chooses between Debian's kernels."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodebake.builder.artifacts.operating_system import image
+from tests.support.cluster_files import cluster, errors, load
+
+
+@pytest.mark.parametrize("arch", ["amd64", "arm64"])
+def test_the_image_has_only_the_chosen_kernel(tmp_path, arch):
+    digests = set()
+    for line, package in (("", "linux-image"), ("operatingSystem: {kernel: realtime}", "linux-image-rt")):
+        site = load(tmp_path, cluster(line))
+        names = {name for request in image.debian_requests(site, arch) for name in request.names}
+        assert {name for name in names if name.startswith("linux-image")} == {f"{package}-{arch}"}
+        digests.add(image.definition_digest(site, arch))
+    assert len(digests) == 2
+
+
+def test_a_kernel_among_the_extra_packages_leads_to_the_key(tmp_path):
+    [(_, _, _, remedy)] = errors(tmp_path, cluster("operatingSystem: {extraPackages: [linux-image-rt-amd64]}"))
+    assert "operatingSystem.kernel: realtime" in remedy
+
+
+def test_machines_with_their_own_linux_cannot_choose(tmp_path):
+    [(_, _, problem, _)] = errors(tmp_path, cluster("operatingSystem: {type: none, kernel: realtime}"))
+    assert "cannot use kernel with operatingSystem.type: none" in problem
