@@ -6,6 +6,7 @@ annotations of claims and pods, so no value may raise an error.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -18,6 +19,10 @@ COMMAND = "nodebake.local/backup-command"  # on a pod: the command that writes a
 PATH = "nodebake.local/backup-path"  # on a pod: the container's directory that the archive stands for
 ENABLED = "nodebake.local/backup"  # on a claim: "false" leaves it out
 LIMIT = "nodebake.local/backup-limit"  # on a namespace: the largest copy of each claim, as a quantity
+PAUSE = "nodebake.local/backup-pause"  # on a namespace: the longest pause of its containers for a copy, such as 20s
+
+DEFAULT_PAUSE_S = 5
+MAX_PAUSE_S = 300
 
 _MAX_DIRECTORY = 255  # characters
 _MAX_COMMAND = 4096  # characters; shlex needs seconds for the longest annotation
@@ -31,6 +36,15 @@ class Method(StrEnum):
     FILES = "files"
     OPTED_OUT = "opted out"
     NONE = "none"
+
+
+class Kind(StrEnum):
+    """The sources of a copy. All but LIVE_FILES are consistent."""
+
+    APPLICATION = "application"  # the output of a backup command
+    IDLE_FILES = "idle-files"  # no file has changed during the copy
+    PAUSED_FILES = "paused-files"  # a clone that was made while the containers were paused
+    LIVE_FILES = "live-files"
 
 
 @dataclass(frozen=True)
@@ -67,6 +81,14 @@ def name_of(claim: Json) -> str:
 def annotations_of(item: Json) -> Mapping[str, str]:
     """Return the annotations of an object."""
     return (item.get("metadata") or {}).get("annotations") or {}
+
+
+def pause_s(namespace: Json) -> float:
+    """Return the seconds for which a copy may pause a namespace's containers, or raise ValueError."""
+    text = str(annotations_of(namespace).get(PAUSE, f"{DEFAULT_PAUSE_S}s"))
+    if not re.fullmatch(r"[0-9]{1,3}s", text) or int(text[:-1]) > MAX_PAUSE_S:
+        raise ValueError(f"the annotation {PAUSE} of its namespace is not a time between 0s and {MAX_PAUSE_S}s")
+    return int(text[:-1])
 
 
 def coverage(claim: Json, pods: Iterable[Json], *, is_local: bool, has_target: bool) -> Coverage:
