@@ -20,6 +20,7 @@ from ..etcd import backup_target
 from .archive import Archive, IncompleteArchive
 from .program import Program
 from .repository import Repository, RepositoryError, file_name
+from .survey import Claim
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +31,50 @@ _RESERVE = 1 << 30  # bytes that stay free on a mounted target, for etcd's backu
 _PACK = 16 << 20  # bytes that restic collects before it writes a file
 _PROGRESS_S = 10
 _RAISE_LIMIT = f" (to allow more, set the annotation {claims.LIMIT} on its namespace)"
+
+
+@dataclass(frozen=True)
+class Taken:
+    """A copy that a node has written. All values are the node's word.
+
+    Attributes:
+        snapshot: The full ID of restic's snapshot.
+        kind: The source of the data.
+        size: Bytes on the volume's disk without holes, or the bytes of a backup command's archive.
+        is_empty: The copy has only directories.
+        directory: The place of the data, relative to the top of the volume. "" is the top.
+        fingerprint: The result of still.fingerprint(), or "" for a backup command.
+        memo: The facts that still.read_all() needs for the next copy.
+        doubt: The cause and the remedies if the copy is not consistent, otherwise "".
+    """
+
+    snapshot: str
+    kind: claims.Kind
+    size: int
+    is_empty: bool
+    directory: str
+    fingerprint: str
+    memo: str
+    doubt: str
+
+
+@dataclass(frozen=True)
+class Order:
+    """A request to copy one claim.
+
+    Attributes:
+        claim: The claim.
+        repository: The claim's own repository, which must exist.
+        tags: The tags of the snapshot, name -> value.
+        parent: The last copy in this repository, or None to read everything.
+        limit: The largest size of the copy in bytes, if the namespace has one.
+    """
+
+    claim: Claim
+    repository: Repository
+    tags: dict[str, str]
+    parent: Taken | None
+    limit: int | None
 
 
 @dataclass(frozen=True)
