@@ -131,7 +131,6 @@ def test_all_mistakes_are_reported_at_once_without_their_values(site: Site, monk
 
 def test_a_chart_that_helm_refuses_hides_no_other_mistake(site: Site) -> None:
     site.chart("fail", '{{ fail (print "too weak: " .Values.password) }}', values=f"password: {SECRET}")
-    site.chart("yaml", values="a: 1\nb: c: d\n")
     site.chart("dns", item("ConfigMap", "coredns, namespace: kube-system"))
     site.chart("pod", item("Pod", "a", "spec: {hostPID: true, containers: [{name: a, image: 'a:1'}]}"))
     site.chart("old", files={"Chart.yaml": "{apiVersion: v2, name: app, version: 1.0.0, kubeVersion: '< 1.20.0-0'}"})
@@ -140,7 +139,6 @@ def test_a_chart_that_helm_refuses_hides_no_other_mistake(site: Site) -> None:
         ("app/old: chart requires kubeVersion: < 1.20.0-0", "change kubernetes.version"),
         ("violates PodSecurity", "accept=rejected:app/pod"),
         ("c.yaml:7:14: cannot install the release app/fail", "app/templates/0.yaml:1:3): too weak: ..."),
-        ("yaml:2:5: ", "cannot read this YAML"),
         ("app/dns: ", "cannot be imported"),
         ("own.yaml:1: ", "RFC 1123"),
     ]

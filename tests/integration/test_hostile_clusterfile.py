@@ -24,6 +24,7 @@ from hypothesis import strategies as st
 
 from nodebake.builder.artifacts import node, seed
 from nodebake.builder.artifacts.payload import NOT_BUILT
+from nodebake.builder.clusterfile import fields as cluster_fields
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.clusterfile.fields import taint
 from nodebake.builder.credentials import certificates, store
@@ -477,11 +478,31 @@ CHOICES = ("count", "denied", "loadBalancer", "role", "topology", "type")
 FILES = ("ca", "extraObjects", "passwordFile")
 
 
+def usual_spelling(loc: Loc, text: str) -> str:
+    """Return the spelling in which the machines get an accepted text."""
+    match [step for step in loc if isinstance(step, str)]:
+        case [*_, "dnsDomain" | "controlPlaneEndpoint" | "certSANs" | "search" | "ntp" | "host"] | [
+            "nodes" | "pools",
+            "name",
+        ]:
+            return re.sub(r"\.(?=:|$)", "", text.lower())
+        case [*_, "payloadServer" | "mirrors"]:
+            return "/".join([*map(str.lower, text.split("/")[:3]), *text.split("/")[3:]])
+        case [*_, "mac" | "macs"]:
+            return cluster_fields.mac(text)
+        case [*_, "size"]:
+            return cluster_fields.quantity(text)
+        case [*_, "path" | "localStorage"]:
+            return text.removesuffix("/")
+    return text
+
+
 def expected(loc: Loc, new: str, before: Harmless, after: Cluster) -> dict[str, Any] | None:
     """Return the expected contents on the machines, or None if a valid value of this field also changes other values.
 
     loc: the place in the cluster file that has the text `new`.
     """
+    new = usual_spelling(loc, new)
     old = loc[-2] if loc[-1] == "[key]" else at(before.tree, loc)
     key = next(step for step in reversed(loc) if isinstance(step, str) and step != "[key]")
     swapped = {str(old): new}
@@ -490,7 +511,7 @@ def expected(loc: Loc, new: str, before: Harmless, after: Cluster) -> dict[str, 
             assert set(new) <= set("0123456789./:")
             return None
         case _ if key in CHOICES:
-            assert re.fullmatch("[a-z0-9.-]+", new)
+            assert re.fullmatch("[A-Za-z0-9.-]+", new)
             return None
         case _ if key in FILES:
             assert (before.folder / new).resolve().parent == before.folder.resolve()
@@ -503,8 +524,8 @@ def expected(loc: Loc, new: str, before: Harmless, after: Cluster) -> dict[str, 
             endpoint = after.control_plane_endpoint
             assert endpoint is not None and new in (endpoint.host, str(endpoint))
             swapped = {str(before.cluster.control_plane_endpoint): str(endpoint), "q-endpoint.test": endpoint.host}
-        case "mac" | "macs":
-            swapped = {str(old): new.lower().replace("-", ":")}
+        case "localStorage" if after.local_storage is None:
+            return None
         case "interface" if set(new) & set("*?"):
             swapped = {str(old): "nic0"}  # with a MAC address, a pattern is not used as a name
         case "payloadServer":
@@ -613,7 +634,7 @@ def test_words_with_a_special_meaning(word: str, harmless: dict[str, Harmless]) 
         except BakeError:
             continue
         tree = with_text(tree, loc, word)
-        swapped[str(at(before.tree, loc))] = word
+        swapped[str(at(before.tree, loc))] = usual_spelling(loc, word)
     after = load(tree, before.folder)
     actual = contents(after, renamed(before.secrets, before.cluster, after))
     assert reading.replaced(actual, {}) == reading.replaced(before.machines, swapped)

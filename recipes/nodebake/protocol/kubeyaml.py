@@ -18,7 +18,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import yaml
 
@@ -43,6 +43,9 @@ _TYPES: Final[dict[str, tuple[type, ...]]] = {
 _SEPARATOR: Final = re.compile(r"---[ \t\r]*[^# \t\r\n]")  # a separator with content after it, which kubectl refuses
 _MAX_VALUES: Final = 1_000_000  # in one document, after its aliases are expanded
 _MAX_DEPTH: Final = 100  # the deepest schemas of upstream's CustomResourceDefinitions need about 60
+_MAX_ALIASED: Final = 16 << 20  # what all aliases of a file stand for, in bytes
+_VALUE_BYTES: Final = 16  # what each value counts in addition to its text
+MAX_KEY_LENGTH: Final = 1024  # YAML's own limit for a key without the indicator "?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,7 @@ class Parsed:
 
     objects: list[tuple[int, Any]]  # first line, content
     repeated_keys: list[tuple[str, int, int]]  # key, line, column
+    unprintable_keys: list[tuple[str, int, int]]  # the same for keys without quotes that have an invisible character
 
 
 class Malformed(Exception):
@@ -63,20 +67,28 @@ class Malformed(Exception):
         self.column = column
 
 
-def parse(text: str) -> Parsed:
-    """Return the objects of a manifest, with Lists resolved into their items. Raise Malformed if kubectl would fail."""
-    parsed = Parsed([], [])
+def parse(text: str, *, resolves_lists: bool = True) -> Parsed:
+    """Return the objects of a manifest. Raise Malformed if kubectl would fail, or if the text exceeds a limit.
+
+    Args:
+        resolves_lists: Whether to return the items of each List. In Helm's values, `items` is an ordinary key.
+    """
+    parsed = Parsed([], [], [])
+    aliased = 0
     for line, document in _documents(text):
-        builder = _Builder()
+        builder = _Builder(aliased)
         try:
             if isinstance(document, str) and _SEPARATOR.match(document):
                 raise Malformed("only a comment may follow --- in its line", 0, 3)
-            content = document if isinstance(document, dict) else builder.build(document)
-            parsed.objects.extend((line + offset, item) for offset, item in _items(content, builder.lines))
+            content = _checked_json(document) if isinstance(document, dict) else builder.build(document)
+            items = _items(content, builder.lines) if resolves_lists else [(0, content)]
+            parsed.objects.extend((line + offset, item) for offset, item in items)
         except Malformed as error:
             error.line += line
             raise
         parsed.repeated_keys.extend((key, line + offset, column) for key, offset, column in builder.repeated)
+        parsed.unprintable_keys.extend((key, line + offset, column) for key, offset, column in builder.unprintable)
+        aliased = builder.aliased
     return parsed
 
 
@@ -109,6 +121,34 @@ def _documents(text: str) -> Iterator[tuple[int, str | dict[str, Any]]]:
             line = line if _SEPARATOR.match(line) else ""  # ---# is a separator to kubectl, and text to YAML
         lines.append(line.removesuffix("\r") + "\n")  # the last line break may belong to a block scalar
     yield first, "".join(lines)
+
+
+def _checked_json(content: dict[str, Any]) -> dict[str, Any]:
+    """Return a JSON document. Raise Malformed if it exceeds a limit that _Builder enforces for YAML."""
+    level: list[Any] = [content]
+    depth = 0
+    count = 0
+    try:
+        while level := [value for value in level if isinstance(value, (dict, list))]:
+            depth += 1
+            _check_depth(depth)
+            keys = [_key(key) for value in level if isinstance(value, dict) for key in value]
+            level = [child for value in level for child in (value.values() if isinstance(value, dict) else value)]
+            count += len(keys) + len(level)
+            _check_count(count)
+    except ValueError as error:
+        raise Malformed(str(error), 0, 0) from error
+    return content
+
+
+def _check_depth(depth: int) -> None:
+    if depth > _MAX_DEPTH:
+        raise ValueError(f"it is nested deeper than {_MAX_DEPTH} levels")
+
+
+def _check_count(count: int) -> None:
+    if count > _MAX_VALUES:
+        raise ValueError(f"it has more than {_MAX_VALUES:,} values once its aliases are expanded")
 
 
 def _items(content: Any, lines: dict[int, int]) -> Iterator[tuple[int, Any]]:
@@ -196,6 +236,8 @@ def _key(value: Any) -> str:
         return f"{Decimal(text):f}" if -4 <= int(text.partition("e")[2]) < 6 else text
     if not isinstance(value, str):
         raise ValueError("a key must be a string")
+    if len(value) > MAX_KEY_LENGTH:
+        raise ValueError(f"a key is longer than {MAX_KEY_LENGTH:,} characters")
     return value
 
 
@@ -204,27 +246,45 @@ def _position(event: Any) -> tuple[int, int]:
     return event.start_mark.line, event.start_mark.column
 
 
+class _Anchored(NamedTuple):
+    """A value with an anchor, and its measures once the aliases in it are expanded."""
+
+    value: Any
+    values: int
+    size: int  # in bytes, roughly
+    depth: int  # 0 for a scalar
+
+
 @dataclass(slots=True)
 class _Open:
     """A list or mapping whose end has not been read."""
 
     value: Any
     anchor: str | None
-    before: int  # number of values in the document before this one
+    values_before: int  # in the document, before this value
+    size_before: int
+    depth: int = 1
     key: str | None = None
     merges: bool = False  # the next value belongs to the merge key <<
     explicit: set[str] = field(default_factory=set)
 
 
 class _Builder:
-    """Build the value of one document from the parser's events, without recursion."""
+    """Build the value of one document from the parser's events, without recursion.
 
-    def __init__(self) -> None:
+    Args:
+        aliased: The bytes that the aliases in the file's earlier documents stand for.
+    """
+
+    def __init__(self, aliased: int) -> None:
+        self.aliased = aliased
         self.repeated: list[tuple[str, int, int]] = []  # key, line, column
+        self.unprintable: list[tuple[str, int, int]] = []
         self.lines: dict[int, int] = {}  # id of a mapping near the top -> its line
         self._open: list[_Open] = []
-        self._anchors: dict[str, tuple[Any, int]] = {}  # value and its size
+        self._anchors: dict[str, _Anchored] = {}
         self._count = 0
+        self._size = 0
 
     def build(self, text: str) -> Any:
         """Return the document's value.
@@ -232,7 +292,7 @@ class _Builder:
         Raises:
             Malformed: The document is not valid YAML, or exceeds a limit.
         """
-        top = _Open([], None, 0)
+        top = _Open([], None, 0, 0)
         self._open.append(top)
         try:
             for event in yaml.parse(text, Loader=_LOADER):
@@ -257,34 +317,54 @@ class _Builder:
             else:
                 value = scalar(event.value) if event.implicit[0] else event.value
             merges = event.value == "<<" and (event.implicit[0] or event.tag == f"{_TAG}merge")
-            self._put(value, 1, event, merges=merges)
-            self._anchor(event.anchor, value, 1)
+            size = _VALUE_BYTES + len(event.value)
+            self._add(1, size)
+            self._put(value, event, merges=merges)
+            if event.anchor is not None:
+                self._anchors[event.anchor] = _Anchored(value, 1, size, 0)
         elif isinstance(event, (yaml.MappingStartEvent, yaml.SequenceStartEvent)):
-            if len(self._open) > _MAX_DEPTH:
-                raise ValueError(f"it is nested deeper than {_MAX_DEPTH} levels")
+            _check_depth(len(self._open))
             self._anchors.pop(event.anchor or "", None)
-            self._open.append(_Open({} if isinstance(event, yaml.MappingStartEvent) else [], event.anchor, self._count))
+            empty: Any = {} if isinstance(event, yaml.MappingStartEvent) else []
+            self._open.append(_Open(empty, event.anchor, self._count, self._size))
             if len(self._open) < 5:
-                self.lines[id(self._open[-1].value)] = _position(event)[0]
+                self.lines[id(empty)] = _position(event)[0]
         elif isinstance(event, (yaml.MappingEndEvent, yaml.SequenceEndEvent)):
-            closed = self._open.pop()
-            self._put(closed.value, 1, event)
-            self._anchor(closed.anchor, closed.value, self._count - closed.before)
+            self._close(event)
         elif isinstance(event, yaml.AliasEvent):
-            if event.anchor not in self._anchors:
-                raise ValueError(f"there is no complete value with the anchor {event.anchor}")
-            value, size = self._anchors[event.anchor]
-            self._put(value, size, event)
+            self._expand(event)
 
-    def _anchor(self, anchor: str | None, value: Any, size: int) -> None:
-        if anchor is not None:
-            self._anchors[anchor] = value, size
+    def _close(self, event: Any) -> None:
+        closed = self._open.pop()
+        self._add(1, _VALUE_BYTES)
+        self._deepen(closed.depth)
+        self._put(closed.value, event)
+        if closed.anchor is not None:
+            count = self._count - closed.values_before
+            self._anchors[closed.anchor] = _Anchored(closed.value, count, self._size - closed.size_before, closed.depth)
 
-    def _put(self, value: Any, size: int, event: Any, *, merges: bool = False) -> None:
-        """Add a complete value, which consists of `size` values, to the list or mapping around it."""
-        self._count += size
-        if self._count > _MAX_VALUES:
-            raise ValueError(f"it has more than {_MAX_VALUES:,} values once its aliases are expanded")
+    def _expand(self, alias: Any) -> None:
+        if alias.anchor not in self._anchors:
+            raise ValueError(f"there is no complete value with the anchor {alias.anchor}")
+        anchored = self._anchors[alias.anchor]
+        self.aliased += anchored.size
+        if self.aliased > _MAX_ALIASED:
+            raise ValueError(f"its aliases expand to more than {_MAX_ALIASED >> 20} MiB")
+        _check_depth(len(self._open) - 1 + anchored.depth)
+        self._add(anchored.values, anchored.size)
+        self._deepen(anchored.depth)
+        self._put(anchored.value, alias)
+
+    def _add(self, count: int, size: int) -> None:
+        self._count += count
+        self._size += size
+        _check_count(self._count)
+
+    def _deepen(self, child_depth: int) -> None:
+        self._open[-1].depth = max(self._open[-1].depth, child_depth + 1)
+
+    def _put(self, value: Any, event: Any, *, merges: bool = False) -> None:
+        """Add a complete value to the list or mapping around it."""
         parent = self._open[-1]
         if (parent.key is not None or isinstance(parent.value, list)) and type(value) in (int, float):
             value = number(value)
@@ -303,6 +383,8 @@ class _Builder:
                 parent.key = _key(value)
                 if parent.key in parent.explicit:
                     self.repeated.append((parent.key, *_position(event)))
+                if not parent.key.isprintable() and isinstance(event, yaml.ScalarEvent) and not event.style:
+                    self.unprintable.append((parent.key, *_position(event)))
                 parent.explicit.add(parent.key)
         else:
             parent.value[parent.key] = value

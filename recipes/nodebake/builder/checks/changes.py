@@ -26,6 +26,7 @@ from nodebake.builder.model.history import History
 from nodebake.builder.model.versions import numbers, setting
 from nodebake.builder.render import kinds, objects, operator_objects
 from nodebake.builder.sources.components import versions_of
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
 from nodebake.protocol.facts import FIXED, Facts, Topic, is_denied, natural_order, removed_kubelets
@@ -429,6 +430,6 @@ def _digests(item: Mapping[str, Any], key: bytes) -> Iterator[tuple[str, str]]:
 def _lines_naming(files: Iterable[Path], name: str) -> Iterator[Location]:
     pattern = re.compile(rf"""\bname["']?:\s*["']?{re.escape(name)}["']?\s*(?:[,}}#]|$)""")
     for file in files:
-        for number, line in enumerate(file.read_text(encoding="utf-8").splitlines(), 1):
+        for number, line in enumerate(text_files.read(file, "the file").split("\n"), 1):
             if match := pattern.search(line):
                 yield Location(file, number, match.start() + 1)

@@ -15,7 +15,7 @@ import yaml
 
 from nodebake.builder.checks.effect import Problem
 from nodebake.builder.checks.helm import Release
-from nodebake.builder.formats.kubeyaml import Manifest
+from nodebake.builder.formats.kubeyaml import Manifest, read_values
 from nodebake.builder.model.settings import leaves, merge
 from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
@@ -73,7 +73,7 @@ class _Chart:
     def ignored_keys(self) -> Iterator[_Key]:
         with suppress(yaml.YAMLError, ValueError, RecursionError):  # Helm's parser accepts a little more
             for file in self._release.chart.values_files:
-                for document in yaml.compose_all(file.read_text("utf-8-sig"), LOADER):
+                for document in yaml.compose_all(read_values(file), LOADER):
                     keys = self._unknown_keys(file, document, self._defaults, ())
                     yield from (key for key in keys if not self._may_read(key) and self._release.ignores(key.path))
 
@@ -122,7 +122,7 @@ class _Chart:
             if key.value in _OF_HELM:
                 continue
             if key.value not in defaults:
-                lines = file.read_text("utf-8-sig").split("\n")[key.start_mark.line : value.end_mark.line + 1]
+                lines = read_values(file).split("\n")[key.start_mark.line : value.end_mark.line + 1]
                 if not re.search(r"(?<!\S)&[\w-]", "\n".join(lines)):  # the key may exist only to hold an anchor
                     where = Location(file, key.start_mark.line + 1, key.start_mark.column + 1)
                     yield _Key(where, path, list(map(str, defaults)), [child.value for child, _ in _entries(value)])

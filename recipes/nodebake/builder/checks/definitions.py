@@ -9,11 +9,13 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Final
 
 from nodebake.builder.checks.helm import Release
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.util import text_files
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.protocol import kubeyaml
@@ -48,9 +50,7 @@ def read(release: Release) -> list[Manifest]:
 
 def _parse(content: bytes, file: str) -> list[Manifest]:
     try:
-        parsed = kubeyaml.parse(content.decode("utf-8-sig"))
-    except UnicodeDecodeError as error:
-        raise BakeError("cannot read this YAML: it is not UTF-8", where=file, remedy=_UNREADABLE_REMEDY) from error
+        parsed = kubeyaml.parse(text_files.decode(content, Path(file), "this YAML"))
     except kubeyaml.Malformed as error:
         where = f"{file}:{error.line + 1}:{error.column + 1}"
         raise BakeError(f"cannot read this YAML: {error.problem}", where=where, remedy=_UNREADABLE_REMEDY) from error

@@ -11,6 +11,8 @@ import gzip
 import hashlib
 import json
 import re
+import resource
+import signal
 import subprocess
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -25,7 +27,7 @@ from nodebake.builder.checks.notes import Notes, digest
 from nodebake.builder.checks.redactor import Redactor
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.formats.helm import ChartInputs
-from nodebake.builder.formats.kubeyaml import Manifest, read
+from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.compact_json import Object
@@ -37,6 +39,9 @@ _HOOK: Final = "helm.sh/hook"
 # A call of `lookup`, with its kind unless the template computes it
 _LOOKUP: Final = re.compile(r"""lookup\s+(?:"[^"]*"\s+"(\w+)"|[\\"`$.(])""")
 _NO_NETWORK: Final = dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), "http://127.0.0.1:0")  # Go exempts loopback
+_OUT_OF_MEMORY: Final = re.compile(rb"(?m)^fatal error: .*(out of memory|cannot allocate memory)")  # Go's runtime
+MAX_CPU_S: Final = 20  # for one run of Helm. Unlike a timeout, this limit does not depend on the host's load
+MAX_MEMORY: Final = 2 << 30  # bytes
 
 
 class Release:
@@ -201,8 +206,6 @@ class Release:
 
     def error(self, remedy: str = "correct the values or the chart. `helm template --debug` shows more") -> BakeError:
         """Return Helm's failure without the values that it quotes."""
-        for file in self.chart.values_files if self.failure.startswith("failed to parse -") else ():
-            read(file)  # raises the error with the operator's file and line
         reason = refusals.without_values(self._printable_failure(), self.inputs.values)
         if re.search("create: failed to create: .*(Too long|too large|larger than max)", self.failure):
             reason = "its record is larger than 1 MiB, the limit for a Secret"
@@ -277,7 +280,7 @@ class Release:
             release = [self.chart.name, f"/proc/self/fd/{archive.fileno()}", f"--namespace={self.chart.namespace}"]
             try:
                 result = subprocess.run(
-                    [*DIES_WITH_BUILD, "../helm", *arguments, *release, "--values=-"],
+                    [*DIES_WITH_BUILD, *_limits(), "../helm", *arguments, *release, "--values=-"],
                     stdin=values,
                     pass_fds=[archive.fileno()],
                     cwd=folder,
@@ -286,12 +289,28 @@ class Release:
                     timeout=TIMEOUT_S,
                 )
             except subprocess.TimeoutExpired:
-                self.failure = f"Helm did not finish within {TIMEOUT_S} seconds"
-                self._printable_failures.add(self.failure)
-                raise self.error("look for a loop in the chart's templates") from None
+                raise self._runaway(f"Helm did not finish within {TIMEOUT_S} seconds") from None
+        if result.returncode == -signal.SIGKILL:
+            raise self._runaway(f"Helm was killed, usually because it has used {MAX_CPU_S} seconds of processor time")
+        if result.returncode and _OUT_OF_MEMORY.search(result.stderr):
+            raise self._runaway(f"Helm ran out of memory, of which it may use {MAX_MEMORY >> 30} GiB")
         message = re.search(r"(?ms)^Error: (?:\w+ FAILED: )?(.+)", result.stderr.decode(errors="replace"))
         failure = message[1].strip() if message else f"Helm exited with code {result.returncode}"
         return result.stdout.decode(errors="replace"), failure if result.returncode else ""
+
+    def _runaway(self, failure: str) -> BakeError:
+        self.failure = failure
+        self._printable_failures.add(failure)
+        return self.error("look for a loop in the chart's templates, or for a large number in the values")
+
+
+def _limits() -> list[str]:
+    """Return the beginning of a command that limits Helm's resources. Lower limits of this process remain."""
+    command = ["prlimit"]
+    for name, kind, limit in (("cpu", resource.RLIMIT_CPU, MAX_CPU_S), ("data", resource.RLIMIT_DATA, MAX_MEMORY)):
+        current, _ = resource.getrlimit(kind)
+        command.append(f"--{name}={limit if current == resource.RLIM_INFINITY else min(current, limit)}")
+    return command
 
 
 def _is_only_a_test(document: str) -> bool:

@@ -51,6 +51,7 @@ def without_values(message: str, values: str) -> str:
         for _, text in leaves(list(yaml.load_all(values, yaml.BaseLoader))):
             quoted = json.dumps(text, ensure_ascii=False)[1:-1]
             forms |= {*text.splitlines(), quoted, quoted.replace('\\"', '"').replace("'", "\\'")}
-    hidden = [re.escape(form) for form in sorted(forms, key=len, reverse=True) if len(form) >= _SHORTEST_SECRET]
+    quoted_forms = [form for form in forms if len(form) >= _SHORTEST_SECRET and form in message]
+    hidden = map(re.escape, sorted(quoted_forms, key=len, reverse=True))
     pattern = "|".join([r"([\w./-]{1,200}/templates/[\w./-]+)", *hidden])
     return " ".join(re.sub(pattern, lambda match: match[1] or "...", message).split())

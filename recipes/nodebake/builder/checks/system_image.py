@@ -14,7 +14,7 @@ from typing import Any
 from elftools.common.exceptions import ELFError
 from elftools.elf.elffile import ELFFile
 
-from nodebake.builder.clusterfile import locations
+from nodebake.builder.clusterfile import locations, spellings
 from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.model.files import Fetched
 from nodebake.builder.model.findings import Loc
@@ -93,7 +93,7 @@ def _listed(document: locations.Document, arch: Arch, setting: str) -> Iterator[
     top = document.root.value
     machines = [((key, at), entry) for key in ("nodes", "pools") for at, entry in enumerate(top.get(key, ()))]
     for loc, entry in [((), top), *machines]:
-        if entry is top or entry.get("arch", top.get("arch", "amd64")) == arch:
+        if entry is top or spellings.choice(entry.get("arch", top.get("arch", "amd64"))) == arch:
             for at, name in enumerate(entry.get("operatingSystem", {}).get(setting, ())):
                 yield (*loc, "operatingSystem", setting, at), name
 

@@ -175,23 +175,36 @@ def _quote(text: str) -> str:
 
 
 _WORD: Final = "Use at most 63 {}, starting and ending with a letter or digit."
-_label = _pattern(_LABEL, "an RFC 1123 label", _WORD.format("lower-case letters, digits and '-'"))
 label_value = _pattern(f"({_LABEL_VALUE})?", "a label value", _WORD.format("letters, digits, '-', '_' and '.'"))
-quantity = _pattern(
-    r"[1-9][0-9]{0,14}(\.[0-9]{1,9})?([KMGTPE]i|[kMGTPE])?", "a size", "Use a value like 100Gi or 500G."
-)
 _SERIAL: Final = "[A-Za-z0-9]([A-Za-z0-9 ._:/+#()-]{0,126}[A-Za-z0-9._:/+#()-])?"
 serial = _pattern(_SERIAL, "a serial number", "Use the output of `dmidecode -s system-serial-number`.")
 disk_model = _pattern("[!-~]([ -~]{0,126}[!-~])?", "a disk model", "Use the model that `lsblk -o NAME,MODEL` prints.")
 disk_serial = _pattern(
     _SERIAL, "a serial number", "Use the serial number that the installer or `lsblk -o NAME,SERIAL` prints."
 )
-# The names that the kernel and the pod network use are not network cards.
-_CARD: Final = r"(?!(all|default|lo|cni0|flannel(-v6)?\.1)$)[A-Za-z0-9]"
 _CARD_REMEDY: Final = "Use a value like eno1, with at most 15 characters."
-link_name = _pattern(_CARD + "[A-Za-z0-9._-]{0,14}", "a network interface name", _CARD_REMEDY)
-interface_name = _pattern(_CARD + "[A-Za-z0-9._*?-]{0,14}", "a network interface name", _CARD_REMEDY)
+_link_name = _pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,14}", "a network interface name", _CARD_REMEDY)
+_interface_name = _pattern("[A-Za-z0-9][A-Za-z0-9._*?-]{0,14}", "a network interface name", _CARD_REMEDY)
 flag_name = _pattern("[a-z][a-z0-9-]*", "a flag name", "Use a value like event-ttl, without leading dashes.")
+
+
+def link_name(text: str) -> str:
+    return interface_name(_link_name(text))
+
+
+def interface_name(text: str) -> str:
+    """Parse the name of a network interface, or a pattern."""
+    if text in ("all", "default", "lo", "cni0", "flannel.1", "flannel-v6.1"):
+        raise Malformed(f"the kernel or the pod network reserves the interface name {text}", _CARD_REMEDY)
+    return _interface_name(text)
+
+
+def quantity(text: str) -> str:
+    """Parse a size such as 100Gi, 100 GiB or 500GB, and return it as Kubernetes writes it."""
+    match = re.fullmatch(r"((?:0|[1-9][0-9]{0,14})(?:\.[0-9]{1,9})?) ?([KMGTPE]i|[kKMGTPE])?B?", text)
+    if not match or not float(match[1]):
+        raise Malformed(f"{_quote(text)} is not a size in a known unit", "Use a value like 100Gi or 500G.")
+    return match[1] + ("k" if match[2] == "K" else match[2] or "")
 
 
 def flag_value(value: object) -> str:
@@ -209,7 +222,7 @@ def flag_value(value: object) -> str:
 
 def kubernetes_version(text: str) -> str:
     """Parse a release or a release candidate of a supported minor version, such as v1.36.8 or v1.38.0-rc.0."""
-    match = re.fullmatch(r"v([0-9]+\.[0-9]+)\.(0-rc\.)?(0|[1-9][0-9]{0,3})", text)
+    match = re.fullmatch(r"[vV]?([0-9]+\.[0-9]+)\.(0-rc\.)?(0|[1-9][0-9]{0,3})", text)
     if match is None:
         remedy = "Write v and three numbers, like v1.36.8, or a release candidate, like v1.38.0-rc.0."
         raise Malformed(f"{_quote(text)} is not a Kubernetes release", remedy)
@@ -217,7 +230,7 @@ def kubernetes_version(text: str) -> str:
     if match[1] not in supported:
         remedy = f"Write a release of {', '.join(supported[:-1])} or {supported[-1]}."
         raise Malformed(f"this version of Nodebake does not support Kubernetes {match[1]}", remedy)
-    return text
+    return f"v{text.lstrip('vV')}"
 
 
 def not_empty(text: str) -> str:
@@ -227,9 +240,9 @@ def not_empty(text: str) -> str:
 
 
 def country(text: str) -> str:
-    if not re.fullmatch("[A-Z]{2}", text):
-        raise Malformed("the value is not a country code", "Write two capital letters, such as DE.")
-    return text
+    if not re.fullmatch("[A-Za-z]{2}", text):
+        raise Malformed("the value is not a country code", "Write two letters, such as DE.")
+    return text.upper()
 
 
 def subject_part(text: str) -> str:
@@ -238,22 +251,43 @@ def subject_part(text: str) -> str:
     return not_empty(text)
 
 
+def _lower_case(text: str) -> str:
+    """Return a DNS name in lower case. Other text stays, because lower() turns the Kelvin sign into the letter k."""
+    return text.lower() if text.isascii() else text
+
+
+def _refuse_capitals(text: str) -> None:
+    if text != _lower_case(text):
+        raise Malformed(
+            f"{_quote(text)} has capital letters, which this name cannot have", "Write it in lower-case letters."
+        )
+
+
 def name(text: str) -> str:
-    """Parse a host name: an RFC 1123 label that programs do not take for an address or for localhost."""
+    """Parse an RFC 1123 label that programs do not take for an address or for localhost."""
     if text.isdigit() or text in ("localhost", "ip6-localhost", "ip6-loopback"):
         raise Malformed(f"{_quote(text)} could be mistaken for an address", "Choose another name, with a letter.")
-    return _label(text)
+    _refuse_capitals(text)
+    if not re.fullmatch(_LABEL, text):
+        raise Malformed(f"{_quote(text)} is not an RFC 1123 label", _WORD.format("lower-case letters, digits and '-'"))
+    return text
+
+
+def host_name(text: str) -> str:
+    """Parse a name as name() does, but in any letter case. The kubelet, too, converts a host name to lower case."""
+    return name(_lower_case(text))
 
 
 def node_name(text: str) -> str:
     """Parse the name of a node: an RFC 1123 label, or several with dots between them."""
+    text = text.removesuffix(".")
     if "." not in text:
-        return name(text)
+        return host_name(text)
     if len(text) > LONGEST_CERTIFIED_NAME:
         remedy = f"Use at most {LONGEST_CERTIFIED_NAME} characters, or only the part before the first dot."
         raise Malformed(f"{_quote(text)} is too long for the node's certificate", remedy)
-    name(text.partition(".")[0])  # the machine's host name
-    return dns_name(text)
+    host_name(text.partition(".")[0])
+    return _subdomain(_lower_case(text))
 
 
 def cluster_name(text: str) -> str:
@@ -263,15 +297,27 @@ def cluster_name(text: str) -> str:
 
 
 def dns_name(text: str) -> str:
+    """Parse a DNS name. Return it in lower case, and without a final dot."""
+    return _subdomain(_lower_case(text).removesuffix("."))
+
+
+def object_name(text: str) -> str:
+    """Parse the name of a Kubernetes object, which manifests must spell in exactly this way."""
+    _refuse_capitals(text)
+    return _subdomain(text)
+
+
+def _subdomain(text: str) -> str:
     """Parse an RFC 1123 subdomain."""
     if len(text) > 253 or not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", text) or text.rpartition(".")[2].isdigit():
-        remedy = "Write labels of lower-case letters, digits and '-', with dots between them."
+        remedy = "Write labels of at most 63 letters a to z, digits and '-', with dots between them."
         raise Malformed(f"{_quote(text)} is not a DNS name", remedy)
     return text
 
 
 def address(text: str) -> IPv4Address:
     """Parse an IPv4 address that a machine can have."""
+    _refuse_leading_zeros(text)
     try:
         parsed = IPv4Address(text)
     except ValueError:
@@ -296,7 +342,15 @@ def address_range(text: str) -> AddressRange:
     return AddressRange(first, last)
 
 
+def _refuse_leading_zeros(text: str) -> None:
+    plain = re.sub(r"\b0+(?=[0-9])", "", text)
+    if plain != text and re.fullmatch(r"([0-9]{1,3}\.){3}[0-9]{1,3}(/[0-9.]{1,15})?", text):
+        raise Malformed(f"{text} has leading zeros, which some programs read as octal", f"Write {plain}.")
+
+
 def subnet(text: str) -> IPv4Network:
+    """Parse a network with its prefix length or its netmask."""
+    _refuse_leading_zeros(text)
     try:
         parsed = IPv4Network(text, strict=False)
     except ValueError:
@@ -304,7 +358,7 @@ def subnet(text: str) -> IPv4Network:
     if parsed is None or "/" not in text:
         remedy = "Write a network with its prefix length, like 10.244.0.0/16."
         raise Malformed(f"{_quote(text)} is not an IPv4 network", _NEEDS_IPV4 if text.count(":") > 1 else remedy)
-    if text != str(parsed):
+    if text not in (parsed.with_prefixlen, parsed.with_netmask):
         raise Malformed(f"{text} is not a network address in CIDR notation", f"Write {parsed}.")
     _refuse_reserved(parsed)
     return parsed
@@ -340,7 +394,7 @@ def subject_name(text: str) -> str:
 
 def _host_and_port(text: str, host: Callable[[str], object] = host) -> tuple[str, int | None]:
     """Parse host or host:port."""
-    if re.match("[a-z]+://", text):  # not quoted, because a URL may contain a password
+    if re.match("[A-Za-z]+://", text):  # not quoted, because a URL may contain a password
         raise Malformed("the value is a URL, not host:port", "Write only the host and the port, without https://.")
     name, colon, port = text.partition(":")
     if colon and (not re.fullmatch("[1-9][0-9]{0,4}", port) or int(port) > 65535):
@@ -367,10 +421,14 @@ def registry_host(text: str) -> str:
 
 
 def mac(text: str) -> str:
-    """Parse a unicast MAC address, and return it in lower case with colons."""
-    parsed = text.lower().replace("-", ":")
-    if not re.fullmatch("[0-9a-f]{2}(:[0-9a-f]{2}){5}", parsed):
-        raise Malformed(f"{_quote(text)} is not a MAC address", 'Use a value like "52:54:00:00:10:11", in quotes.')
+    """Parse a unicast MAC address as systems, switches and labels print it. Return it in lower case with colons."""
+    groups = re.split("[-:. ]", _lower_case(text))
+    if len(groups) == 6:
+        groups = [group and group.zfill(2) for group in groups]  # macOS and Solaris leave out leading zeros
+    digits = "".join(groups)
+    if not re.fullmatch("[0-9a-f]{12}", digits) or {len(group) for group in groups} not in ({2}, {4}, {6}, {12}):
+        raise Malformed(f"{_quote(text)} is not a MAC address", "Write 12 hexadecimal digits, like 52:54:00:00:10:11.")
+    parsed = bytes.fromhex(digits).hex(":")
     if int(parsed[:2], 16) & 1 or parsed == "00:00:00:00:00:00":
         raise Malformed(
             f"{text} is a multicast address or zero, not the address of a network interface",
@@ -392,10 +450,10 @@ def install_by(text: str) -> datetime | timedelta:
 
 def duration(text: str, remedy: str = "Write days or weeks, like 365d or 52w.") -> timedelta:
     """Parse days or weeks."""
-    match = re.fullmatch("([1-9][0-9]{0,5})([dw])", text)
+    match = re.fullmatch("([1-9][0-9]{0,5}) ?(d|days?|w|weeks?)", _lower_case(text))
     if not match:
-        raise Malformed(f"{_quote(text)} is not a duration", remedy)
-    parsed = timedelta(days=int(match[1]) * (7 if match[2] == "w" else 1))
+        raise Malformed(f"{_quote(text)} is not a duration in days or weeks", remedy)
+    parsed = timedelta(days=int(match[1]) * (7 if match[2].startswith("w") else 1))
     if parsed > LONGEST:
         raise Malformed(f"{text} is too long", f"Write at most {LONGEST.days}d.")
     return parsed
@@ -435,7 +493,7 @@ def _qualified(key: str) -> str:
     """Parse the key of a label or taint."""
     prefix, slash, word = key.rpartition("/")
     if slash:
-        dns_name(prefix)
+        object_name(prefix)
     if not re.fullmatch(_LABEL_VALUE, word):
         remedy = "Write [prefix/]name. The name has at most 63 letters, digits, '-', '_' and '.'."
         raise Malformed(f"{_quote(key)} is not a Kubernetes key", remedy)
@@ -443,7 +501,8 @@ def _qualified(key: str) -> str:
 
 
 def mount_path(text: str) -> str:
-    """Parse the absolute path of a volume on a machine."""
+    """Parse the absolute path of a volume on a machine. Return it without a final slash."""
+    text = text.removesuffix("/") or text
     if len(text) > 1024 or not re.fullmatch(r"(/(?!\.\.?(/|$))[A-Za-z0-9._-]{1,255})+", text):
         remedy = "Write an absolute path like /srv/data, with letters, digits and ._- only, and without '..'."
         raise Malformed(f"{_quote(text)} is not a valid volume path", remedy)
@@ -455,7 +514,8 @@ def mount_path(text: str) -> str:
 
 def disk_mount_path(text: str) -> str:
     """Parse the mount point of a data disk."""
-    return text if text in SERVICE_FOLDERS else mount_path(text)
+    folder = text.removesuffix("/")
+    return folder if folder in SERVICE_FOLDERS else mount_path(text)
 
 
 def mount_path_or_false(value: object) -> str | None:
@@ -467,11 +527,27 @@ def mount_path_or_false(value: object) -> str | None:
     return None
 
 
+def _account_name(text: str) -> str:
+    """Parse a name that useradd accepts (shadow 4.17, lib/chkname.c), except a hidden one and one with a final $."""
+    if not re.fullmatch("[A-Za-z0-9_][A-Za-z0-9._-]{0,31}", text) or not re.search("[A-Za-z_]", text):
+        remedy = "Use at most 32 letters a to z, digits, '.', '-' and '_', starting with a letter."
+        raise Malformed(f"Nodebake does not support the user name {_quote(text)}", remedy)
+    return text
+
+
 def user_name(text: str) -> str:
-    if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", text) or text in _SYSTEM_USERS:
-        remedy = "Choose another name of at most 32 lower-case letters, digits, '-' and '_', starting with a letter."
-        reason = "a system account or group" if text in _SYSTEM_USERS else "not a POSIX user name"
-        raise Malformed(f"{_quote(text)} is {reason}", remedy)
+    """Parse the name of an account on the machines. The name begins a line of sudoers(5), which ignores its case."""
+    if _account_name(text).lower() in _SYSTEM_USERS:
+        raise Malformed(f"{_quote(text)} is a system account or group", "Choose another name.")
+    if re.fullmatch("[A-Z][A-Z0-9_]*|Defaults|(User|Runas|Host|Cmnd|Cmd)_Alias", text):
+        raise Malformed(f"sudo would read {text} as an alias or keyword, not as a user", f"Write {text.lower()}.")
+    return text
+
+
+def admin_name(text: str) -> str:
+    """Parse the name of a cluster administrator, who has the files NAME.conf and NAME.rotation.conf."""
+    if _account_name(text).endswith(".rotation"):
+        raise Malformed(f"Nodebake reserves the file name {text}.conf", "Choose another name.")
     return text
 
 
@@ -492,16 +568,17 @@ def ssh_key(text: str) -> str:
 
 
 def url(text: str) -> str:
-    """Parse the http(s) URL of another computer."""
+    """Parse the http(s) URL of another computer. Return it with the scheme and the host in lower case."""
     host(host_of_url(text))
-    return text
+    return re.sub("^[^/]*//[^/]*", lambda match: match[0].lower(), text)
 
 
 def chart_repository(text: str) -> str:
     """Parse the URL of a chart repository. Chart.yaml and Flux also call an OCI registry a repository."""
     if text.startswith("oci://"):
         raise Malformed("an OCI registry has no chart index", "Remove repo, and write chart: oci://REGISTRY/PATH/NAME.")
-    return url(text)
+    url(text)
+    return text  # as in the lock file
 
 
 def host_of_url(text: str) -> str:
@@ -553,6 +630,9 @@ def tagged_image(text: str) -> str:
 def image_name(text: str) -> str:
     """Parse registry/repository with a tag, a digest or both, which is how containerd names an image."""
     name = re.fullmatch(_IMAGE_NAME, text)
+    if name and "." in name[1] and registry_host(name[1]) != name[1]:
+        remedy = f"Write {registry_host(name[1])} here and in your pods."
+        raise Malformed(f"containerd takes each spelling of {_quote(name[1])} for another registry", remedy)
     if not name or not image_names.is_valid(image_names.containerd_name(text)):
         raise Malformed(f"{_quote(text)} is not a valid image name", "Use a value like registry.example/team/app:1.0.")
     registry_host(name[1])

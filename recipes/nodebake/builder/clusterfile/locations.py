@@ -17,16 +17,19 @@ from typing import Any, Final
 import yaml
 
 from nodebake.builder.model.findings import Loc
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER, resolve
+from nodebake.protocol.kubeyaml import MAX_KEY_LENGTH
 
 MAX_DEPTH: Final = 20  # bounds the recursion
+MAX_BYTES: Final = 8 * text_files.MIB
+MAX_VALUE_LENGTH: Final = 8192  # characters. An SSH key with 16,384 bits has 2,772
 
 # Control characters, line breaks that only YAML 1.1 knows, and characters that reverse the direction of writing and so
 # hide what is written.
 _INVISIBLE: Final = "\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ufffe\uffff"
 _NOT_IN_FILE: Final = re.compile(f"[{_INVISIBLE}]")
-_NOT_IN_VALUE: Final = re.compile(f"[\t\n\r{_INVISIBLE}]")
 # Only here a text may have several lines: certificates in PEM format, and expressions.
 _MULTILINE: Final = ("kubernetes", "apiServer", "authentication")
 _RELEASE: Final = ("helmCharts", 0)  # stands for each entry of that list
@@ -92,7 +95,7 @@ class Document:
         """Return the path of a machine's node or pool in a valid cluster file, or () if there is none."""
         for key, name in (("nodes", machine), ("pools", machine.rpartition("-")[0])):
             for at, entry in enumerate(self.root.value.get(key, ())):
-                if entry["name"] == name:
+                if entry["name"].lower().removesuffix(".") == name:
                     return key, at
         return ()
 
@@ -183,40 +186,25 @@ def _items(value: YamlValue) -> list[YamlValue]:
 
 
 def _parse_one(file: Path) -> Document:
-    try:
-        data = file.read_bytes()
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or error
-        remedy = "Specify the path of a cluster file that you can read."
-        raise BakeError(f"cannot read the file: {reason}", where=file, remedy=remedy) from None
-    try:
-        text = data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        where = _location_of(file, data.decode("utf-8", "replace"), len(data[: error.start].decode("utf-8", "replace")))
-        raise BakeError(f"cannot read the file: {error}", where=where, remedy="Save the file as UTF-8.") from None
+    text = text_files.read(file, "the file", limit=MAX_BYTES)
     if invisible := _NOT_IN_FILE.search(text):
-        problem = f"the invisible character U+{ord(invisible[0]):04X} is not allowed"
-        raise BakeError(problem, where=_location_of(file, text, invisible.start()), remedy="Remove the character.")
+        where = text_files.location(file, text, invisible.start())
+        problem = f"{text_files.describe(invisible[0])} is not allowed"
+        raise BakeError(problem, where=where, remedy="Remove the character.")
     try:
         root = _Parser(file, text).document()
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         reason = ", ".join(filter(None, (getattr(error, "context", ""), getattr(error, "problem", "")))) or str(error)
-        raise BakeError(
-            f"invalid YAML: {reason}",
-            where=Location(file, mark.line + 1, mark.column + 1) if mark else Location(file, 1, 1),
-            remedy="Check indentation (spaces, no tabs), brackets and quotes in this line and the line above.",
-        ) from None
+        where = Location(file, mark.line + 1, mark.column + 1) if mark else Location(file, 1, 1)
+        remedy = "Check indentation (spaces, no tabs), brackets and quotes in this line and the line above."
+        raise text_files.syntax_error(f"invalid YAML: {reason}", where, text, remedy) from None
     if root is None or not isinstance(root.value, dict):
         problem = "the file is empty" if root is None else "the file must begin with a key, such as name:"
         remedy = "Run doit new DIR, or start from the example in recipes/docs/reference/cluster-file.md."
         where = Location(file, root.line, root.column) if root else Location(file, 1, 1)
         raise BakeError(problem, where=where, remedy=remedy)
     return Document(file, root)
-
-
-def _location_of(file: Path, text: str, offset: int) -> Location:
-    return Location(file, text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset))
 
 
 class _Parser:
@@ -251,9 +239,7 @@ class _Parser:
         column = event.start_mark.column + 1
         if isinstance(event, yaml.ScalarEvent):
             raw = event.value
-            if invisible := _NOT_IN_VALUE.search(raw.replace("\n", "") if parents[:3] == _MULTILINE else raw):
-                problem = f"the text contains the invisible character U+{ord(invisible[0]):04X}"
-                raise self._error(event, problem, "Write the text on one line, without that character.")
+            self._check_text(event, is_multiline=parents[:3] == _MULTILINE)
             is_bare_word = event.implicit[0] and not event.style
             return YamlValue(resolve(raw) if is_bare_word else raw, self._file, line, column, raw, _NO_CHILDREN)
         if len(parents) == MAX_DEPTH:
@@ -270,7 +256,18 @@ class _Parser:
         start = YamlValue(None, self._file, line, column, "", _NO_CHILDREN)
         return start.with_children(children, is_list=isinstance(event, yaml.SequenceStartEvent))
 
+    def _check_text(self, event: Any, *, is_multiline: bool) -> None:
+        if len(event.value) > MAX_VALUE_LENGTH and not is_multiline:
+            problem = f"the text is longer than {MAX_VALUE_LENGTH:,} characters"
+            raise self._error(event, problem, "Shorten the text, or check its quotes.")
+        if invisible := text_files.first_invisible(event.value.replace("\n", "") if is_multiline else event.value):
+            problem = f"the text contains {text_files.describe(invisible)}"
+            raise self._error(event, problem, "Write the text on one line, without that character.")
+
     def _check_key(self, key: YamlValue, siblings: Mapping[str | int, YamlValue]) -> None:
+        if len(key.raw) > MAX_KEY_LENGTH:
+            problem = f"the key is longer than {MAX_KEY_LENGTH:,} characters"
+            raise BakeError(problem, where=Location(self._file, key.line, key.column), remedy="Shorten the key.")
         if isinstance(key.value, str) and key.raw not in siblings and key.raw != "<<":
             return
         problem = f"the key {key.raw} needs quotes: some YAML readers do not read it as text"

@@ -9,6 +9,7 @@ from typing import Final
 
 from nodebake.builder.clusterfile.fields import Malformed, quantity
 from nodebake.builder.model.machine import UNIT_FOLDER
+from nodebake.builder.util.portable_yaml import AmbiguousScalar
 from nodebake.protocol.installer_settings import SMALLEST_DISK
 from nodebake.protocol.quantities import to_bytes
 
@@ -59,11 +60,13 @@ def file_path(text: str) -> str:
 
 
 def permissions(text: object) -> int:
-    if not isinstance(text, str):  # Talos writes 0644 as 0o644 or 420, so quotes alone would not correct the value
+    if isinstance(text, AmbiguousScalar) and text.meaning == "an octal number":
+        text = text.raw
+    if not isinstance(text, str):  # Talos writes 0644 as 420, so quotes alone would not correct the value
         raise Malformed("the mode must be a string", 'Write an octal mode in quotes, like "0644" or "0755".')
-    if not re.fullmatch("0?[4-7][0145][0145]", text):
+    if not re.fullmatch("(0o?)?[4-7][0145][0145]", text):
         remedy = 'Write an octal mode like "0644" or "0755", with which root can read and only root can write.'
-        raise Malformed("this is not a valid file mode", remedy)
+        raise Malformed("Nodebake does not allow this file mode", remedy)
     return int(text, 8)
 
 
@@ -138,7 +141,7 @@ def _bytes(text: str) -> int:
 
 def file_size(text: str) -> int:
     """Parse the size limit of a file, such as 4000M or 4000MB, and return bytes."""
-    size = _bytes(text.removesuffix("B"))
+    size = _bytes(text)
     if size < 10**6:
         raise Malformed("this limit is below one megabyte", "Use a value like 4000M.")
     if size == 4 << 30:
@@ -161,7 +164,8 @@ def password_hash(text: str) -> str:
     sha512crypt = rf"\$6\$(rounds=[1-9][0-9]+\$)?{digit}{{1,16}}\${digit}{{86}}"
     if not re.fullmatch(f"{yescrypt}|{sha512crypt}", text):
         raise Malformed(
-            "this is not a password hash", "Write the output of: mkpasswd -m yescrypt, or openssl passwd -6"
+            "this is not a password hash of yescrypt ($y$) or SHA-512 ($6$)",
+            "Write the output of: mkpasswd -m yescrypt, or openssl passwd -6",
         )
     return text
 

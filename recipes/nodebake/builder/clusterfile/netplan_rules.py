@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
-from nodebake.builder.clusterfile import fields
+from nodebake.builder.clusterfile import fields, spellings
 from nodebake.builder.clusterfile.locations import Document
 from nodebake.builder.clusterfile.schema import ClusterFile, MachineEntry
 from nodebake.builder.model.cluster import DEFAULT_CARD, Network
@@ -24,9 +26,13 @@ def merged(spec: ClusterFile, entry: MachineEntry) -> dict[str, Any]:
     return dict(_plain(merge(spec.machine_network.netplan, entry.machine_network.netplan)))
 
 
-def _plain(value: Any) -> Any:
+def _plain(value: Any, key: str = "") -> Any:
+    if key == "macaddress" and not re.fullmatch("..(:..)+", text := str(spellings.as_written(value))):
+        with suppress(fields.Malformed):  # netplan also takes words such as permanent, and reports the rest
+            return fields.mac(text)
     if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items() if getattr(item, "raw", None) not in ("null", "~")}
+        items = [(name, item) for name, item in value.items() if getattr(item, "raw", None) not in ("null", "~")]
+        return {name: _plain(item, name) for name, item in items}
     if isinstance(value, list):
         return [_plain(item) for item in value]
     return value.raw if isinstance(value, AmbiguousScalar) else value  # netplan reads every scalar as text

@@ -9,18 +9,29 @@ import difflib
 import re
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
+from functools import cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from operator import eq
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainValidator, ValidationError, WithJsonSchema
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    PlainValidator,
+    ValidationError,
+    ValidationInfo,
+    WithJsonSchema,
+    field_validator,
+)
 from pydantic.alias_generators import to_camel
 from pydantic.config import JsonDict
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
-from nodebake.builder.clusterfile import fields, ipv6_fields, kernel_args, locations, machine_fields
+from nodebake.builder.clusterfile import fields, ipv6_fields, kernel_args, locations, machine_fields, spellings
 from nodebake.builder.clusterfile.locations import Document, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, Kernel, KeyType, Media, Role
 from nodebake.builder.model.findings import Loc
@@ -34,6 +45,7 @@ MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
 # Longest list of something that concerns every machine. Validation takes time for each item and machine.
 MAX_ITEMS: Final = 32
 MAX_UPSTREAMS: Final = 15  # CoreDNS does not start with more (plugin forward)
+MAX_ERRORS: Final = 100  # the search for each remedy takes time
 REFERENCE: Final = "recipes/docs/reference/cluster-file.md"
 # Key of a node -> the corresponding key of a pool
 POOL_KEYS: Final = {"address": "firstAddress", "address6": "firstAddress6", "mac": "macs", "serial": "serials"}
@@ -51,14 +63,17 @@ def _text(parse: Callable[[str], Any], **schema: Any) -> tuple[PlainValidator, W
     return PlainValidator(validate), WithJsonSchema({"type": "string", **schema})
 
 
-# For fields where `off` or a date cannot be mistaken for anything else.
-_AS_WRITTEN: Final = BeforeValidator(lambda value: value.raw if isinstance(value, AmbiguousScalar) else value)
+# For fields where `off`, a number or a date cannot be mistaken for anything else.
+_AS_WRITTEN: Final = BeforeValidator(spellings.as_written)
 _NAME: Final = {"maxLength": 63, "pattern": "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"}
 _NO_CLUSTER: Final = {"not": {"enum": list(fields.BUILD_FOLDERS)}}
-_DATE_OR_DURATION: Final = "^([0-9]{4}-[0-9]{2}-[0-9]{2}|[1-9][0-9]*[dw])$"
+_DURATION: Final = "[1-9][0-9]* ?[dDwW][A-Za-z]*"
+_DATE_OR_DURATION: Final = f"^([0-9]{{4}}-[0-9]{{2}}-[0-9]{{2}}|{_DURATION})$"
 
 Name = Annotated[str, *_text(fields.name, **_NAME)]
-NodeName = Annotated[str, *_text(fields.node_name, maxLength=63, pattern="^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$")]
+HostName = Annotated[str, *_text(fields.host_name, maxLength=63, pattern="^[A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?$")]
+NodeName = Annotated[str, *_text(fields.node_name, maxLength=63, pattern="^[A-Za-z0-9][-A-Za-z0-9.]*$")]
+ObjectName = Annotated[str, *_text(fields.object_name, maxLength=253)]
 ClusterName = Annotated[str, *_text(fields.cluster_name, **_NAME, **_NO_CLUSTER)]
 DnsName = Annotated[str, *_text(fields.dns_name, maxLength=253)]
 Host = Annotated[str, *_text(fields.host)]
@@ -74,34 +89,35 @@ Destination = Annotated[IPv4Network, *_text(fields.destination)]
 ControlPlaneEndpoint = Annotated[Endpoint, *_text(fields.endpoint, examples=["api.example.internal:6443"])]
 SyslogServer = Annotated[Endpoint, *_text(lambda text: fields.endpoint(text, 6514))]
 Upstream = Annotated[str, *_text(fields.upstream, examples=["192.168.10.2", "192.168.10.2:5353"])]
-Mac = Annotated[str, *_text(fields.mac, pattern="^([0-9A-Fa-f]{2}[:-]){5}[0-9A-Fa-f]{2}$")]
+Mac = Annotated[str, *_text(fields.mac, examples=["52:54:00:00:10:11", "5254.0000.1011"]), _AS_WRITTEN]
 InterfaceName = Annotated[str, *_text(fields.interface_name, maxLength=15, examples=["eno1", "e*"])]
 LinkName = Annotated[str, *_text(fields.link_name, maxLength=15, examples=["eno1"])]
-Serial = Annotated[str, *_text(fields.serial, maxLength=128)]
+Serial = Annotated[str, *_text(fields.serial, maxLength=128), _AS_WRITTEN]
 DiskModel = Annotated[str, *_text(fields.disk_model, maxLength=128)]
-DiskSerial = Annotated[str, *_text(fields.disk_serial, maxLength=128)]
+DiskSerial = Annotated[str, *_text(fields.disk_serial, maxLength=128), _AS_WRITTEN]
 FileSize = Annotated[int, *_text(machine_fields.file_size, examples=["4000M"])]
 DiskSize = Annotated[int, *_text(machine_fields.disk_size, examples=["100Gi", "400G"])]
 DebianPackage = Annotated[str, *_text(machine_fields.debian_package)]
-Duration = Annotated[timedelta, *_text(fields.duration, pattern="^[1-9][0-9]*[dw]$")]
+Duration = Annotated[timedelta, *_text(fields.duration, pattern=f"^{_DURATION}$")]
 InstallBy = Annotated[
     datetime | timedelta,
     *_text(fields.install_by, pattern=_DATE_OR_DURATION, examples=["90d", "12w", "2027-02-01"]),
     _AS_WRITTEN,
 ]
 LabelKey = Annotated[str, *_text(fields.label_key)]
-LabelValue = Annotated[str, *_text(fields.label_value, maxLength=63)]
+LabelValue = Annotated[str, *_text(fields.label_value, maxLength=63), _AS_WRITTEN]
 Taint = Annotated[str, *_text(fields.taint, examples=["dedicated=storage:NoSchedule"])]
 Quantity = Annotated[str, *_text(fields.quantity, examples=["100Gi"])]
 MountPath = Annotated[str, *_text(fields.mount_path, examples=["/srv/data"])]
 DiskMountPath = Annotated[str, *_text(fields.disk_mount_path, examples=["/srv/data", "/var/lib/etcd"])]
 MountPathOrFalse = Annotated[
     str | None,
-    PlainValidator(fields.mount_path_or_false),
+    PlainValidator(lambda value: fields.mount_path_or_false(spellings.boolean(value))),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"const": False}]}),
 ]
 Addresses = Annotated[AddressRange, *_text(fields.address_range, examples=["192.168.10.200-192.168.10.220"])]
 UserName = Annotated[str, *_text(fields.user_name, maxLength=32)]
+AdminName = Annotated[str, *_text(fields.admin_name, maxLength=32)]
 SshKey = Annotated[str, *_text(fields.ssh_key)]
 Url = Annotated[str, *_text(fields.url, format="uri")]
 ChartRepository = Annotated[str, *_text(fields.chart_repository, format="uri")]
@@ -111,7 +127,7 @@ TaggedImage = Annotated[str, *_text(fields.tagged_image, examples=["models.inter
 RegistryUser = Annotated[str, *_text(fields.registry_user)]
 KubernetesVersion = Annotated[str, *_text(fields.kubernetes_version, examples=["v1.36.8"])]
 Text = Annotated[str, *_text(fields.not_empty)]
-Country = Annotated[str, *_text(fields.country, pattern="^[A-Z]{2}$")]
+Country = Annotated[str, *_text(fields.country, pattern="^[A-Za-z]{2}$"), _AS_WRITTEN]
 SubjectPart = Annotated[str, *_text(fields.subject_part, maxLength=64)]
 FlagName = Annotated[str, *_text(fields.flag_name)]
 FlagValue = Annotated[str, PlainValidator(fields.flag_value), WithJsonSchema({"type": ["string", "number", "boolean"]})]
@@ -130,7 +146,9 @@ KernelModule = Annotated[str, *_text(machine_fields.kernel_module, examples=["nv
 Device = Annotated[str, *_text(machine_fields.device, examples=["/dev/nvme1n1"])]
 PasswordHash = Annotated[str, *_text(machine_fields.password_hash)]
 ConsolePassword = Annotated[
-    bool | str, PlainValidator(machine_fields.console_password), WithJsonSchema({"type": ["boolean", "string"]})
+    bool | str,
+    PlainValidator(lambda value: machine_fields.console_password(spellings.boolean(value))),
+    WithJsonSchema({"type": ["boolean", "string"]}),
 ]
 
 
@@ -143,11 +161,26 @@ _EXAMPLE: Final[JsonDict] = {
 
 
 class Section(BaseModel):
-    """A mapping of the cluster file: camelCase keys, no unknown ones, no conversion between types."""
+    """A mapping of the cluster file: camelCase keys, no unknown ones, and only the conversions of spellings.py."""
 
     model_config = ConfigDict(
         extra="forbid", strict=True, frozen=True, alias_generator=to_camel, hide_input_in_errors=True
     )
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _respell(cls, value: object, info: ValidationInfo) -> object:
+        respell = _speller(cls, str(info.field_name))
+        return respell(value) if respell else value
+
+
+@cache  # 5,000 nodes have the same keys
+def _speller(section: type[Section], name: str) -> Callable[[object], object] | None:
+    field = section.model_fields[name]
+    has_parser = any(
+        isinstance(item, PlainValidator) for item in field.metadata
+    )  # such as a size, which becomes an int
+    return None if has_parser else spellings.for_type(field.annotation)
 
 
 def _group(section: type[Section], description: str) -> Any:
@@ -249,6 +282,7 @@ class KubeProxy(Section):
 
 
 def _expand_kube_proxy(value: object) -> object:
+    value = spellings.boolean(value)
     if isinstance(value, bool):
         return {} if value else None
     if not isinstance(value, dict):
@@ -284,7 +318,7 @@ class Volume(Section):
     name: Name = Field(description="Name of the volume. The PersistentVolume is called <node>-<name>")
     path: MountPath = Field(description="Directory or mount point on the machine")
     size: Quantity = Field(description="Capacity, a Kubernetes quantity")
-    storage_class: DnsName | None = Field(
+    storage_class: ObjectName | None = Field(
         None, description="A name from addons.storageClasses. Optional if that list has one item"
     )
 
@@ -337,7 +371,7 @@ class MachineMedia(Section):
 class MachineEntry(Section):
     """Keys that nodes and pools have in common. A setting that the cluster has too has the same path here."""
 
-    name: Name = Field(description="Node name (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
+    name: HostName = Field(description="Node name (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
     role: Role = Field(description="Role of the machine in the cluster")
     arch: Arch | None = Field(None, description="CPU architecture, if it differs from the cluster's")
     media: MachineMedia | None = Field(None, description="The installation media, if they differ from the cluster's")
@@ -359,7 +393,7 @@ class NodeEntry(MachineEntry):
     name: NodeName = Field(description="Node name (RFC 1123 subdomain)")
     address: Address = Field(description="Address of the machine in subnet")
     address6: Address6 | None = Field(None, description="In a dual-stack cluster: IPv6 address of the machine")
-    mac: Mac | None = Field(None, description="MAC address of the machine's network interface, in quotes")
+    mac: Mac | None = Field(None, description="MAC address of the machine's network interface")
     serial: Serial | None = Field(None, description="DMI serial number, checked at first boot")
     denied: bool = Field(False, description="Whether API servers refuse this machine")
 
@@ -370,7 +404,7 @@ class Pool(MachineEntry):
     first_address6: Address6 | None = Field(None, description="In a dual-stack cluster: the first IPv6 address")
     macs: list[Mac] | None = Field(None, description="MAC addresses in order, one for each machine")
     serials: list[Serial] | None = Field(None, description="DMI serial numbers in order, one for each machine")
-    removed: list[Name] = Field(
+    removed: list[HostName] = Field(
         [], description="Machines removed from the pool. The others keep their names and addresses"
     )
 
@@ -397,7 +431,9 @@ class ImageEntry(Section):
     name: TaggedImage | None = Field(
         None, description="For a directory: the name and tag by which pods mount its files"
     )
-    pools: list[Name] = Field([], description="Only the nodes of these pools get the image, from the control planes")
+    pools: list[HostName] = Field(
+        [], description="Only the nodes of these pools get the image, from the control planes"
+    )
     public: bool = Field(False, description="Anybody who reaches a control plane may read it, such as Flux or Argo CD")
     signed_by: Text | None = Field(None, description="PEM file with the public key whose cosign signature it must have")
 
@@ -425,6 +461,7 @@ def _as_list(value: object) -> object:
 
 
 def _as_patterns(value: object) -> object:
+    value = spellings.boolean(value)
     if isinstance(value, bool):
         return ["*"] if value else []
     return value
@@ -489,7 +526,7 @@ class Access(Section):
     console_password: ConsolePassword = Field(
         True, description="Root's password at the console. true: generated for each machine; false: none; or a hash"
     )
-    cluster_admins: list[UserName] = Field(
+    cluster_admins: list[AdminName] = Field(
         ["admin"], min_length=1, description="Cluster administrators, each with a kubeconfig"
     )
     ssh_host_keys: Literal["machine", "baked"] = Field(
@@ -559,7 +596,7 @@ class Addons(Section):
     local_storage: MountPathOrFalse = Field(
         "/srv/volumes", description="Directory on each node for the volumes of the default StorageClass, or false"
     )
-    storage_classes: list[DnsName] = Field([], description="StorageClasses for local volumes")
+    storage_classes: list[ObjectName] = Field([], description="StorageClasses for local volumes")
     service_addresses: list[Addresses] = Field(
         [], max_length=MAX_ITEMS, description="Unused addresses in the node network, for LoadBalancer Services"
     )
@@ -659,7 +696,7 @@ def read(file: Path) -> tuple[ClusterFile, Document]:
 
     Raises:
         BakeError: If the file cannot be read, is not valid YAML, or has a newer apiVersion.
-        BakeErrors: With every violation of the schema.
+        BakeErrors: With the violations of the schema.
     """
     document = locations.parse(file)
     version = document.root.value.get("apiVersion")
@@ -670,19 +707,25 @@ def read(file: Path) -> tuple[ClusterFile, Document]:
     try:
         return ClusterFile.model_validate(document.root.value), document
     except ValidationError as error:
-        raise in_order([_explain(document, detail) for detail in error.errors(include_url=False)]) from None
+        details = error.errors(include_url=False)
+    errors = in_order([_explain(document, detail) for detail in details[:MAX_ERRORS]])
+    if len(details) > MAX_ERRORS:
+        problem = f"the file has {len(details) - MAX_ERRORS:,} more errors"
+        rest = BakeError(problem, where=document.place(), remedy="Correct the errors above, and try again.")
+        raise BakeErrors([*errors.errors, rest])
+    raise errors
 
 
 def in_order(errors: list[BakeError]) -> BakeErrors:
     """Return errors by file, in the order of each file."""
     parts = ("file", "line", "column")
-    return BakeErrors(sorted(errors, key=lambda error: [getattr(error.where, part, 0) for part in parts]))
+    return BakeErrors(sorted(errors, key=lambda error: [getattr(error.where, part, None) or 0 for part in parts]))
 
 
 # pydantic's type of error -> what the value must be, and the remedy.
 _TYPES: Final = {
     "string_type": ("a string", 'Write "{}", with quotes.'),
-    "int_type": ("a whole number", "Write digits only, without quotes or leading zeros."),
+    "int_type": ("a whole number", "Write digits only, without leading zeros."),
     "bool_type": ("true or false", "Write true or false."),
     "list_type": ("a list", "Write [{}], or one line for each item, beginning with '- '."),
     "dict_type": ("a mapping", "Write lines of the form key: value, indented."),
@@ -801,7 +844,7 @@ def _nearest_key(loc: Loc, value: str) -> str:
     """Return the remedy for an unknown key: the most similar key of any group."""
     if "." in str(loc[-1]):
         return "A dot stands for a nested key: write a.b as a: {b: VALUE}."
-    word = re.sub("[-_]", "", str(loc[-1])).lower()
+    word = re.sub("[-_]", "", str(loc[-1])[:60]).lower()
     choices = {path: get_args(kind) for path, kind in _keys(ClusterFile, loc) if path != loc[: len(path)]}
 
     def rank(path: Loc) -> tuple[float, ...]:

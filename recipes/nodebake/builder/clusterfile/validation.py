@@ -11,6 +11,7 @@ import json
 import os
 import re
 from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -70,7 +71,7 @@ from nodebake.builder.model.cluster import (
 )
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
-from nodebake.builder.util import links
+from nodebake.builder.util import links, text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
@@ -732,9 +733,9 @@ class _Rules:
     def _password_file(self, entry: RegistryEntry | schema.BackupTargetEntry, loc: Loc) -> Path | None:
         password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
         self._check_password_links(entry.password_file, loc)
-        if password and not _head(password).partition(b"\n")[0].strip():
-            problem = f"the first line of {entry.password_file} is empty"
-            self.error(problem, "Write the password on the first line.", *loc, "passwordFile")
+        if password:
+            with self._reading():
+                text_files.read_password(password, "the password")
         return password
 
     def _check_password_links(self, text: str | None, loc: Loc) -> None:
@@ -920,15 +921,21 @@ class _Rules:
     def _values_files(self, names: Sequence[str], *loc: str | int) -> Iterator[Path]:
         for at, name in enumerate(names):
             self._check_links(name, *loc, at)
-            try:
-                if path := self._file(name, *loc, at):
-                    if line := chart_rules.line_of_sops(path.read_text(encoding="utf-8")):
+            if path := self._file(name, *loc, at):
+                with self._reading():
+                    if line := chart_rules.line_of_sops(text_files.read(path, "the values file")):
                         problem = f"cannot use {name}: SOPS has encrypted it (line {line}), and Helm does not decrypt"
                         remedy = "Write the output of `sops decrypt` to a file that git ignores, and name that file."
                         self.error(problem, remedy, *loc, at)
-                    yield path
-            except UnicodeDecodeError:
-                self.error(f"cannot read {name} as text", "Save the file as UTF-8.", *loc, at)
+                yield path
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Report the error of a block that reads another file. The error has its place in that file."""
+        try:
+            yield
+        except BakeError as error:
+            self.errors.setdefault((error.where, error.remedy or ""), error)
 
     def _check_links(self, text: str, *loc: str | int) -> None:
         """Refuse a path that a supplier may have redirected, such as sample values that link to another release's."""

@@ -18,6 +18,7 @@ from nodebake.builder.commands.completion import complete
 from nodebake.builder.commands.parser import Parser
 from nodebake.builder.commands.result import ExitCode, Result, error_document
 from nodebake.builder.sources.components import load_components
+from nodebake.builder.util.atomic import full_disk_errors
 from nodebake.builder.util.errors import BakeError, single_errors
 from nodebake.builder.util.installation import PROJECT
 from nodebake.protocol.versions import NODEBAKE_VERSION
@@ -30,7 +31,8 @@ def main(words: Sequence[str]) -> int:
     gc.set_threshold(100_000)
     atexit.register(gc.freeze)
     try:
-        result = _execute(words)
+        with full_disk_errors():
+            result = _execute(words)
     except BakeError as error:
         result = Result("", {}, single_errors(error))
     except KeyboardInterrupt:

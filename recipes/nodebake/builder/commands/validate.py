@@ -12,6 +12,7 @@ from typing import NamedTuple
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.checks import advisories, netplan, prerequisites, settings
 from nodebake.builder.commands.result import Result
+from nodebake.builder.formats import helm
 from nodebake.builder.render import objects
 from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
@@ -69,6 +70,8 @@ def _templates(build: Build, _: Programs) -> Sequence[BakeWarning]:
 def _objects(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     cluster = build.cluster
     objects.other_objects(cluster, node_recipe.any_images())
+    for chart in cluster.helm_charts:
+        helm.values(chart)  # checks the syntax and the limits, also if Helm is missing
     names = _inputs_of_objects(build)
     if names and programs.keys() >= set(names):
         return examine(build, obtain_materials(build, programs)).warnings

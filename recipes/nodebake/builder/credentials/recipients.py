@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -9,6 +10,7 @@ from typing import NamedTuple
 import pyrage
 
 from nodebake.builder.credentials.store_key import Key
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
 
 NO_SITE_KEY = "noSiteKey"  # for accept=
@@ -77,16 +79,15 @@ def _read_argument(argument: str) -> list[str]:
         _parse(argument, argument)
         return [argument]
     try:
-        text = Path(argument).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is not text"
-        raise BakeError(f"cannot read the recipients: {reason}", where=argument, remedy=_REMEDY) from error
-    numbered = [(number, line.strip()) for number, line in enumerate(text.splitlines(), start=1)]
-    recipients = {line: number for number, line in numbered if line and not line.startswith("#")}
+        recipients = {line: where for where, line in text_files.entries(Path(argument), "the recipients")}
+    except BakeError as error:
+        if not os.access(argument, os.R_OK):  # the argument may be a mistyped recipient
+            error.remedy = _REMEDY
+        raise
     if not recipients:
         raise BakeError("the file contains no recipient", where=argument, remedy=_REMEDY)
-    for line, number in recipients.items():
-        _parse(line, f"{argument}:{number}")
+    for line, where in recipients.items():
+        _parse(line, str(where))
     return list(recipients)
 
 

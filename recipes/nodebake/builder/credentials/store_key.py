@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import getpass
 import os
 import shlex
 import stat
+from contextlib import suppress
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -14,10 +14,12 @@ from typing import Any
 import pyrage
 
 from nodebake.builder.credentials.site_key import SiteKey
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, os_errors
 
-_RECIPIENT_PREFIXES = (b"age1", b"ssh-ed25519", b"ssh-rsa")
-_PUBLIC_PREFIXES = (b"age1", b"ssh-", b"ecdsa-", b"sk-ssh-", b"sk-ecdsa-", b"---- BEGIN SSH2 PUBLIC KEY")
+_RECIPIENT_PREFIXES = ("age1", "ssh-ed25519", "ssh-rsa")
+_IDENTITY_PREFIXES = ("AGE-", "-----BEGIN")
+_PUBLIC_PREFIXES = ("age1", "ssh-", "ecdsa-", "sk-ssh-", "sk-ecdsa-", "---- BEGIN SSH2 PUBLIC KEY")
 
 
 class Key:
@@ -67,7 +69,7 @@ class Key:
         for_passphrase = data[:40].split(b"\n", 1)[-1].startswith(b"-> scrypt ")
         try:
             if for_passphrase:
-                return bytes(pyrage.passphrase.decrypt(data, self.passphrase(where)))
+                return self._decrypt_with_passphrase(data, where)
             return bytes(pyrage.decrypt(data, self._identities(where)))
         except pyrage.DecryptError:
             pass
@@ -79,6 +81,17 @@ class Key:
             where=where,
             remedy=f"{remedy}. If the file is damaged, restore it from version control or from a backup",
         )
+
+    def _decrypt_with_passphrase(self, data: bytes, where: Path) -> bytes:
+        """Up to 0.4.0, a store was encrypted with the undecoded first line, even with a byte order mark in it."""
+        if self.file and self._passphrase is None:
+            undecoded = self._content(self.file).split(b"\n")[0].rstrip(b"\r").decode(errors="backslashreplace")
+            with suppress(pyrage.DecryptError):
+                if undecoded:
+                    plain = bytes(pyrage.passphrase.decrypt(data, undecoded))
+                    self._passphrase = undecoded
+                    return plain
+        return bytes(pyrage.passphrase.decrypt(data, self.passphrase(where)))
 
     def opens(self, data: bytes) -> bool:
         """Return whether the site key or the file decrypts data that is encrypted for recipients."""
@@ -94,16 +107,16 @@ class Key:
         if self.file is None:
             return
         content, _ = self._read(self.file)  # whatever its mode, because a public key is readable by everyone
-        if _is_identity(content):
+        text = text_files.decode(content, self.file, "the key").lstrip()
+        line = _first_entry(text)
+        if line.startswith(_IDENTITY_PREFIXES):
             return
-        text = content.removeprefix(codecs.BOM_UTF8).lstrip()
-        line = _first_entry(text).lstrip()
         if line.startswith(_PUBLIC_PREFIXES):
             remedy = "name an age key or an SSH public key (Ed25519, RSA) as a recipient: doit encrypt FILE"
             if line.startswith(_RECIPIENT_PREFIXES):
                 remedy = f"name it as a recipient, without key=: doit encrypt {shlex.quote(str(self.file))}"
             raise BakeError("cannot use a public key as the passphrase", where=self.file, remedy=remedy)
-        if text.startswith(b"#"):
+        if text.startswith("#"):
             raise BakeError(
                 "cannot use a comment as the passphrase",
                 where=self.file,
@@ -124,8 +137,7 @@ class Key:
             if self.file is None:
                 self._passphrase = _ask_passphrase(where, new)
             else:
-                line = self._content(self.file).split(b"\n")[0]
-                self._passphrase = line.rstrip(b"\r").decode(errors="backslashreplace")
+                self._passphrase = self._text(self.file).partition("\n")[0]
             if not self._passphrase:
                 remedy = "write the passphrase on the first line of this file" if self.file else "type a passphrase"
                 raise BakeError("the passphrase is empty", where=self.file or where, remedy=remedy)
@@ -137,7 +149,7 @@ class Key:
         Raises:
             BakeError: The file is an SSH private key, whose recipient is in its .pub file.
         """
-        if self.file is None or not _is_identity(self._content(self.file)):
+        if self.file is None or not self._has_identity(self.file):
             return []
         identities = self._identities_in(self.file)
         if not all(hasattr(identity, "to_public") for identity in identities):
@@ -151,13 +163,20 @@ class Key:
 
     def only_recipient(self) -> str | None:
         """Return the recipient of the file's age identity, if it has exactly one. Several may belong to other sites."""
-        has_one = self.file is not None and self._content(self.file).count(b"AGE-SECRET-KEY-") == 1
-        return next(iter(self.recipients()), None) if has_one else None
+        if self.file and self._has_identity(self.file) and self._text(self.file).count("AGE-SECRET-KEY-") == 1:
+            return self.recipients()[0]
+        return None
+
+    def _has_identity(self, file: Path) -> bool:
+        content = self._content(file)
+        with suppress(BakeError):  # a store of 0.4.0 may have a passphrase that is not text
+            return _first_entry(text_files.decode(content, file, "the key")).startswith(_IDENTITY_PREFIXES)
+        return False
 
     def _identity_files(self) -> list[Path]:
         files = self.site.find() if self.site else []
         # A passphrase beside the site key is the new one for `doit encrypt`, or is meant for another site.
-        if self.file and _is_identity(self._content(self.file)):
+        if self.file and self._has_identity(self.file):
             files.append(self.file)
         return files
 
@@ -172,15 +191,15 @@ class Key:
         raise BakeError("cannot decrypt the secret store without its key", where=where, remedy="add key=FILE")
 
     def _identities_in(self, file: Path) -> list[Any]:
-        content = self._content(file)
+        text = self._text(file)
         identities = list[Any]()
         try:
-            if content.startswith(b"-----BEGIN"):
-                return [pyrage.ssh.Identity.from_buffer(content)]
-            for line in content.decode().splitlines():
+            if text.startswith("-----BEGIN"):
+                return [pyrage.ssh.Identity.from_buffer(text.encode())]
+            for line in text.splitlines():
                 if line.strip() and not line.startswith("#"):
                     identities.append(pyrage.x25519.Identity.from_str(line.strip()))
-        except (pyrage.IdentityError, UnicodeDecodeError):
+        except pyrage.IdentityError:
             identities.clear()
         # Raised outside of the except block, so that no traceback can show a part of the key.
         if not identities:
@@ -191,6 +210,9 @@ class Key:
                 "a passphrase",
             )
         return identities
+
+    def _text(self, file: Path) -> str:
+        return text_files.decode(self._content(file), file, "the key")
 
     def _content(self, file: Path) -> bytes:
         content, mode = self._read(file)
@@ -206,17 +228,13 @@ class Key:
         if file not in self._contents:
             remedy = "correct the file's owner or permissions, or specify another file with key=FILE"
             with os_errors("cannot read the key", where=file, remedy=remedy), file.open("rb") as stream:
-                self._contents[file] = (stream.read(), os.fstat(stream.fileno()).st_mode)
+                self._contents[file] = (stream.read(text_files.MIB), os.fstat(stream.fileno()).st_mode)
         return self._contents[file]
 
 
-def _first_entry(content: bytes) -> bytes:
+def _first_entry(text: str) -> str:
     """Return the first line that is neither empty nor a comment."""
-    return next((line for line in content.splitlines() if line.strip() and not line.startswith(b"#")), b"")
-
-
-def _is_identity(content: bytes) -> bool:
-    return _first_entry(content).startswith((b"AGE-", b"-----BEGIN"))
+    return next((line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")), "")
 
 
 def _ask_passphrase(where: Path, new: bool) -> str:

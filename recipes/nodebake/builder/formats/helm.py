@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from nodebake.builder.formats import targz
+from nodebake.builder.formats import kubeyaml, targz
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.model.files import File
-from nodebake.builder.util import links
+from nodebake.builder.util import links, text_files
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, os_errors
 
@@ -29,7 +29,7 @@ Forms = dict[str, dict[int, ChartInputs | Object]]  # title of a release or of a
 
 def values(chart: HelmChart) -> str:
     """Return the values, which may be secret. Helm 4 merges several YAML documents as it merges several files."""
-    return "---\n".join(path.read_text("utf-8-sig").removesuffix("\n") + "\n" for path in chart.values_files)
+    return "---\n".join(kubeyaml.read_values(path).removesuffix("\n") + "\n" for path in chart.values_files)
 
 
 def archive(chart: Path) -> bytes:
@@ -45,7 +45,7 @@ def archive(chart: Path) -> bytes:
         lines = []
         if ignore_file.exists():
             _check_entry(chart, ignore_file, ())
-            lines = ignore_file.read_text("utf-8-sig", "replace").splitlines()
+            lines = text_files.read(ignore_file, "the chart").splitlines()
         rules = [rule for rule in map(str.strip, lines) if PurePosixPath(rule).name and not rule.startswith("#")]
         rules += ["templates/.?*", "/.git"]  # .git differs between clones, and may contain a login
         return targz.pack(_files(chart, chart, rules), mtime=0)[0]

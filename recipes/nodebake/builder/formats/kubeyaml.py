@@ -1,20 +1,22 @@
-"""Read a file with Kubernetes manifests as kubectl does, and report errors with their places."""
+"""Read a file with Kubernetes manifests or Helm values as kubectl and Helm do, and report errors with their places."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol.kubeyaml import Malformed, parse
+from nodebake.protocol.kubeyaml import Malformed, Parsed, parse
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,26 +49,41 @@ def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:
     Raises:
         BakeError: kubectl could not read the file.
     """
-    try:
-        data = file.read_bytes()
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        raise BakeError(
-            f"cannot read the manifest: {error}",
-            where=Location(file),
-            remedy="correct extraObjects in the cluster file, or save the file as UTF-8",
-        ) from error
-    try:
-        parsed = parse(text)
-    except Malformed as error:
-        location = Location(file, error.line + 1, error.column + 1)
-        raise BakeError(f"cannot read this YAML: {error.problem}", where=location, remedy="correct the file") from error
+    parsed = _parse(file, text_files.read(file, "the manifest"), resolves_lists=True)
     warnings = []
     for key, line, column in parsed.repeated_keys:
         location = Location(file, line + 1, column + 1)
         text = f"{location}: the key {key} is repeated; like kubectl, Nodebake uses the last value"
         warnings.append(BakeWarning(Kind.REPEATED_KEY, text))
     return [Manifest(item, Location(file, line + 1)) for line, item in parsed.objects], warnings
+
+
+def read_values(file: Path) -> str:
+    """Return the text of a values file. Raise BakeError if Helm could not read it, or if it exceeds a limit."""
+    return _checked_values(file, text_files.read(file, "the values file"))
+
+
+@lru_cache(maxsize=64)  # a build reads each values file many times
+def _checked_values(file: Path, text: str) -> str:
+    for line, values in _parse(file, text, resolves_lists=False).objects:
+        if not isinstance(values, dict | None):
+            problem = "cannot read the values file: a document is not a mapping"
+            raise text_files.syntax_error(problem, Location(file, line + 1), text, "write lines of the form key: value")
+    return text
+
+
+def _parse(file: Path, text: str, *, resolves_lists: bool) -> Parsed:
+    try:
+        parsed = parse(text, resolves_lists=resolves_lists)
+    except Malformed as error:
+        location = Location(file, error.line + 1, error.column + 1)
+        problem = f"cannot read this YAML: {error.problem}"
+        raise text_files.syntax_error(problem, location, text, "correct the file") from error
+    for key, line, column in parsed.unprintable_keys:
+        problem = f"cannot read this YAML: a key contains {text_files.describe(text_files.first_invisible(key))}"
+        remedy = "remove the character, and indent with ordinary spaces. If the key needs it, write the key in quotes"
+        raise BakeError(problem, where=Location(file, line + 1, column + 1), remedy=remedy)
+    return parsed
 
 
 def locate(manifest: Manifest, path: Sequence[str | int]) -> Location | str:
@@ -77,8 +94,8 @@ def locate(manifest: Manifest, path: Sequence[str | int]) -> Location | str:
     """
     where = manifest.where
     if isinstance(where, Location) and where.line:
-        with suppress(OSError, AttributeError, LookupError, StopIteration, TypeError, ValueError, yaml.YAMLError):
-            text = where.file.read_text(encoding="utf-8-sig").split("\n", where.line - 1)[-1]
+        with suppress(BakeError, AttributeError, LookupError, StopIteration, TypeError, ValueError, yaml.YAMLError):
+            text = text_files.read(where.file, "the manifest").split("\n", where.line - 1)[-1]
             node = next(yaml.compose_all(text, Loader=LOADER))
             for step in path:
                 children = node.value if isinstance(step, int) else {key.value: value for key, value in node.value}

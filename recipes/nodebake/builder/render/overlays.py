@@ -16,12 +16,13 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import yaml
-from jinja2 import ChoiceLoader, Environment, FileSystemLoader, StrictUndefined, TemplateError
+from jinja2 import Environment, FunctionLoader, StrictUndefined
+from jinja2.loaders import split_template_path
 
 from nodebake.builder import addons
 from nodebake.builder.model import sizing
@@ -29,6 +30,8 @@ from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import USERS, File
 from nodebake.builder.render.settings import with_fields, with_flags
+from nodebake.builder.util import text_files
+from nodebake.builder.util.cpu_limit import cpu_limit
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
 from nodebake.builder.util.portable_yaml import LOADER
@@ -48,6 +51,7 @@ RUNBOOK = RECIPES / "docs" / "runbook"  # copied to machines, which may be offli
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
 IDENTITY = ".identity.j2"  # the ending of a template whose result no rollback restores
 SYMLINK = ".symlink"  # the ending of a file that describes a symbolic link, because a wheel cannot contain links
+MAX_CPU_S = 5  # for one template
 
 # TLS 1.2 cipher suites with forward secrecy and authenticated encryption. Go programs cannot choose those of TLS 1.3.
 CIPHERS = tuple(
@@ -159,7 +163,7 @@ def _virtual_ip(cluster: Cluster, node: Node) -> str:
 
 def packages(cluster: Cluster, role: Role) -> dict[str, list[str]]:
     """Return what the payload of a role takes from Debian packages, from overlays/packages.yaml: package -> paths."""
-    text = (OVERLAYS / "packages.yaml").read_text(encoding="utf-8")
+    text = text_files.read(OVERLAYS / "packages.yaml", "the list of packages")
     by_tree: dict[str, dict[str, list[str]]] = yaml.load(text, Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
     chosen = {name: paths for tree in trees_of(cluster, role) for name, paths in by_tree[tree].items()}
     return dict(sorted(chosen.items()))
@@ -291,7 +295,7 @@ def _target(tree: Path, path: Path) -> str:
 def _file(tree: Path, path: Path) -> File:
     target = _target(tree, path)
     if path.suffix == SYMLINK:
-        return File(target, link=path.read_text(encoding="utf-8").strip(), is_setting=True)
+        return File(target, link=text_files.read(path, "the link").strip(), is_setting=True)
     return File(target, data=path.read_bytes(), mode=_mode(path, target), is_setting=True)
 
 
@@ -343,7 +347,7 @@ class _Environment(Environment):
 @cache  # also keeps the compiled templates, which all machines share
 def _environment(tree: Path) -> Environment:
     environment = _Environment(  # no autoescape: the output is not HTML, and templates quote every value with a filter
-        loader=ChoiceLoader([FileSystemLoader(tree), FileSystemLoader(tree.parent / SNIPPETS)]),
+        loader=FunctionLoader(partial(_source, tree)),
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
@@ -357,10 +361,22 @@ def _environment(tree: Path) -> Environment:
     return environment
 
 
+def _source(tree: Path, name: str) -> tuple[str, str, None] | None:
+    """Return the text and path of a tree's template or of a snippet, as Jinja's FunctionLoader takes them."""
+    for folder in (tree, tree.parent / SNIPPETS):
+        path = folder.joinpath(*split_template_path(name))
+        if path.is_file():
+            return text_files.read(path, "the template"), str(path), None
+    return None
+
+
 def _render(environment: Environment, tree: Path, name: str, context: Mapping[str, Any]) -> str:
     try:
-        return environment.get_template(name).render(**context)
-    except (TemplateError, ValueError) as error:
+        with cpu_limit(MAX_CPU_S):
+            return environment.get_template(name).render(**context)
+    except BakeError:
+        raise
+    except Exception as error:  # a template is a program, and can fail in any way
         line = getattr(error, "lineno", None)
         trace = error.__traceback__
         while trace is not None:  # find the line in the innermost template
@@ -368,7 +384,7 @@ def _render(environment: Environment, tree: Path, name: str, context: Mapping[st
                 line = trace.tb_lineno
             trace = trace.tb_next
         raise BakeError(
-            f"cannot render this template: {error}",
+            f"cannot render this template: {str(error) or type(error).__name__}",
             where=Location(tree / name, line),
             remedy="correct the template, or the value in the cluster file",
         ) from error

@@ -15,15 +15,17 @@ import yaml
 
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.formats.kubeyaml import read_values
 from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.site import tracked_keys
 from nodebake.builder.site.context import Build
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_MAY_HAVE_SECRET = re.compile(rb"kind\W+Secret\b|\0")  # or UTF-16. Parsing all manifests would slow down each build
+_MAY_HAVE_SECRET = re.compile(r"kind\W+Secret\b")  # parsing all manifests would slow down each build
 _NOT_IGNORED = 1  # exit code of `git check-ignore`
 _NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodule
 
@@ -111,8 +113,8 @@ def _secret_manifests(build: Build) -> dict[Path, str]:
     """Return path -> description for the files of extraObjects that have a Secret with values."""
     files = {}
     for file in build.cluster.extra_objects:
-        with suppress(BakeError, OSError):  # the check of the objects reports a file that cannot be read
-            if _MAY_HAVE_SECRET.search(file.path.read_bytes()):
+        with suppress(BakeError):  # the check of the objects reports a file that cannot be read
+            if _MAY_HAVE_SECRET.search(text_files.read(file.path, "the manifest")):
                 for item in operator_objects.load([file]):
                     values = [*kinds.values_at(item, ["data"]), *kinds.values_at(item, ["stringData"])]
                     if kinds.group_kind(item) == ("", "Secret") and any(values):
@@ -124,9 +126,9 @@ def _secret_values(build: Build) -> dict[Path, str]:
     """Return path -> description for the Helm values files that set a password."""
     files = {}
     for path in {path for chart in build.cluster.helm_charts for path in chart.values_files}:
-        with suppress(yaml.YAMLError, RecursionError, OSError):  # Helm reports a file that cannot be read
-            content = path.read_bytes()
-            nodes = list(yaml.compose_all(content, Loader=LOADER)) if b"password" in content.lower() else []
+        with suppress(yaml.YAMLError):  # Helm's parser accepts a little more
+            content = read_values(path)
+            nodes = list(yaml.compose_all(content, Loader=LOADER)) if "password" in content.lower() else []
             if key := _password_key(nodes):
                 files[path] = f"a value for {key}"
     return dict(sorted(files.items()))

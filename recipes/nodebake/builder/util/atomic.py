@@ -18,6 +18,21 @@ _unsynced: list[Path] = []  # written, but not yet synced
 
 
 @contextmanager
+def full_disk_errors(where: Path | None = None) -> Iterator[None]:
+    """Convert the OSError of a full disk into a BakeError about `where`, or else about the OSError's file."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        if place := where or error.filename:
+            remedy = "free some disk space, then run doit again"
+            raise BakeError("cannot write here: the disk is full", where=place, remedy=remedy) from error
+        remedy = "free some disk space for build/, the download cache and temporary files, then run doit again"
+        raise BakeError("cannot write a file: the disk is full", remedy=remedy) from error
+
+
+@contextmanager
 def disk_errors(where: Path) -> Iterator[None]:
     """Convert errors of writing below a folder into errors for the user. Any other OSError passes unchanged.
 
@@ -25,12 +40,9 @@ def disk_errors(where: Path) -> Iterator[None]:
         BakeError: The disk is full or read-only, or access to the folder is denied.
     """
     try:
-        yield
+        with full_disk_errors(where):
+            yield
     except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise BakeError(
-                "cannot write here: the disk is full", where=where, remedy="free some disk space, then run doit again"
-            ) from error
         failed_path = Path(os.fsdecode(error.filename)) if error.filename is not None else where
         # Elsewhere, the error is about a source file that cannot be read.
         is_target = where.is_relative_to(failed_path) or failed_path.is_relative_to(where)

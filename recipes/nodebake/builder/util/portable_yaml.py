@@ -99,8 +99,8 @@ def is_text(raw: str) -> bool:
 
 def resolve(raw: str) -> str | int | bool | AmbiguousScalar:
     """Return the value of a bare word, or AmbiguousScalar if YAML readers disagree about the word."""
-    if raw in ("true", "false"):
-        return raw == "true"
+    if raw in ("true", "True", "TRUE", "false", "False", "FALSE"):
+        return raw.lower() == "true"
     if _INTEGER.fullmatch(raw):
         return int(raw)
     # No pattern matches a word that begins with another character. This check saves most of the time.

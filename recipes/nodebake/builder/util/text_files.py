@@ -85,15 +85,45 @@ def entries(file: Path, what: str) -> Iterator[tuple[Location, str]]:
         yield Location(file, number), entry
 
 
-def first_invisible(text: str) -> str | None:
-    """Return the first character that shows nothing or only looks like a space, or None."""
-    return None if text.isprintable() else next(character for character in text if not character.isprintable())
+def read_password(file: Path, what: str) -> str:
+    """Return the first line of a file.
+
+    Raises:
+        BakeError: As for read(), or the line is empty, or it has a character that its author probably cannot see.
+    """
+    password = read(file, what, limit=MIB).partition("\n")[0]
+    if not password.strip():
+        problem = f"cannot read {what}: the first line is empty"
+        raise BakeError(problem, where=Location(file, 1), remedy="Write the password on the first line.")
+    if character := first_invisible(password):
+        problem = f"cannot read {what}: the first line contains {describe(character)}"
+        raise BakeError(problem, where=Location(file, 1), remedy="Remove the character.")
+    if password != password.strip():
+        problem = f"cannot read {what}: the first line begins or ends with a space"
+        remedy = "Remove the space. In cmd.exe, echo also writes the space before the > sign."
+        raise BakeError(problem, where=Location(file, 1), remedy=remedy)
+    return password
+
+
+def first_invisible(text: str) -> str:
+    """Return the first character that shows nothing or only looks like a space. The result may be empty."""
+    return "" if text.isprintable() else next(character for character in text if not character.isprintable())
 
 
 def describe(character: str) -> str:
     """Return a phrase such as "the invisible character U+00A0 (NO-BREAK SPACE)"."""
     name = "BYTE ORDER MARK" if character == "\ufeff" else unicodedata.name(character, _CONTROL_NAMES.get(character))
     return f"the invisible character U+{ord(character):04X}" + (f" ({name})" if name else "")
+
+
+def syntax_error(problem: str, where: Location, text: str, remedy: str) -> BakeError:
+    """Return a parser's error. An invisible character in its line or the line above is named as the likely cause."""
+    line = where.line or 1
+    for number, content in list(enumerate(text.split("\n", line), 1))[max(line - 2, 0) : line]:
+        if character := first_invisible(content.partition("#")[0].replace("\t", " ")):
+            problem += f". Line {number} contains {describe(character)} in column {content.index(character) + 1}"
+            remedy = "Remove the character, or replace it with a space."
+    return BakeError(problem, where=where, remedy=remedy)
 
 
 def location(file: Path, text: str, offset: int) -> Location:

@@ -21,7 +21,6 @@ MISTAKES = {
     "{name: a, chart: folder}": "is neither a packaged chart",
     "{name: a, chart: a.tgz, version: 1.0.0}": "version has no effect",
     "{name: a, chart: a.tgz, valuesFile: missing.yaml}": "there is no such file",
-    "{name: a, chart: a.tgz, valuesFile: a.tgz}": "cannot read a.tgz as text",
     "{name: a, chart: a.tgz}, {name: a, namespace: default, chart: a.tgz}": "default/a twice",
     f"{{name: {'a' * 54}, chart: a.tgz}}": "at most 53 characters",
     f"{{name: a, chart: a, {REPO}}}": "needs one exact version",

@@ -43,7 +43,7 @@ def test_one_file_can_serve_several_namespaces(tmp_path: Path) -> None:
         ('["."]', "a.yaml", 16, "it contains the cluster file"),
         ("[a.yaml, {path: a.yaml}]", "a.yaml", 24, "contains a.yaml twice"),
         ("[{path: b.yaml}]", "a.yaml", 23, "cannot read b.yaml: there is no such file"),
-        ("[{path: a.yaml, namespace: Shop}]", "a.yaml", 42, "RFC 1123"),
+        ("[{path: a.yaml, namespace: Shop}]", "a.yaml", 42, "capital letters"),
         ("[{path: a.yaml, namespaces: shop}]", "a.yaml", 31, "Did you mean extraObjects[0].namespace?"),
         ("[{namespace: shop}]", "a.yaml", 16, "this entry of extraObjects has no path"),
         ("[12]", "a.yaml", 16, "path must be a string"),

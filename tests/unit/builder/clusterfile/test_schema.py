@@ -80,14 +80,13 @@ MISTAKES = {
     "number": ("name: 12\n", 1, 7, "must be a string, got 12", '"12"'),
     "no value": ("name:\n", 1, 6, "name has no value", "remove the key"),
     "null": ("name: a\nkubernetes: {virtualIP: null}\n", 2, 25, "virtualIP has no value", "remove the key"),
-    "text for a number": ('name: a\nkubelet: {maxPods: "50"}\n', 2, 20, "whole number", "without quotes"),
+    "text for a number": ('name: a\nkubelet: {maxPods: "5x"}\n', 2, 20, "whole number", "digits only"),
     "text for a list": (
         "name: a\nnetworking: {dnsUpstream: 10.0.0.1}\n", 2, 27, "dnsUpstream must be a list", "[10.0.0.1]"
     ),
     "list for text": ("name: [a]\n", 1, 7, "must be a string, got a list", "with quotes"),
     "mapping for a list": ("name: a\npools: {a: b}\n", 2, 8, "must be a list, got a mapping", "'- '"),
     "text for a mapping": ("name: a\nnetworking: x\n", 2, 13, "must be a mapping", "key: value"),
-    "yes for true": ("name: a\nnodes: [{name: a, role: etcd, address: 10.0.0.1, denied: yes}]", 2, 58, "some", "true"),
     "unknown key": ("name: a\ninstalby: 90d\n", 2, 1, "unknown key instalby", "installBy"),
     "unknown key inside": ("name: a\nnetworking: {pod_subnet: 10.0.0.0/16}\n", 2, 14, "pod_subnet", "podSubnet"),
     "unknown key far off": ("name: a\nzzz: 1\n", 2, 1, "unknown key zzz", "Remove it. recipes/docs"),
@@ -102,7 +101,7 @@ MISTAKES = {
     "an address as a node's name": ("name: a\nnodes: [{name: a.0.0.1}]\n", 2, 16, "not a DNS name", "labels"),
     "localhost with a domain": ("name: a\nnodes: [{name: localhost.test}]\n", 2, 16, "mistaken", "another"),
     "dots in a pool's name": ("name: a\npools: [{name: a.test}]\n", 2, 16, "RFC 1123 label", "lower-case"),
-    "capital in a name": ("name: Ha\n", 1, 7, "RFC 1123", "lower-case"),
+    "capital in a name": ("name: Ha\n", 1, 7, "capital letters", "lower-case"),
     "underscore in a name": ("name: h_a\n", 1, 7, "RFC 1123", "lower-case"),
     "a long name": (f"name: {'a' * 64}\n", 1, 7, "RFC 1123", "63"),
     "localhost": ("name: localhost\n", 1, 7, "mistaken for an address", "another"),
@@ -140,7 +139,7 @@ MISTAKES = {
         "name: a\noperatingSystem: {files: [{path: /etc/a, source: a, permissions: 420}]}\n", 2, 66, "string", '"0644"'
     ),
     "port": ("name: a\nkubernetes: {controlPlaneEndpoint: x.y:70000}\n", 2, 36, "port", "65535"),
-    "SAN": ("name: a\nkubernetes: {apiServer: {certSANs: [a_b]}}\n", 2, 37, "not a DNS name", "lower-case"),
+    "SAN": ("name: a\nkubernetes: {apiServer: {certSANs: [a_b]}}\n", 2, 37, "not a DNS name", "letters a to z"),
     "numbers as a host": (
         "name: a\nkubernetes: {apiServer: {certSANs: [1.2.3]}}\n", 2, 37, "not an IPv4", "192.168.10.11"
     ),
@@ -178,8 +177,7 @@ MISTAKES = {
     ),
 }  # fmt: skip
 NODE_MISTAKES = {
-    "MAC without quotes": ("mac: 52:54:00:00:10:11", 56, "base 60", '"52:54:00:00:10:11"'),
-    "MAC": ('mac: "52:54:00:00:10"', 56, "not a MAC address", "quotes"),
+    "MAC": ('mac: "52:54:00:00:10"', 56, "not a MAC address", "12 hexadecimal"),
     "multicast MAC": ('mac: "01:00:5e:00:00:01"', 56, "multicast", "again"),
     "interface": ("machineNetwork: {interface: a/b}", 79, "not a network interface name", "eno1"),
     "the kubelet's flags": (
@@ -188,7 +186,6 @@ NODE_MISTAKES = {
         "unknown key nodes[0].kubelet.extraArgs",
         "as a field of config",
     ),
-    "label's value": ("labels: {rack: 12}", 66, "must be a string, got 12", '"12"'),
     "label's form": ('labels: {rack: "-"}', 66, "not a label value", "starting and ending"),
     "label's key": ('labels: {"a b": x}', 60, "not a Kubernetes key", "[prefix/]name"),
     "near a role": ('labels: {a.node-role.kubernetes.io/x: ""}', 60, "reserves this prefix", "node-role."),
@@ -229,9 +226,8 @@ NODE_MISTAKES = {
         "would hide or expose /home",
         "/srv",
     ),
-    "the pods' bridge": ("machineNetwork: {interface: cni0}", 79, "not a network interface name", "eno1"),
-    "all cards": ("machineNetwork: {interface: all}", 79, "not a network interface name", "eno1"),
-    "serial": ("serial: 12345", 59, "must be a string, got 12345", '"12345"'),
+    "the pods' bridge": ("machineNetwork: {interface: cni0}", 79, "reserves the interface name", "eno1"),
+    "all cards": ("machineNetwork: {interface: all}", 79, "reserves the interface name", "eno1"),
 }
 
 
@@ -348,7 +344,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
         schema.read(tmp_path / "missing.yaml")
     with pytest.raises(BakeError, match="cannot read the file: Is a directory"):
         schema.read(tmp_path)
-    with pytest.raises(BakeError, match=r"c\.yaml:2:4: cannot read the file: .*byte 0xff"):
+    with pytest.raises(BakeError, match=r"c\.yaml:2:4: cannot read the file: .* not valid UTF-8"):
         read(tmp_path, b"name: a\n#  \xff\n")
 
 
@@ -381,7 +377,7 @@ def test_columns_count_characters(tmp_path: Path) -> None:
     assert (line, column) == (2, 7)
 
 
-@pytest.mark.parametrize("text", ["10.96", "+1", "0x1F", "0o17", "1_000", ".5", ".inf", "~", "Null", "TRUE", "y", "-0"])
+@pytest.mark.parametrize("text", ["10.96", "+1", "0x1F", "0o17", "1_000", ".5", ".inf", "~", "Null", "Yes", "y", "-0"])
 def test_bare_words_that_readers_take_for_something_else(text: str, tmp_path: Path) -> None:
     (tmp_path / "x.yaml").write_text(f"a: {text}\n")
     assert isinstance(locations.parse(tmp_path / "x.yaml").root.value["a"], portable_yaml.AmbiguousScalar)

@@ -610,7 +610,7 @@ def test_machines_need_a_network_card_a_subnet_and_a_control_plane(tmp_path: Pat
 def test_schema_errors_come_first(tmp_path: Path) -> None:
     """Rules between keys are checked only when there is no schema error. Both kinds have the order of the file."""
     schema = (
-        "- {name: X, role: worker, address: 192.168.10.98}",
+        "- {name: x_, role: worker, address: 192.168.10.98}",
         "kubernetes: {etcd: {topology: stakced}}",
         "kubelet: {maxPods: 1.10}",
         "instalBy: 90d",
@@ -837,7 +837,7 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
         (
             "HTTP://m.x",
             ", {host: m.x, username: u, passwordFile: password, machinesPull: all}",
-            "r.x unencrypted to HTTP://m.x",
+            "r.x unencrypted to http://m.x",
         ),
     ],
 )

@@ -225,8 +225,9 @@ BOMB = "a: &a [1, 1, 1, 1, 1, 1, 1, 1, 1, 1]\n" + "".join(
         ("[" * 99 + "]" * 99, ""),
         ("[" * 101 + "]" * 101, "nested deeper"),
         ("[" * 5000, "nest"),
-        (BOMB, "1,000,000 values"),
-        ("a: \x01", "control characters"),
+        (BOMB, "its aliases expand to more than 16 MiB"),
+        ("a: \x01", "invisible character"),
+        ("a: \x7f", "control characters"),
         ("a: [", "did not find expected"),
         ("a: 1\n...\nb: 2", "document start"),
         ("a: !!timestamp 2026-12-17", "write the time in quotes"),  # kubectl takes a valid one as text

@@ -125,7 +125,7 @@ def test_a_secrets_manifest_that_git_tracks_stops_the_build(host: Host, fields: 
         ("auth: {postgresPassword: hunter2}", True),
         ("a: 1\n---\nusers: [{name: a, password: 'hunter2'}]", True),
         ("auth: {password: '', usePassword: true, existingSecretPasswordKey: key, adminPassword: null}", False),
-        ("a: &a [*a, *a]  # password: hunter2", False),
+        ("{a: &a [1], b: [*a, *a]}  # password: hunter2", False),
     ],
 )
 def test_a_password_in_helm_values_stops_the_build_before_the_commit(host: Host, values: str, stops: bool) -> None:

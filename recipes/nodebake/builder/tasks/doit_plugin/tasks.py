@@ -13,6 +13,7 @@ from doit.exceptions import TaskFailed
 from nodebake.builder.site import handover
 from nodebake.builder.site.fingerprint import digest
 from nodebake.builder.tasks.steps.step import Step
+from nodebake.builder.util.atomic import full_disk_errors
 from nodebake.builder.util.errors import BakeError, single_errors
 from nodebake.builder.util.hashing import sha256_of
 from nodebake.builder.util.warnings import BakeWarning
@@ -107,7 +108,8 @@ def action(run: Callable[..., dict[str, Any] | None], *arguments: object) -> Cal
 
     def act() -> object:
         try:
-            return run(*arguments)
+            with full_disk_errors():
+                return run(*arguments)
         except BakeError as error:
             return TaskFailed(error_message(error))
 

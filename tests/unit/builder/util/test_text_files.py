@@ -1,21 +1,14 @@
 """Text files are read in the forms that editors and PowerShell save."""
 
-import codecs
 from pathlib import Path
 
 import pytest
 
 from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
+from tests.support.saved_forms import FORMS
 
 TEXT = "first\nzwölf\n"
-FORMS = {
-    "utf-8": lambda text: text.encode(),
-    "notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-    "powershell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
-    "big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "carriage-returns": lambda text: text.replace("\n", "\r").encode(),
-}
 
 
 @pytest.fixture(params=FORMS)

@@ -1,0 +1,49 @@
+"""Accept the usual spellings of booleans, whole numbers and choices, where the key's type leaves one meaning.
+
+Each function returns any other value unchanged, so that the schema reports it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from types import UnionType
+from typing import Any, Final, Literal, Union, get_args, get_origin
+
+from nodebake.builder.util.portable_yaml import AmbiguousScalar
+
+_BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_OTHER_NAMES: Final = {"x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64"}
+
+
+def for_type(annotation: Any) -> Callable[[object], object] | None:
+    """Return the function for the values of a required or optional key with this type, if there is one."""
+    options = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+    if bool in options:
+        return boolean
+    if int in options:
+        return _whole_number
+    if words := [word for option in options if get_origin(option) is Literal for word in get_args(option)]:
+        return lambda value: choice(value) if isinstance(value, str) and choice(value) in words else value
+    return None
+
+
+def _whole_number(value: object) -> object:
+    return int(value) if isinstance(value, str) and re.fullmatch("0|[1-9][0-9]{0,17}", value) else value
+
+
+def as_written(value: object) -> object:
+    """Return a word or number without quotes as text. An empty value stays an error."""
+    if isinstance(value, AmbiguousScalar) and value.meaning != "nothing":
+        return value.raw
+    return str(value) if type(value) is int else value
+
+
+def boolean(value: object) -> object:
+    word = as_written(value)
+    return _BOOLEANS.get(word.lower(), value) if isinstance(word, str) else value
+
+
+def choice(word: str) -> str:
+    """Return the usual spelling of a word in a list of choices, such as amd64 for X86_64."""
+    return _OTHER_NAMES.get(word.lower(), word.lower())
