@@ -458,7 +458,7 @@ def test_registries_are_written_to_hosts_toml(tmp_path: Path) -> None:
 
 
 def test_a_password_is_the_whole_first_line(tmp_path: Path) -> None:
-    (tmp_path / "password").write_bytes("a #b: 'c'\r\nno more\n".encode())
+    (tmp_path / "password").write_bytes(b"a #b: 'c'\r\nno more\n")
     registry = Registry("r.test.invalid", username="u", password_file=tmp_path / "password")
     assert registry_login.credentials(registry) == ("u", "a #b: 'c'")
 
