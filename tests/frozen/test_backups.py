@@ -14,7 +14,7 @@ import pytest
 from nodebake.agent.content.index import FINISHED, parse_entries
 from nodebake.agent.content.store import IMAGE, Store
 from nodebake.agent.controller import object_record
-from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd import backup_target, backups, database, target_owner, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_record
@@ -93,15 +93,16 @@ def test_everything_at_the_target_comes_back(
     sample: Sample, programs: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plane = sample.machine("control-1")
-    monkeypatch.setattr(backup_target, "mount_point", lambda _: None)  # only root could mount the directory
+    monkeypatch.setattr(backup_target, "_is_top_of_disk", lambda _: True)  # only root could mount the directory
     with sample.read_whole("target") as target:
         backup_programs.configure(plane, BackupTarget(str(target)), programs)
-        copies = backup_target.listed(plane)
+        copies = uploads.listed(plane)
         assert [copy.backup.is_before_update for copy in copies] == [True, False]
         for copy, file in zip(copies, etcd_backups(sample), strict=True):
-            assert backup_target.download(plane, copy.name, sample.folder).stat().st_size == file.stat().st_size
+            assert uploads.download(plane, copy.name, sample.folder).stat().st_size == file.stat().st_size
         if sample.version != "0.3.0":  # which uploads nothing else
-            backup_target.require_own(plane, sample.machine("worker-1").text(paths.JOINED_CLUSTER) or "")
+            with backup_target.attached(plane) as attached:
+                target_owner.require_own(attached, sample.machine("worker-1").text(paths.JOINED_CLUSTER) or "")
             check_volume(plane)
             check_bundles_and_image(sample, plane)
 

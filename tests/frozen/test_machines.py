@@ -12,7 +12,7 @@ from nodebake.agent.content.index import FINISHED
 from nodebake.agent.content.store import IMAGE, Store
 from nodebake.agent.controller import inventory
 from nodebake.agent.controller.charts import releases
-from nodebake.agent.etcd import backup_target, backups
+from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.etcd.member import data, roster
 from nodebake.agent.host import crypto, generations, identity, last_rollout
 from nodebake.agent.host.system import System
@@ -177,5 +177,5 @@ def check_etcd(system: System) -> None:
     for description in system.path(paths.ETCD_BACKUPS).glob(".*.json"):
         contents = backups.contents(description.with_name(description.stem.removeprefix(".")))
         assert contents.cluster == cluster and contents.revision and contents.keys
-    uploaded = backup_target.last_time(system)
-    assert uploaded and backup_target.state(system, uploaded)[0].endswith(f"{cluster}.db.gz.age")
+    uploaded = uploads.last_time(system)
+    assert uploaded and uploads.state(system, uploaded)[0].endswith(f"{cluster}.db.gz.age")

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.agent.etcd import backup_target, backups, retention
+from nodebake.agent.etcd import backup_target, backups, database, retention, target_owner, uploads
 from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
@@ -46,7 +46,7 @@ class Machine:
             backup = retention.next_backup(self.local(), self.clock, cluster_id, is_before_update=False)
             file = self.system.path(paths.ETCD_BACKUPS) / backup.name
             write_atomic(file, os.urandom(10_000))
-            backups._description(file).write_text(json.dumps({"installation": installation}))
+            backups._write_description(file, database.Contents(), installation)
             backups.prune(self.system, budget=1e9)
         return file
 
@@ -54,19 +54,27 @@ class Machine:
         return set(backups.listed(self.system))
 
     def copies(self) -> set[Backup]:
-        return {copy.backup for copy in backup_target.listed(self.system)}
+        return {copy.backup for copy in uploads.listed(self.system)}
+
+    def rclone(self, *arguments: str) -> str:
+        with backup_target.attached(self.system) as target:
+            return target.rclone("test", *arguments)
+
+    def set_aside(self, now: datetime) -> str:
+        with backup_target.attached(self.system) as target:
+            return target_owner.set_aside(target, now)
 
     def upload(self) -> None:
-        backup_target.upload(self.system)
-        assert backup_target.state(self.system, self.clock) == (f"the newest upload is {max(self.local()).name}", [])
+        uploads.upload(self.system)
+        assert uploads.state(self.system, self.clock) == (f"the newest upload is {max(self.local()).name}", [])
 
     def fail_to_upload(self, reason: str) -> None:
-        last_time = backup_target.last_time(self.system)
+        last_time = uploads.last_time(self.system)
         with pytest.raises(AgentError, match=reason) as caught:
-            backup_target.upload(self.system)
-        _, [warning] = backup_target.state(self.system, self.clock)
+            uploads.upload(self.system)
+        _, [warning] = uploads.state(self.system, self.clock)
         assert caught.value.problem in warning and s3.PASSWORD not in warning
-        assert backup_target.last_time(self.system) == last_time
+        assert uploads.last_time(self.system) == last_time
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +125,7 @@ def test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster(
 
     content = newest.read_bytes()
     shutil.rmtree(newest.parent)
-    assert backup_target.upload(machine.system) is None
+    assert uploads.upload(machine.system) is None
     machine.back_up(2, cluster_id=0xB, installation="second")
     machine.fail_to_upload("earlier installation, from which the site can be restored")
     assert machine.copies() == earlier_copies
@@ -125,15 +133,13 @@ def test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster(
     machine.back_up(2, cluster_id=0xC)
     machine.upload()
     assert machine.copies() == earlier_copies | (machine.local() - of_empty_cluster)
-    assert backup_target.download(machine.system, f"control-1/{newest.name}", tmp_path).read_bytes() == content
+    assert uploads.download(machine.system, f"control-1/{newest.name}", tmp_path).read_bytes() == content
     with pytest.raises(AgentError, match="nodebake backup list"):
-        backup_target.download(machine.system, "../other", tmp_path)
+        uploads.download(machine.system, "../other", tmp_path)
 
     all_copies = machine.copies()
-    name = backup_target.set_aside(machine.system, machine.clock)
-    assert len(backup_target.rclone(machine.system, "list", "lsf", f"target:{name}/control-1").split()) == len(
-        all_copies
-    )
+    name = machine.set_aside(machine.clock)
+    assert len(machine.rclone("lsf", f"target:{name}/control-1").split()) == len(all_copies)
     machine.back_up(1, cluster_id=0xD, installation="third")
     machine.upload()
     assert machine.copies() == {max(machine.local())}
@@ -147,23 +153,23 @@ def test_an_interrupted_start_over_keeps_the_earlier_backups_together(
     machine = Machine(tmp_path / "machine", target, *network.command("env", f"SSL_CERT_FILE={server.ca}", rclone))
     newest = machine.back_up(3)
     machine.upload()
-    before = backup_target.find(machine.system, "**")
-    run = backup_target.rclone
+    before = machine.rclone("lsf", "--recursive", "--files-only", "target:").split()
+    run = backup_target.Target.rclone
 
-    def move_one_file(system: System, action: str, *arguments: str) -> str:
+    def move_one_file(target: backup_target.Target, action: str, *arguments: str) -> str:
         if arguments[0] != "move":
-            return run(system, action, *arguments)
-        run(system, action, "move", f"--include={newest.name}", *arguments[-2:])
+            return run(target, action, *arguments)
+        run(target, action, "move", f"--include={newest.name}", *arguments[-2:])
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(backup_target, "rclone", move_one_file)
-        backup_target.set_aside(machine.system, machine.clock)
+        patch.setattr(backup_target.Target, "rclone", move_one_file)
+        machine.set_aside(machine.clock)
     machine.fail_to_upload("start-over` has not finished")
-    name = backup_target.set_aside(machine.system, machine.clock + timedelta(hours=1))
-    after = run(machine.system, "list", "lsf", "--recursive", "--files-only", "target:").split()
+    name = machine.set_aside(machine.clock + timedelta(hours=1))
+    after = machine.rclone("lsf", "--recursive", "--files-only", "target:").split()
     assert sorted(after) == sorted(path.replace("ha", name, 1) for path in before)
-    assert run(machine.system, "read from", "cat", f"target:{name}/installation") == "first\n"
+    assert machine.rclone("cat", f"target:{name}/installation") == "first\n"
     machine.upload()
 
 

@@ -20,7 +20,7 @@ import pytest
 from nodebake.agent.content import images
 from nodebake.agent.content.client import Client
 from nodebake.agent.content.index import FINISHED, OFFERED, STARTED, parse_entries
-from nodebake.agent.etcd import database
+from nodebake.agent.etcd import backup_target, database
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
@@ -80,8 +80,12 @@ class Site:
             self.lost.call("PUT", f"/entries/{entry}", list(blobs))
         target = replace(ClusterTarget.first(Build(manifest.generation)), sequence=number)
         generations.remember(system, ClusterRecord(target=target))
-        bundles.upload(system, "uid", self.workspace)
+        self.upload(system)
         return set(blobs)
+
+    def upload(self, system: System) -> None:
+        with backup_target.attached(system) as target:
+            bundles.upload(target, "uid", self.workspace)
 
     def files(self) -> set[str]:
         return {file.name for file in self.target.glob("ha/control-1/bundles/*")}
@@ -120,12 +124,12 @@ def test_the_newest_bundles_return_and_an_empty_store_displaces_nothing(
     content = blob.read_bytes()
     blob.write_bytes(content[::-1])
     os.utime(site.folder / "bundles-checked", (0, 0))
-    bundles.upload(system, "uid", site.workspace)
+    site.upload(system)
     assert blob.read_bytes() == content
 
     monkeypatch.setattr(bundles, "local_client", lambda seconds: site.new)
     with pytest.raises(AgentError, match="the earlier ones stay"):
-        bundles.upload(system, "uid", site.workspace)
+        site.upload(system)
     assert site.files() == saved
 
     index = bundles.read_index(system)

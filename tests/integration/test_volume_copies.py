@@ -27,7 +27,7 @@ import pytest
 
 from nodebake.agent.cli import copies as commands
 from nodebake.agent.cli import restore as restore_command
-from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd import backup_target, backups, database, uploads
 from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
@@ -133,10 +133,12 @@ class Site:
             upkeep.run(api, current)
 
     def rclone(self, *words: str) -> str:
-        return backup_target.rclone(self.system, "test", *words)
+        with backup_target.attached(self.system) as target:
+            return target.rclone("test", *words)
 
     def files(self, pattern: str = "**") -> set[str]:
-        return set(backup_target.find(self.system, pattern))
+        with backup_target.attached(self.system) as target:
+            return {f"{target.path().removeprefix('target:')}/{name}" for name in target.find(pattern)}
 
     def warnings(self) -> str:
         return "\n".join(status.state(self.system)[1])
@@ -621,13 +623,14 @@ def test_a_restored_claim_stays_due_until_it_has_a_new_copy(disk_site: Site, mon
 
 
 def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    def upload(system: System, further: Callable[[str, Path], None]) -> None:
-        further("uid", disk_site.folder)
+    def upload(system: System, further: Callable[[backup_target.Target, str, Path], None]) -> None:
+        with backup_target.attached(system) as target:
+            further(target, "uid", disk_site.folder)
 
     write_atomic(disk_site.system.path(paths.UPDATE_KEY), "key")
     monkeypatch.setattr(commands, "System", lambda: disk_site.system)
     monkeypatch.setattr(backups, "create", Mock())
-    monkeypatch.setattr(backup_target, "upload", upload)
+    monkeypatch.setattr(uploads, "upload", upload)
     monkeypatch.setattr(bundles, "local_client", lambda seconds: Mock(send=Mock(return_value=b"{}")))
     commands.start_over(yes=True)
     assert bundles.read_index(disk_site.system).installation == "uid"

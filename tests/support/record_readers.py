@@ -21,7 +21,7 @@ from nodebake.agent.content.node_users import NodeUsers
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger, release_rollback, releases
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
-from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, peers, recover, roster
 from nodebake.agent.host import data_disks, generations, identity
 from nodebake.agent.host.system import System
@@ -127,7 +127,7 @@ def _state(system: System) -> dict[str, Any]:
         "controller's report": cluster_objects.read_report(system),
         "content index": content_index.Index(system.root).load(has_blobs=False),
         "site restore": Progress.load(system),
-        "upload result": backup_target._last_result(system),
+        "upload result": uploads._last_result(system),
         "backup description": [backups.contents(system.path(BACKUP)), backups.installation(system.path(BACKUP))],
     }
 

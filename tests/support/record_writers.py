@@ -17,7 +17,7 @@ from nodebake.agent.controller import inventory, inventory_configmap, object_rec
 from nodebake.agent.controller.apply_report import ApplyReport
 from nodebake.agent.controller.charts import ledger, release_rollback
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind, _SavedBase
-from nodebake.agent.etcd import backup_target, backups, database
+from nodebake.agent.etcd import backups, database, uploads
 from nodebake.agent.etcd.member import data, heal
 from nodebake.agent.etcd.member.recovery import Candidate
 from nodebake.agent.etcd.member.state import MemberRecord, MemberState
@@ -108,7 +108,7 @@ class Writer:
         site_address.store(system, choices.site)
         content_index.Index(system.root).write(self._new(dict[str, content_index.Entry], "content index"))
         self._new(Progress, "site restore").store(system)
-        self._write(paths.UPLOAD_RESULT, asdict(self._new(backup_target._Result, "upload result")))
+        self._write(paths.UPLOAD_RESULT, asdict(self._new(uploads._Result, "upload result")))
         contents, installation = self.written["backup description"] = [self._new(database.Contents), self._new(str)]
         backups._write_description(system.path(BACKUP), contents, installation)
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
-from functools import partial
 from itertools import groupby
 
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
 
-from ..etcd import backup_target, backups
+from ..etcd import backup_target, backups, uploads
 from ..host import generations, identity
 from ..host.system import System
 from ..kube.client import ApiError
@@ -98,7 +97,7 @@ def list_backups() -> None:
     """Print the backups of etcd at the backup target. On a control plane, also print the copies of claims."""
     require_root()
     system = System()
-    lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in backup_target.listed(system)]
+    lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in uploads.listed(system)]
     print("\n".join(lines) or "The backup target has no backup of this cluster's etcd.")
     if identity.identity(system).role != "control-plane":
         return
@@ -138,7 +137,7 @@ def start_over(*, yes: bool) -> None:
         raise AgentError("cannot start over without confirmation", "Nothing was changed. Answer y, or add: --yes")
     print(f"The earlier backups, if there were any, are now in {session.start_over(system)} at the target.")
     backups.create(identity.environment(system))  # older backups of etcd expect the earlier repository
-    backup_target.upload(system, partial(bundles.upload, system))  # no site can be restored without the index
+    uploads.upload(system, bundles.upload)  # no site can be restored without the index
     print("The target has a new backup of etcd. To copy the claims now: sudo nodebake backup volumes")
 
 

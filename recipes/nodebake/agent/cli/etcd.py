@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 from nodebake.protocol import paths
 
-from ..etcd import backup_target, backups, maintenance
+from ..etcd import backups, maintenance, uploads
 from ..etcd import client as etcd
 from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
@@ -32,7 +31,7 @@ def upload_backups() -> None:
     require_root()
     system = System()
     is_control_plane = identity.identity(system).role == "control-plane"
-    if newest := backup_target.upload(system, partial(bundles.upload, system) if is_control_plane else None):
+    if newest := uploads.upload(system, bundles.upload if is_control_plane else None):
         print(f"The backup target is up to date. The newest backup is {newest.name}.")
     else:
         print("This machine has no backup yet. To write one: sudo nodebake backup")
@@ -41,7 +40,7 @@ def upload_backups() -> None:
 def download_backup(name: str) -> None:
     """Download a backup into the current directory, and print its path."""
     require_root()
-    print(f"Downloaded {backup_target.download(System(), name, Path.cwd())}")
+    print(f"Downloaded {uploads.download(System(), name, Path.cwd())}")
 
 
 def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:

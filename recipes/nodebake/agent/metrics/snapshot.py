@@ -16,7 +16,7 @@ from nodebake.protocol.descent import combine
 from nodebake.protocol.rollout import ROLLBACK_NAMES, RolloutState
 from nodebake.protocol.typed_json import UnreadableRecord
 
-from ..etcd import backup_target, backups
+from ..etcd import backups, uploads
 from ..etcd import client as etcd
 from ..host import generations, last_rollout, mirror, systemd
 from ..host.files import write_atomic
@@ -75,7 +75,7 @@ class Snapshot:
                     yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state_name, {"state": state})
         if backups.TIMER in units and (last_backup := backups.last_time(system)):
             yield Sample(Gauge.LAST_BACKUP_TIMESTAMP_SECONDS, last_backup.timestamp())
-        if backup_target.TIMER in units and (last_upload := backup_target.last_time(system)):
+        if uploads.TIMER in units and (last_upload := uploads.last_time(system)):
             yield Sample(Gauge.UPLOADED_BACKUP_TIMESTAMP_SECONDS, last_upload.timestamp())
         if "etcd.service" in units and (database := etcd.database()):
             yield Sample(Gauge.ETCD_SIZE_BYTES, database.size)

@@ -29,6 +29,7 @@ from nodebake.protocol.typed_json import Reader
 from ..content.client import Client, local_client, parts_of
 from ..content.index import FINISHED, OFFERED, PREVIOUS, STARTED, Entry, parse_entries
 from ..etcd import backup_target
+from ..etcd.backup_target import Target
 from ..host import generations
 from ..host.identity import identity
 from ..host.system import System
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 
 REMEDY = f"Read {paths.RUNBOOK}/restore-a-site.md"
 _ENTRIES = (PREVIOUS, STARTED, FINISHED)  # FINISHED is last, because machines begin to install when it appears
-_INDEX = re.compile(r"[^/]+/([a-z0-9.-]+)/bundles/index-([0-9a-f]{64})\.json")
+_INDEX = re.compile(r"([a-z0-9.-]+)/bundles/index-([0-9a-f]{64})\.json")
 _MAX_INDEXES = 100
 _CHECK_INTERVAL_S = 7 * 24 * 3600
 
@@ -101,15 +102,16 @@ _STORED_INDEX = Reader(
 )
 
 
-def upload(system: System, installation: str, workspace: Path) -> None:
+def upload(target: Target, installation: str, workspace: Path) -> None:
     """Upload the blobs that the target lacks, then the index, and only then delete what the index does not list."""
+    system = target.system
     content = local_client(600)
     index = _describe(system, content, installation)
-    folder = _folder(system)
-    present = _sizes_at_target(system)
+    folder = target.path(_folder(system))
+    present = _sizes_at_target(target)
     if not index.entries and not all(name.startswith("index-") for name in present):
         raise AgentError("cannot upload the update bundles: this control plane has none, so the earlier ones stay")
-    damaged = _find_damage_if_due(system, workspace.with_name("bundles-checked"))
+    damaged = _find_damage_if_due(target, workspace.with_name("bundles-checked"))
     text = index.to_json()
     index_name = f"index-{_authenticate(system, text)}.json"
     wanted = index.sizes | {index_name: len(text)}
@@ -122,18 +124,19 @@ def upload(system: System, installation: str, workspace: Path) -> None:
                 raise AgentError(f"cannot upload the update bundles: {problem}")
             with file.open("wb") as part:
                 part.writelines([text.encode()] if name == index_name else content.stream("GET", f"/blobs/{name}"))
-            backup_target.rclone(system, "upload to", "copyto", "--ignore-times", str(file), f"{folder}/{name}")
+            target.rclone("upload to", "copyto", "--ignore-times", str(file), f"{folder}/{name}")
     for name in sorted(present.keys() - wanted.keys(), key=lambda name: not name.startswith("index-")):
-        backup_target.rclone(system, "delete from", "deletefile", f"{folder}/{name}")
+        target.rclone("delete from", "deletefile", f"{folder}/{name}")
 
 
 def read_index(system: System) -> Index:
     """Return this control plane's verified index. Refuse if another control plane claims to know a later state."""
     node = identity(system).node
     indexes: list[tuple[str, Index]] = []
-    names = filter(None, map(_INDEX.fullmatch, backup_target.find(system, "*/bundles/index-*.json")))
-    for match in list(names)[:_MAX_INDEXES]:
-        text = backup_target.rclone(system, "read from", "cat", f"target:{match[0]}")
+    with backup_target.attached(system) as target:
+        names = list(filter(None, map(_INDEX.fullmatch, target.find("*/bundles/index-*.json"))))
+        texts = {match: target.rclone("read from", "cat", target.path(match[0])) for match in names[:_MAX_INDEXES]}
+    for match, text in texts.items():
         if match[1] != node or hmac.compare_digest(match[2], _authenticate(system, text)):
             indexes.append((match[1], Index.parse(text, match[1])))  # an unreadable index may have the latest state
     if not indexes:
@@ -158,12 +161,15 @@ def download(system: System, content: Client, index: Index) -> None:
         return
     log.info("downloading the update bundles (%.0f MB)", sum(missing.values()) / 1e6)
     content.call("POST", "/room", missing)
-    present = _sizes_at_target(system)
-    with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_FOLDER)) as temporary:
+    with (
+        backup_target.attached(system) as target,
+        tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_FOLDER)) as temporary,
+    ):
+        present = _sizes_at_target(target)
         for digest, size in missing.items():
             file = Path(temporary, digest)
             if present.get(digest) == size:
-                backup_target.rclone(system, "download from", "copyto", f"{_folder(system)}/{digest}", str(file))
+                target.rclone("download from", "copyto", target.path(f"{_folder(system)}/{digest}"), str(file))
             if not file.exists() or _digest_of(file) != digest:
                 raise DamagedBlobError(
                     f"cannot download the update bundles: bundles/{digest} is missing or damaged at the backup target",
@@ -185,11 +191,12 @@ def publish(content: Client, index: Index, kept: Collection[str] = ()) -> None:
             content.call("PUT", f"/entries/{name}", [entry.top, *entry.blobs])
 
 
-def _find_damage_if_due(system: System, marker: Path) -> set[str]:
+def _find_damage_if_due(target: Target, marker: Path) -> set[str]:
     """Return the blobs at the target that differ from their digests. A week after a clean result, read them again."""
     if marker.exists() and abs(time.time() - marker.stat().st_mtime) < _CHECK_INTERVAL_S:
         return set()
-    listing = backup_target.rclone(system, "read from", "hashsum", "sha256", "--download", *_selection(system))
+    selection = f"--include=/{identity(target.system).cluster}/{_folder(target.system)}/*"  # which may be missing
+    listing = target.rclone("read from", "hashsum", "sha256", "--download", selection, "target:")
     digests = re.findall(r"^(\w+) +.*/([0-9a-f]{64})$", listing, re.MULTILINE)
     damaged = {name for digest, name in digests if digest != name}
     if damaged:
@@ -197,11 +204,6 @@ def _find_damage_if_due(system: System, marker: Path) -> set[str]:
     else:
         marker.touch()
     return damaged
-
-
-def _selection(system: System) -> tuple[str, str]:
-    """Return rclone's arguments for this machine's directory, which may be missing."""
-    return f"--include=/{_folder(system).removeprefix('target:')}/*", "target:"
 
 
 def _describe(system: System, content: Client, installation: str) -> Index:
@@ -217,14 +219,13 @@ def _describe(system: System, content: Client, installation: str) -> Index:
 
 
 def _folder(system: System) -> str:
-    machine = identity(system)
-    return f"target:{machine.cluster}/{machine.node}/bundles"
+    return f"{identity(system).node}/bundles"
 
 
-def _sizes_at_target(system: System) -> dict[str, int]:
+def _sizes_at_target(target: Target) -> dict[str, int]:
     """Return name -> bytes for the files in this machine's directory."""
-    listing = backup_target.rclone(system, "list", "lsf", "-R", "--files-only", "--format=sp", *_selection(system))
-    return {name: int(size) for size, name in re.findall(r"^(\d+);.*/([\w.-]+)$", listing, re.MULTILINE)}
+    sizes = {Path(path).name: size for path, size in target.sizes(f"{_folder(target.system)}/*").items()}
+    return {name: size for name, size in sizes.items() if re.fullmatch(r"[\w.-]+", name)}
 
 
 def _authenticate(system: System, text: str) -> str:

@@ -18,7 +18,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 
-from ..etcd import backup_target, backups, database
+from ..etcd import backups, database, uploads
 from ..etcd import client as etcd
 from ..etcd.member import observe, peers
 from ..etcd.member.decide import RECOVER, describe_silence
@@ -66,7 +66,7 @@ def is_restored(system: System, index: Index) -> bool:
     return cluster is not None and cluster.installation == index.installation
 
 
-def clusters_to_end(system: System, available: Sequence[backup_target.Copy]) -> set[str]:
+def clusters_to_end(system: System, available: Sequence[uploads.Copy]) -> set[str]:
     """Return the IDs of the etcd clusters on the machines. Refuse if one of them has written a backup at the target."""
     members, _ = _survey(system)
     found = {member.cluster for member in members if member.cluster}
@@ -131,13 +131,13 @@ def restore_etcd(system: System, index: Index, progress: Progress, absent: Colle
         return _unready_members(system, index, progress, absent)
 
     with tempfile.TemporaryDirectory(dir=system.path(paths.UPDATE_FOLDER)) as folder:
-        file = backup_target.download(system, progress.backup, Path(folder))
+        file = uploads.download(system, progress.backup, Path(folder))
         _verify(system, file, index)
         for attempts_left in reversed(range(_ATTEMPTS)):
             wait(obstacle)
             if is_restored(system, index):
                 return
-            ended = clusters_to_end(system, backup_target.listed(system))
+            ended = clusters_to_end(system, uploads.listed(system))
             ended.update(member.remembered for member in _survey(system)[0])
             try:
                 recover(identity(system).node, str(file), yes=True, ended=ended)

@@ -9,7 +9,7 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import ClusterTarget
 
-from ..etcd import backup_target
+from ..etcd import uploads
 from ..etcd.retention import Backup
 from ..host.log import printable
 from ..volumes.repository import Copy
@@ -41,7 +41,7 @@ def check_generation(index: Index, installed: Head) -> None:
         )
 
 
-def choose_backup(backups: Sequence[backup_target.Copy], name: str, now: datetime) -> backup_target.Copy:
+def choose_backup(backups: Sequence[uploads.Copy], name: str, now: datetime) -> uploads.Copy:
     """Return the backup of etcd with a name, or the newest one. `backups` begin with the oldest."""
     if chosen := [backup for backup in backups if name in ("", backup.name)]:
         if not name and chosen[-1].backup.time > now + _CLOCK_TOLERANCE:
@@ -58,7 +58,7 @@ def choose_backup(backups: Sequence[backup_target.Copy], name: str, now: datetim
 
 
 def describe(
-    index: Index, backup: backup_target.Copy | None, copies: Sequence[Copy] | None, ended: Collection[str]
+    index: Index, backup: uploads.Copy | None, copies: Sequence[Copy] | None, ended: Collection[str]
 ) -> Iterator[str]:
     """Yield the lines of the plan.
 

@@ -21,7 +21,7 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.workloads import is_serving
 
-from ..etcd import backup_target, backups
+from ..etcd import backup_target, backups, uploads
 from ..host import generations, identity
 from ..host.log import abbreviate
 from ..host.system import System
@@ -79,7 +79,7 @@ def restore(system: System, options: Options) -> None:
         if options.target or not backup_target.settings(system).sections():
             typed_target.ask(system, options.target)
         index = bundles.read_index(system)
-        available = backup_target.listed(system)
+        available = uploads.listed(system)
         if progress := _agree(system, index, installed, available, options):
             _install_generation(system, index, progress)
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
@@ -94,7 +94,7 @@ def restore(system: System, options: Options) -> None:
 
 
 def _agree(
-    system: System, index: Index, installed: Head, available: Sequence[backup_target.Copy], options: Options
+    system: System, index: Index, installed: Head, available: Sequence[uploads.Copy], options: Options
 ) -> Progress | None:
     """Print the plan, and ask unless it is confirmed already. Return None after a dry run."""
     plan.check_generation(index, installed)

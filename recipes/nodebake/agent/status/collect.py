@@ -11,7 +11,7 @@ from nodebake.protocol import os_image, paths
 from nodebake.protocol.choices import Choices
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
-from ..etcd import backup_target, backups
+from ..etcd import backups, uploads
 from ..etcd import client as etcd
 from ..etcd.member import removal
 from ..helpers import send_logs
@@ -125,8 +125,8 @@ def gather(system: System, now: datetime | None = None) -> Status:
     if backups.TIMER in unit_names:
         status.backups, overdue = backups.state(system, now)
         status.warnings += overdue
-    if backup_target.TIMER in unit_names:
-        status.backup_target, failures = backup_target.state(system, now)
+    if uploads.TIMER in unit_names:
+        status.backup_target, failures = uploads.state(system, now)
         status.warnings += failures
     if _is_healthy(status, "nodebake-content"):
         status.warnings += _content_warnings()

@@ -41,8 +41,10 @@ class Catalog:
 def read(system: System) -> Catalog:
     """Return the catalog. Raise AgentError only if the target itself cannot be used."""
     files = defaultdict(set)
-    for path in map(Path, backup_target.find(system, "restic-*/{config,snapshots/*}")):
-        files[path.parts[1]].add(path.name)
+    with backup_target.attached(system) as target:
+        found = target.find("restic-*/{config,snapshots/*}")
+    for path in map(Path, found):
+        files[path.parts[0]].add(path.name)
     catalog = Catalog()
 
     def note(problem: str) -> None:

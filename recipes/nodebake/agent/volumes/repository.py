@@ -25,7 +25,6 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..etcd import backup_target
-from ..host.identity import identity
 from ..host.system import System
 from .program import Program
 
@@ -121,7 +120,12 @@ class Repository:
     @contextmanager
     def _running(self, arguments: Sequence[str], descriptors: Sequence[int] = ()) -> Iterator[Program]:
         command = [str(self.system.path(f"{paths.PROGRAMS}/restic")), "--no-cache", *arguments]
-        with closing(Program(command, self._environment(), descriptors=descriptors, fatal=_LASTING_FAULT)) as restic:
+        with (
+            backup_target.attached(self.system) as target,
+            closing(
+                Program(command, self._environment(target), descriptors=descriptors, fatal=_LASTING_FAULT)
+            ) as restic,
+        ):
             yield restic
             self._check(arguments[0], restic)
 
@@ -130,18 +134,10 @@ class Repository:
             reason = restic.last_errors() or f"exit code {code}"
             raise RepositoryError(f"cannot use the repository {self.name}: restic {command} failed: {reason}", REMEDY)
 
-    def _environment(self) -> dict[str, str]:
+    def _environment(self, target: backup_target.Target) -> dict[str, str]:
         """Return all variables of restic. Those of root's shell could set a proxy, or another repository."""
         variables = {"PATH": "/usr/bin:/bin", "HOME": "/", "TZ": "UTC", "RESTIC_PASSWORD": self.key}
-        configuration = backup_target.settings(self.system)
-        location = f"{configuration['target']['remote']}/{identity(self.system).cluster}/{self.name}"
-        if "s3" in configuration:
-            bucket = configuration["s3"]
-            location = f"s3:{bucket['endpoint']}/{location.removeprefix('s3:')}"
-            variables["AWS_ACCESS_KEY_ID"] = bucket["access_key_id"]
-            variables["AWS_SECRET_ACCESS_KEY"] = bucket["secret_access_key"]
-            variables["AWS_DEFAULT_REGION"] = bucket["region"]
-        return {**variables, "RESTIC_REPOSITORY": location}
+        return variables | target.restic_variables(self.name)
 
 
 @dataclass(frozen=True)
@@ -206,7 +202,8 @@ def of_keys(system: System) -> list[Repository]:
 
 def names_at_target(system: System) -> set[str]:
     """Return the names of the cluster's repositories. Unlike restic, rclone fails quickly if the target is missing."""
-    return {Path(name).parent.name for name in backup_target.find(system, "restic-*/config")}
+    with backup_target.attached(system) as target:
+        return {Path(name).parent.name for name in target.find("restic-*/config")}
 
 
 def last_good(candidates: Sequence[Copy], name: str) -> Copy | None:

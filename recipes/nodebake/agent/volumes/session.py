@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 
 from nodebake.protocol.errors import AgentError
 
-from ..etcd import backup_target
+from ..etcd import backup_target, target_owner
 from ..host.identity import identity
 from ..host.system import System
 from ..kube import masters
@@ -59,7 +59,8 @@ def start_over(system: System) -> str:
     """Set the target's backups aside, and forget their repositories. Return the new name of their directory."""
     with masters.connect(system, USER) as api, _turn(system, api):
         proofs.withdraw(api)
-        name = backup_target.set_aside(system, datetime.now(UTC))
+        with backup_target.attached(system) as target:
+            name = target_owner.set_aside(target, datetime.now(UTC))
         note(api, repositories={}, problem="", damage="", checked=0)
         for claim in survey.read(api, True):
             survey.record(api, claim, Result())
@@ -95,7 +96,8 @@ def _guarded(system: System, api: Api, known_ids: Mapping[str, str]) -> Reposito
     if (known_ids and present.isdisjoint(known_ids)) or current.name in known_ids.keys() - present:
         problem = "cannot find the cluster's repository at the backup target"
         raise AgentError(problem, f"Attach the target that has the repository. {_START_OVER}")
-    backup_target.require_own(system, api.call("GET", f"/api/v1/namespaces/{NAMESPACE}")["metadata"]["uid"])
+    with backup_target.attached(system) as target:
+        target_owner.require_own(target, api.call("GET", f"/api/v1/namespaces/{NAMESPACE}")["metadata"]["uid"])
     if unknown := present - {known.name for known in (*retired, current)}:
         problem = f"cannot write to the backup target: this machine lacks the key of the repository {min(unknown)}"
         raise AgentError(problem, "Update the cluster with the newest bundle")

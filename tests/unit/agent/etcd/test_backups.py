@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodebake.agent.etcd import backup_target, backups, retention
+from nodebake.agent.etcd import backups, retention, uploads
 from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
@@ -209,5 +209,5 @@ def test_status_warns_when_uploads_stop_without_an_error(tmp_path: Path) -> None
     system = System(tmp_path)
     write_atomic(system.path(paths.BACKUP_TARGET), "")
     write_atomic(system.path(paths.UPLOAD_RESULT), f'{{"newest": "{Backup(0, START, 1, False).name}"}}')
-    assert backup_target.state(system, START + 2 * TIMER)[1] == []
-    assert "has uploaded no etcd backup since 2027-01-01" in backup_target.state(system, START + DAY)[1][0]
+    assert uploads.state(system, START + 2 * TIMER)[1] == []
+    assert "has uploaded no etcd backup since 2027-01-01" in uploads.state(system, START + DAY)[1][0]

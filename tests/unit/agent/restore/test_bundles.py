@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import errno
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.content.index import FINISHED, Entry
-from nodebake.agent.etcd import backup_target, backups, retention
+from nodebake.agent.etcd import backup_target, backups, retention, uploads
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.restore import bundles
@@ -29,18 +28,19 @@ def test_a_blob_that_the_local_disk_cannot_take_is_reported(
     system = System(tmp_path)
     write_atomic(system.path(paths.NODE_JSON), '{"cluster": "ha", "node": "control-1"}')
     write_atomic(system.path(paths.UPDATE_KEY), "key")
+    write_atomic(system.path(paths.BACKUP_TARGET), "")
     write_atomic(system.path(paths.UPLOAD_RESULT), "{}")
     newest = retention.next_backup(set(), NOW, 0xA, is_before_update=False)
     index = bundles.Index("uid", ClusterRecord(), {FINISHED: Entry(1, "model", {"model": size})}, 2)
     content = Mock(stream=Mock(side_effect=OSError(errno.EIO, "Input/output error")))
-    monkeypatch.setattr(backup_target, "_upload", Mock(return_value=newest))
-    monkeypatch.setattr(backup_target, "rclone", Mock(return_value=""))
+    monkeypatch.setattr(uploads, "_upload", Mock(return_value=newest))
+    monkeypatch.setattr(backup_target.Target, "rclone", Mock(return_value=""))
     monkeypatch.setattr(backups, "written_here", Mock(return_value={newest: tmp_path / newest.name}))
     monkeypatch.setattr(backups, "installation", Mock(return_value="uid"))
     monkeypatch.setattr(bundles, "local_client", Mock(return_value=content))
     monkeypatch.setattr(bundles, "_describe", Mock(return_value=index))
 
     with pytest.raises((AgentError, OSError)):
-        backup_target.upload(system, partial(bundles.upload, system))
-    _, [warning] = backup_target.state(system, NOW)
+        uploads.upload(system, bundles.upload)
+    _, [warning] = uploads.state(system, NOW)
     assert reason in warning

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.etcd import backup_target
+from nodebake.agent.etcd import backup_target, uploads
 from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host.system import System
 from nodebake.agent.restore import control_planes, plan, typed_target
@@ -26,7 +26,7 @@ from nodebake.protocol.target import Build, ClusterTarget
 from tests.support.generations import FIRST, FORK, NEWEST
 
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
-BACKUPS = [backup_target.Copy("c1", Backup(0, NOON + timedelta(hours=hours), 0xAB, False), 1) for hours in (-6, 0)]
+BACKUPS = [uploads.Copy("c1", Backup(0, NOON + timedelta(hours=hours), 0xAB, False), 1) for hours in (-6, 0)]
 UPDATED = ClusterTarget.first(Build(FIRST.generation)).moved_to(Build(NEWEST.generation), NOON.timestamp() - 60)
 RECORD = ClusterRecord(NEWEST, UPDATED, Finished(NEWEST.generation, Keys(), {}))
 INDEX = Index("uid", RECORD, {}, NEWEST.generation.number)
@@ -95,7 +95,7 @@ def test_the_plan_says_whether_the_hooks_of_an_update_run_again(
     is_before_update: bool, before: int | None, expected: list[str]
 ) -> None:
     """An update takes its copies, and then its backup of etcd, after the time of its plan."""
-    backup = backup_target.Copy("c1", Backup(0, NOON, 0xAB, is_before_update), 1)
+    backup = uploads.Copy("c1", Backup(0, NOON, 0xAB, is_before_update), 1)
     time = NOON - timedelta(seconds=30)
     copy = Copy("ab12", "shop/data", time, 1, Kind.APPLICATION, "", False, before, "", "w1", Mock(is_retired=False))
     text = "\n".join(plan.describe(INDEX, backup, [copy], []))
