@@ -16,7 +16,7 @@ import requests
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.cache import Cache
-from nodebake.builder.sources.http_client import HttpClient, NotServed, TemporaryError
+from nodebake.builder.sources.http_client import HttpClient, NotServed, Origin, TemporaryError
 from nodebake.builder.util.atomic import disk_errors
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
@@ -39,6 +39,7 @@ def fetch(
     *,
     title: str = "",
     headers: Mapping[str, str] | None = None,
+    redirect_logins: Mapping[Origin, str] | None = None,
     limit: int = LARGEST,
 ) -> Path:
     """Return the path of a file in the cache. If the cache lacks the file, download it from url or from the mirror.
@@ -51,6 +52,7 @@ def fetch(
         build_host: Provides the cache and the mirror.
         title: Name of the file in messages. The default is the last part of the URL's path.
         headers: Request headers, also sent to a mirror. A redirect to another origin drops "Authorization".
+        redirect_logins: The same as for HttpClient.open().
         limit: Maximum size in bytes.
 
     Raises:
@@ -76,7 +78,10 @@ def fetch(
         if isinstance(location, Path):
             actual = _copy(location, partial, algorithm, title, build_host, limit)
         else:
-            actual = _Download(location, partial, algorithm, expected, title, headers or {}, build_host, limit).run()
+            download = _Download(
+                location, partial, algorithm, expected, title, headers or {}, build_host, limit, redirect_logins
+            )
+            actual = download.run()
         if actual != expected:
             name = f"{expected[:16]}-{PurePosixPath(urlsplit(url).path).name or 'file'}"
             rejected = cache.reject(partial, name)
@@ -97,11 +102,17 @@ def fetch_unpinned(url: str, build_host: BuildHost, *, title: str = "", limit: i
     The file is not added to the cache. The limit and the exceptions are the same as for fetch().
     Only TLS protects the file, so a server, mirror or redirect with plain HTTP is a BakeError.
     """
-    return fetch_page(url, build_host, title=title, headers=None, limit=limit)[0]
+    return fetch_page(url, build_host, title=title, limit=limit)[0]
 
 
 def fetch_page(
-    url: str, build_host: BuildHost, *, title: str, headers: Mapping[str, str] | None, limit: int
+    url: str,
+    build_host: BuildHost,
+    *,
+    title: str,
+    headers: Mapping[str, str] | None = None,
+    redirect_logins: Mapping[Origin, str] | None = None,
+    limit: int,
 ) -> tuple[bytes, str]:
     """Return the same as fetch_unpinned(), and the link to the next page (RFC 8288) or ""."""
     title = title or PurePosixPath(urlsplit(url).path).name
@@ -110,7 +121,7 @@ def fetch_page(
         if isinstance(location, Path):
             _copy(location, file, "sha256", title, build_host, limit)
             return file.read_bytes(), ""
-        download = _Download(location, file, "sha256", "", title, headers or {}, build_host, limit)
+        download = _Download(location, file, "sha256", "", title, headers or {}, build_host, limit, redirect_logins)
         download.run()
         return file.read_bytes(), download.next_page
 
@@ -191,6 +202,7 @@ class _Download:
     headers: Mapping[str, str]
     build_host: BuildHost
     limit: int
+    redirect_logins: Mapping[Origin, str] | None = None
     resumed: bool = False  # the partial file contains bytes of an earlier attempt
     next_page: str = ""  # from the response's Link header
 
@@ -244,7 +256,7 @@ class _Download:
             if digest.hexdigest() == self.expected:
                 return self.expected
             range_headers = {"Range": f"bytes={offset}-", "If-Range": validator}
-        with http.open("GET", self.url, headers={**self.headers, **range_headers}) as response:
+        with http.open("GET", self.url, {**self.headers, **range_headers}, self.redirect_logins) as response:
             if response.status_code == 416:  # the server's file is shorter than the partial file
                 self._discard()
             http.check(response, 200, 206)

@@ -7,6 +7,7 @@ import re
 import ssl
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin, urlsplit
@@ -17,18 +18,32 @@ import truststore
 import urllib3.exceptions
 
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.logins import find_login, login_remedy
+from nodebake.builder.sources.logins import find_login, login_remedy, rate_limit_remedy
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import untrusted
+
+Origin = tuple[str, str | None, int | None]  # scheme, host and port
 
 LARGEST_ANSWER = 1 << 20  # bytes of an answer that is kept in memory
 DENIED = (401, 403)  # status codes that a login may change
 _MAX_REDIRECTS = 20
+_TOO_MANY_REQUESTS = 429
+_LONGEST_DETAILS = 300  # characters of a server's text in a message
 _PROXY_LOGIN = "add your login for the proxy to https_proxy and http_proxy, as USER:PASSWORD@ before the host"
 
 
 class Unreachable(BakeError):
     """A host did not answer, or its connections failed too many times in a row."""
+
+
+class RateLimited(Unreachable):
+    """A host has answered the last of all attempts with the status 429.
+
+    Attributes:
+        target: The same as NotServed.target.
+    """
+
+    target = ""
 
 
 class NotServed(BakeError):
@@ -38,6 +53,7 @@ class NotServed(BakeError):
         status: The HTTP status code, or 0 if there is none. A file that a mirror directory lacks has 404.
         challenge: Value of the WWW-Authenticate header, or empty.
         received: Bytes that an interrupted download had before the host refused to continue.
+        target: The URL that has refused, if a redirect has led to another origin. Never show it: it may have a token.
     """
 
     def __init__(
@@ -47,6 +63,7 @@ class NotServed(BakeError):
         self.status = status
         self.challenge = challenge
         self.received = 0
+        self.target = ""
 
 
 class TemporaryError(Exception):
@@ -54,11 +71,13 @@ class TemporaryError(Exception):
 
     Attributes:
         wait: Delay in seconds that the server asked for, or 0.
+        status: The HTTP status code, or 0 if there is none.
     """
 
-    def __init__(self, problem: str, wait: float = 0.0) -> None:
+    def __init__(self, problem: str, wait: float = 0.0, status: int = 0) -> None:
         super().__init__(problem)
         self.wait = wait
+        self.status = status
 
 
 class HttpClient:
@@ -104,24 +123,26 @@ class HttpClient:
         while True:
             try:
                 with self.open(method, url, **options) as response:
-                    try:
-                        body = response.raw.read(LARGEST_ANSWER, decode_content=True)
-                    except (urllib3.exceptions.HTTPError, OSError) as error:
-                        raise TemporaryError(self._describe(error)) from error
-                    self.check(response, *accepted, details=_details(body))
-                    return response, body
+                    self.check(response, *accepted)
+                    return response, self._read(response)
             except TemporaryError as error:
                 attempts += 1
                 self.wait(attempts, error)
 
     def open(
-        self, method: str, url: str, headers: Mapping[str, str] | None = None, **options: Any
+        self,
+        method: str,
+        url: str,
+        headers: Mapping[str, str] | None = None,
+        redirect_logins: Mapping[Origin, str] | None = None,
+        **options: Any,
     ) -> requests.Response:
         """Send a request once, and follow the redirects of a GET. Return the response before its body has been read.
 
         Args:
             headers: Without "Authorization", the build host's login is sent. An empty value sends no login.
                 A redirect to another origin drops this header.
+            redirect_logins: The value of "Authorization" for each other origin that a redirect may lead to.
             **options: Passed to requests.Session.request().
 
         Raises:
@@ -139,7 +160,9 @@ class HttpClient:
         for _ in range(_MAX_REDIRECTS):
             if not (headers.get("Authorization") and same_origin(self._current, url)):
                 headers.pop("Authorization", None)
-            response = self._send(method, headers=headers, **options)
+            own_login = (redirect_logins or {}).get(origin_of(self._current))
+            own_headers = {"Authorization": own_login} if own_login else {}
+            response = self._send(method, headers=headers | own_headers, **options)
             if not response.is_redirect or method != "GET":
                 return response
             response.close()
@@ -157,6 +180,10 @@ class HttpClient:
     @property
     def _is_redirected(self) -> bool:
         return not same_origin(self._current, self._url)
+
+    @property
+    def _target(self) -> str:
+        return self._current if self._is_redirected else ""
 
     @property
     def _peer(self) -> str:
@@ -197,26 +224,43 @@ class HttpClient:
         except (urllib3.exceptions.HTTPError, requests.exceptions.RequestException, ConnectionError) as error:
             raise TemporaryError(self._describe(error)) from error
 
-    def check(self, response: requests.Response, *accepted: int, details: str = "") -> None:
+    def _read(self, response: requests.Response) -> bytes:
+        try:
+            return response.raw.read(LARGEST_ANSWER, decode_content=True)
+        except (urllib3.exceptions.HTTPError, OSError) as error:
+            raise TemporaryError(self._describe(error)) from error
+
+    def check(self, response: requests.Response, *accepted: int) -> None:
         """Raise TemporaryError or NotServed unless the response has one of the accepted status codes."""
         status = response.status_code
         if status in accepted:
             return
-        message = f"{self._peer} answered {status} {response.reason}{details}"
-        if status in (408, 416, 425, 429) or status >= 500:
+        message = f"{self._peer} answered {status} {response.reason}"
+        with suppress(TemporaryError):  # the status says more than a broken body
+            message += _details(response, self._read(response))
+        if status in (408, 416, 425, _TOO_MANY_REQUESTS) or status >= 500:
             retry_after = response.headers.get("Retry-After", "")
-            raise TemporaryError(message, float(retry_after) if retry_after.isdecimal() else 0.0)
-        if status in DENIED and self._is_redirected:  # no status or challenge: that host must not cause a login
-            raise NotServed(f"cannot {self._action}: {message}", where=self._url, remedy=self._access_remedy)
-        remedy = _PROXY_LOGIN if status == 407 else None
-        if status in DENIED:
-            remedy = login_remedy(self._url, find_login(self._url, self._build_host))
-        raise NotServed(
+            raise TemporaryError(message, float(retry_after) if retry_after.isdecimal() else 0.0, status)
+        refusal = NotServed(
             f"cannot {self._action}: {message}",
             status=status,
             challenge=response.headers.get("WWW-Authenticate", ""),
             where=self._url,
-            remedy=remedy,
+            remedy=self._refusal_remedy(status),
+        )
+        refusal.target = self._target
+        raise refusal
+
+    def _refusal_remedy(self, status: int) -> str | None:
+        if status not in DENIED:
+            return _PROXY_LOGIN if status == 407 else None
+        if not self._is_redirected:
+            return login_remedy(self._url, find_login(self._url, self._build_host))
+        if status == 403:  # the usual answer of a proxy that blocks a host
+            return self._access_remedy
+        return (
+            f"{self._host} wants a login, and only registries get one after a redirect. "
+            f"Set {self._host} or another server as the mirror for {urlsplit(self._url).netloc} in downloads.hosts"
         )
 
     def wait(self, attempts: int, error: TemporaryError) -> None:
@@ -231,16 +275,22 @@ class HttpClient:
         """
         retries = self._build_host.retries
         if attempts >= retries.attempts:
-            failure = Unreachable(
-                f"cannot {self._action}: gave up after {attempts} attempts: {error}",
-                where=self._url,
-                remedy="run doit again: it resumes downloads, and does not repeat what is complete",
-            )
+            failure = self._last_error(attempts, error)
             self._build_host.silent_hosts[self._host] = failure
             raise failure from error
         delay = retries.delay(attempts, error.wait)
         self._build_host.progress.note(f"{self._action}: {error}; trying again in {delay:.1f} s")
         time.sleep(delay)
+
+    def _last_error(self, attempts: int, error: TemporaryError) -> Unreachable:
+        problem = f"cannot {self._action}: gave up after {attempts} attempts: {error}"
+        if error.status != _TOO_MANY_REQUESTS:
+            remedy = "run doit again: it resumes downloads, and does not repeat what is complete"
+            return Unreachable(problem, where=self._url, remedy=remedy)
+        remedy = rate_limit_remedy(self._url, find_login(self._url, self._build_host))
+        failure = RateLimited(problem, where=self._url, remedy=remedy)
+        failure.target = self._target
+        return failure
 
     @property
     def _access_remedy(self) -> str:
@@ -294,12 +344,13 @@ class HttpClient:
 def same_origin(url: str, other_url: str) -> bool:
     """Return True if two URLs have the same scheme, host and port."""
     try:
-        return _origin(url) == _origin(other_url)
+        return origin_of(url) == origin_of(other_url)
     except ValueError:  # not a URL
         return False
 
 
-def _origin(url: str) -> tuple[str, str | None, int | None]:
+def origin_of(url: str) -> Origin:
+    """Return the scheme, host and port of a URL. Raises ValueError if it is invalid."""
     parts = urlsplit(url)
     return parts.scheme, parts.hostname, parts.port or {"http": 80, "https": 443}.get(parts.scheme)
 
@@ -362,11 +413,14 @@ class _Session(requests.Session):
         return None
 
 
-def _details(body: bytes) -> str:
+def _details(response: requests.Response, body: bytes) -> str:
     """Return the messages of a registry's error response in parentheses, or "" if the response contains none."""
     try:
         errors = untrusted.document(body)["errors"]
-        messages = "; ".join(str(error.get("message") or error["code"]) for error in errors)
+        text = "; ".join(str(error.get("message") or error["code"]) for error in errors)
     except (ValueError, LookupError, TypeError, AttributeError):
-        return ""
-    return f" ({messages[:300]})" if messages else ""
+        # A rate limiter in front of a registry has its own format. Other errors may repeat a URL with a token.
+        is_quoted = response.status_code == _TOO_MANY_REQUESTS and not body.lstrip().startswith(b"<")
+        text = body.decode(errors="replace") if is_quoted else ""
+    text = " ".join(text.split())
+    return f" ({text[:_LONGEST_DETAILS]})" if text else ""

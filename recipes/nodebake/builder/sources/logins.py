@@ -23,6 +23,10 @@ from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol.image_names import DOCKER_HUB, server_of
 
 TOKEN_USER = "<token>"  # noqa: S105 - Docker's user name for a password that is an OAuth 2 refresh token
+_ADD_LOGIN = (
+    "add username and passwordFile for this host to downloads.hosts. "
+    "~/.netrc works too, and for a registry `docker login`, `podman login` or `helm registry login`"
+)
 _HELPER_TIMEOUT = 120  # seconds; a helper may ask for a passphrase
 
 
@@ -40,8 +44,11 @@ class Login:
         return "Basic " + base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
 
 
-def find_login(url: str, build_host: BuildHost, *, is_registry: bool = False) -> Login | None:
+def find_login(url: str, build_host: BuildHost, *, is_registry: bool = False, after: str = "") -> Login | None:
     """Return the login for the server of a URL. Return None if there is none, or if the URL has no TLS.
+
+    Args:
+        after: The URL that has redirected to this one, if any.
 
     Raises:
         BakeError: A file with logins is unusable, or a credential helper fails.
@@ -51,7 +58,9 @@ def find_login(url: str, build_host: BuildHost, *, is_registry: bool = False) ->
         return None
     if (settings := build_host.settings_for(url)) and (pair := credentials(settings, settings.where)):
         return Login(*pair, str(settings.where))
-    return next(filter(None, _registry_logins(url)), None) if is_registry else _from_netrc(str(parts.hostname))
+    # .netrc knows no ports, so its entry for this name would be the password of the server that has redirected.
+    machine = "" if parts.hostname == urlsplit(after).hostname else str(parts.hostname)
+    return next(filter(None, _registry_logins(url, machine)), None) if is_registry else _from_netrc(machine)
 
 
 def login_remedy(url: str, login: Login | None) -> str:
@@ -64,10 +73,16 @@ def login_remedy(url: str, login: Login | None) -> str:
         )
     if parts.scheme != "https":
         return f"if {parts.netloc} needs a login, use https://: Nodebake sends no password without TLS"
-    return (
-        f"if {parts.netloc} needs a login, add username and passwordFile for this host to downloads.hosts. "
-        "~/.netrc works too, and for a registry `docker login`, `podman login` or `helm registry login`"
-    )
+    return f"if {parts.netloc} needs a login, {_ADD_LOGIN}"
+
+
+def rate_limit_remedy(url: str, login: Login | None) -> str:
+    """Return the remedy for a server that has answered 429, and for which the build host has this login or none."""
+    host = urlsplit(url).netloc
+    remedy = f"{host} limits the rate of downloads. Run doit again later, or use a mirror: completed downloads are kept"
+    if login:
+        return f"{remedy}. Or replace the login from {login.source} with one that has a higher limit"
+    return f"{remedy}. The limit is usually higher with a login: {_ADD_LOGIN}"
 
 
 def _from_netrc(name: str) -> Login | None:
@@ -86,10 +101,10 @@ def _from_netrc(name: str) -> Login | None:
     return Login(entry[0], entry[2], file) if entry and name != "default" else None
 
 
-def _registry_logins(url: str) -> Iterator[Login | None]:
+def _registry_logins(url: str, netrc_machine: str) -> Iterator[Login | None]:
     """Yield each file's login in the order of precedence. A file is read only when its turn comes."""
     yield _from_file(url, f"{os.getenv('DOCKER_CONFIG') or '~/.docker'}/config.json", "DOCKER_CONFIG")
-    yield _from_netrc(str(urlsplit(url).hostname))
+    yield _from_netrc(netrc_machine)
     config = os.getenv("XDG_CONFIG_HOME") or "~/.config"
     runtime = os.getenv("XDG_RUNTIME_DIR")
     session = f"{runtime}/containers" if runtime else f"/run/containers/{os.getuid()}"

@@ -146,9 +146,10 @@ def test_another_host_cannot_request_the_password_after_a_redirect(
 ) -> None:
     registry.answers[PATH] = [status(307, Location=f"{other.url}/blob")]
     other.answers["/blob"] = [status(401, WWW_Authenticate=f'Bearer realm="{registry.url}/token"')]
+    registry.answers["/token?service=&scope=repository%3A%3Apull"] = [status(401)]
     with pytest.raises(NotServed, match="401"):
         pull_image(f"{host(registry)}/team/app:1", DIGEST, "amd64", build_host)
-    assert registry.paths() == [PATH]
+    assert passwords(registry) == passwords(other) == {None}
 
 
 @pytest.mark.slow

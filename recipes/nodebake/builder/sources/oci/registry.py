@@ -14,8 +14,16 @@ from urllib.parse import urlsplit
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.download import NETWORK_CHUNK, fetch, fetch_page, locate
-from nodebake.builder.sources.http_client import DENIED, HttpClient, NotServed, same_origin
-from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy
+from nodebake.builder.sources.http_client import (
+    DENIED,
+    HttpClient,
+    NotServed,
+    Origin,
+    RateLimited,
+    origin_of,
+    same_origin,
+)
+from nodebake.builder.sources.logins import TOKEN_USER, Login, find_login, login_remedy, rate_limit_remedy
 from nodebake.protocol import untrusted
 
 MANIFEST = "application/vnd.oci.image.manifest.v1+json"
@@ -35,7 +43,8 @@ class Registry:
     """One repository of a registry, with the login that it requires.
 
     The login is that of the server which is contacted: a mirror gets its own, never upstream's. It is sent only over
-    TLS, and only to that server and to the token service that the server names.
+    TLS, and only to that server and to the token service that the server names. If the server redirects to another
+    registry, that registry gets its own login or an anonymous token.
 
     Args:
         server: The registry's URL, such as "https://registry.example.internal:5000".
@@ -47,8 +56,8 @@ class Registry:
         self._name = name
         self._url = f"{server}/v2/{name}"  # the base URL of the repository's blobs and manifests
         self._build_host = build_host
-        self._login: Login | None = None
         self._authorization = ""  # the header's value, once the registry has required it
+        self._redirect_logins: dict[Origin, str] = {}  # the same for the registries that it redirects to
 
     def fetch(self, kind: Literal["blobs", "manifests"], digest: str, limit: int) -> Path:
         """Return the path of a blob, manifest or index in the cache. If the cache lacks it, download it.
@@ -65,7 +74,15 @@ class Registry:
         title = f"{self._host}/{self._name} ({kind.removesuffix('s')})"
         accept = _ACCEPT if kind == "manifests" else {}
         return self._authorize(
-            lambda login: fetch(url, digest, self._build_host, title=title, headers=accept | login, limit=limit)
+            lambda login: fetch(
+                url,
+                digest,
+                self._build_host,
+                title=title,
+                headers=accept | login,
+                redirect_logins=self._redirect_logins,
+                limit=limit,
+            )
         )
 
     def fetch_tag(self, tag: str) -> bytes:
@@ -92,7 +109,14 @@ class Registry:
         limit = untrusted.LARGEST_DOCUMENT
         title = f"{self._host}/{self._name}:{tag}"
         return self._authorize(
-            lambda login: fetch_page(url, self._build_host, title=title, headers=_ACCEPT | login, limit=limit)
+            lambda login: fetch_page(
+                url,
+                self._build_host,
+                title=title,
+                headers=_ACCEPT | login,
+                redirect_logins=self._redirect_logins,
+                limit=limit,
+            )
         )
 
     def _authorize(self, send: Callable[[dict[str, str]], Result]) -> Result:
@@ -100,34 +124,63 @@ class Registry:
 
         A long download can outlast any number of tokens, so only logins without progress are limited.
         """
-        server = ""
         logins = 0
         received = 0
-        try:
-            while True:
-                try:
-                    return send({"Authorization": self._authorization})
-                except NotServed as refusal:
-                    server = str(refusal.where)
-                    if refusal.received >= received + NETWORK_CHUNK:
-                        received = refusal.received
-                        logins = 0
-                    if refusal.status != 401 or logins >= self._build_host.retries.attempts:
-                        raise
-                    logins += 1
-                    self._login = find_login(server, self._build_host, is_registry=True)
-                    self._authorization = self._log_in(refusal)
-        except NotServed as refusal:
-            if refusal.status in DENIED:
-                refusal.remedy = login_remedy(server, self._login)
-            elif refusal.status == 404 and not server.startswith(self._url):
-                refusal.remedy = (
-                    f"check that the mirror has {self._name} with this tag. If it is a registry, set "
-                    f"`mirror: https://REGISTRY/PREFIX` for {self._host} in downloads.hosts, not mirror="
-                )
-            raise
+        while True:
+            try:
+                return send({"Authorization": self._authorization})
+            except RateLimited as error:
+                error.remedy = rate_limit_remedy(_server_of(error), self._login_for(error))
+                raise
+            except NotServed as refusal:
+                if refusal.received >= received + NETWORK_CHUNK:
+                    received = refusal.received
+                    logins = 0
+                if refusal.status != 401 or logins >= self._build_host.retries.attempts:
+                    refusal.remedy = self._remedy(refusal)
+                    raise
+                logins += 1
+                self._log_in(refusal)
 
-    def _log_in(self, refusal: NotServed) -> str:
+    def _login_for(self, error: NotServed | RateLimited) -> Login | None:
+        """Return the login of the server that has sent an error."""
+        after = str(error.where) if error.target else ""
+        return find_login(_server_of(error), self._build_host, is_registry=True, after=after)
+
+    def _remedy(self, refusal: NotServed) -> str | None:
+        may_be_blocked = refusal.status == 403 and refusal.target and not self._authorization_for(refusal)
+        if refusal.status in DENIED and not may_be_blocked:
+            return login_remedy(_server_of(refusal), self._login_for(refusal))
+        if refusal.status == 404 and not str(refusal.where).startswith(self._url):
+            return (
+                f"check that the mirror has {self._name} with this tag. If it is a registry, set "
+                f"`mirror: https://REGISTRY/PREFIX` for {self._host} in downloads.hosts, not mirror="
+            )
+        return refusal.remedy
+
+    def _authorization_for(self, refusal: NotServed) -> str:
+        """Return the Authorization header's value that a server has refused."""
+        return self._redirect_logins.get(origin_of(refusal.target), "") if refusal.target else self._authorization
+
+    def _log_in(self, refusal: NotServed) -> None:
+        """Obtain and keep the Authorization header for the server that has refused a request."""
+        server = _server_of(refusal)
+        login = self._login_for(refusal)
+        try:
+            authorization = self._answer(refusal, login)
+        except RateLimited as error:
+            error.remedy = rate_limit_remedy(server, login)
+            raise
+        except NotServed as error:
+            if error.status in DENIED:
+                error.remedy = login_remedy(server, login)
+            raise
+        if refusal.target:
+            self._redirect_logins[origin_of(server)] = authorization
+        else:
+            self._authorization = authorization
+
+    def _answer(self, refusal: NotServed, login: Login | None) -> str:
         """Return the value of the Authorization header that a refused request needs.
 
         The registry's challenge asks either for the password ("Basic"), or for a token from the service that the
@@ -140,27 +193,27 @@ class Registry:
         scheme, _, parameters = refusal.challenge.partition(" ")
         challenge = {key.lower(): value for key, value in re.findall(r'(\w+)="([^"]*)"', parameters)}
         # Repeating a refused password could lock the account.
-        if scheme.lower() == "basic" and self._login and self._login.header != self._authorization:
-            return self._login.header
+        if scheme.lower() == "basic" and login and login.header != self._authorization_for(refusal):
+            return login.header
         if scheme.lower() != "bearer" or not re.match(r"https?://\w[\w.:-]*([/?]|$)", challenge.get("realm", "")):
             raise refusal
+        server = _server_of(refusal)
         service = str(locate(challenge["realm"], self._build_host))
-        if self._login and not same_origin(service, str(refusal.where)):
+        if login and not same_origin(service, server):
             service = challenge["realm"]  # a mirror of the service's host must not get this server's login
-        if self._login and not service.startswith("https://"):
+        if login and not service.startswith("https://"):
             raise NotServed(
-                f"cannot log in to {self._host}: the password would be sent without encryption",
+                f"cannot log in to {urlsplit(server).netloc}: the password would be sent without encryption",
                 where=service,
                 remedy="serve the token service that the registry names over https://",
             )
-        name = str(refusal.where).partition("/v2/")[2].rsplit("/", 2)[0]  # with the mirror's prefix
+        name = urlsplit(server).path.partition("/v2/")[2].rsplit("/", 2)[0]  # with the mirror's prefix
         query = {"service": challenge.get("service", ""), "scope": challenge.get("scope", f"repository:{name}:pull")}
-        return self._get_token(service, query)
+        return self._get_token(service, query, login)
 
-    def _get_token(self, service: str, query: Mapping[str, str]) -> str:
+    def _get_token(self, service: str, query: Mapping[str, str], login: Login | None) -> str:
         """Return the Authorization header's value with a new token from a token service."""
         action = f"get a token for {self._name}"
-        login = self._login
         with closing(HttpClient(action, service, self._build_host)) as http:
             if login and login.user == TOKEN_USER:
                 form = {"grant_type": "refresh_token", "refresh_token": login.password, "client_id": "nodebake"}
@@ -177,3 +230,8 @@ class Registry:
             host = urlsplit(service).netloc
             raise NotServed(f"cannot {action}: the response from {host} contains none", where=service) from None
         return f"Bearer {token}"
+
+
+def _server_of(error: NotServed | RateLimited) -> str:
+    """Return the URL that has sent an error."""
+    return error.target or str(error.where)
