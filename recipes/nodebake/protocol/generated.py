@@ -23,7 +23,7 @@ _ANNOTATIONS = re.compile(
     r"deployment\.kubernetes\.io/.*|deprecated\.daemonset\.template\.generation|batch\.kubernetes\.io/job-tracking"
     r"|pv\.kubernetes\.io/(bind-completed|bound-by-controller|migrated-to)"
     r"|volume\.(beta\.)?kubernetes\.io/(selected-node|storage-provisioner|storage-resizer)"
-    r"|kubernetes\.io/service-account\.uid|endpoints\.kubernetes\.io/last-change-trigger-time"
+    r"|kubernetes\.io/service-account\.uid"
     r"|cni\.projectcalico\.org/(containerID|podIPs?)|k8s\.v1\.cni\.cncf\.io/networks?-status"
     r"|metallb\.(io|universe\.tf)/ip-allocated-from-pool"
 )
@@ -44,6 +44,19 @@ _STATE = {
     ("storage.k8s.io", "CSINode"),
     ("storage.k8s.io", "VolumeAttachment"),
 }
+# KIND NAMESPACE/NAME. Some of these would make the cluster trust the CAs or the join tokens of another.
+_BUILT_IN = re.compile(
+    r"(Service|Endpoints|EndpointSlice) default/kubernetes|ServiceCIDR /kubernetes"
+    r"|Namespace /kube-(system|public|node-lease)|PriorityClass /system-(cluster|node)-critical"
+    r"|ConfigMap .*/kube-root-ca\.crt|ConfigMap kube-public/cluster-info|Secret kube-system/bootstrap-token-.*"
+    r"|ConfigMap kube-system/(extension-apiserver-authentication|kube-apiserver-legacy-service-account-token-tracking)"
+)
+# KEY=VALUE of a label or an annotation
+_MAINTAINED = re.compile(
+    r"endpoints\.kubernetes\.io/(managed-by|last-change-trigger-time)=.*|kubernetes\.io/config\.mirror=.*"
+    r"|endpointslice\.kubernetes\.io/managed-by=.*-controller\.k8s\.io|kube-aggregator\.kubernetes\.io/automanaged=.*"
+    r"|kubernetes\.io/bootstrapping=rbac-defaults|apf\.kubernetes\.io/autoupdate-spec=true"
+)
 
 
 def is_exported(item: Json) -> bool:
@@ -52,18 +65,13 @@ def is_exported(item: Json) -> bool:
 
 
 def is_made_by_cluster(item: Json) -> bool:
-    """Return whether an exported object has no owner, but every cluster creates its own."""
+    """Return whether an exported object is one that Kubernetes itself creates and maintains in every cluster."""
+    metadata = _mapping(item, "metadata")
     kind = _group_kind(item)
-    name = _get(item, "metadata", "name")
-    return is_exported(item) and (
-        kind in _STATE
-        or (kind == ("", "ConfigMap") and name == "kube-root-ca.crt")
-        or (kind == ("", "Endpoints") and bool(_get(item, "metadata", "labels", "endpoints.kubernetes.io/managed-by")))
-        or (
-            kind[1] in ("Service", "Endpoints", "EndpointSlice")
-            and (_get(item, "metadata", "namespace"), name) == ("default", "kubernetes")
-        )
-    )
+    title = f"{kind[1]} {metadata.get('namespace') or ''}/{metadata.get('name')}"
+    marks = _mapping(metadata, "labels") | _mapping(metadata, "annotations")
+    is_marked = any(_MAINTAINED.fullmatch(f"{key}={value}") for key, value in marks.items())
+    return is_exported(item) and (kind in _STATE or is_marked or bool(_BUILT_IN.fullmatch(title)))
 
 
 def without_generated(item: Json) -> Json:
@@ -113,7 +121,9 @@ def _metadata(item: Json) -> Iterator[_Path]:
 
 
 def _service(item: Json) -> Iterator[_Path]:
-    if _get(item, "spec", "clusterIP") != "None" and not _is_chosen(item, "clusterIP"):
+    is_dns = (_get(item, "metadata", "namespace"), _get(item, "metadata", "name")) == ("kube-system", "kube-dns")
+    has_known_address = is_dns or _is_chosen(item, "clusterIP")  # the kubelets have the DNS server's address
+    if _get(item, "spec", "clusterIP") != "None" and not has_known_address:
         yield "spec", "clusterIP"
     yield from (("spec", key) for key in ("clusterIPs", "ipFamilies") if not _is_chosen(item, key))
     # Clients outside the cluster know the node ports. They stay unless managedFields prove that they were random.

@@ -55,6 +55,7 @@ class Parsed:
     objects: list[tuple[int, Any]]  # first line, content
     repeated_keys: list[tuple[str, int, int]]  # key, line, column
     unprintable_keys: list[tuple[str, int, int]]  # the same for keys without quotes that have an invisible character
+    mistaken_lists: list[int]  # the first line of each object that counts as a List only because it has `items`
 
 
 class Malformed(Exception):
@@ -73,7 +74,7 @@ def parse(text: str, *, resolves_lists: bool = True) -> Parsed:
     Args:
         resolves_lists: Whether to return the items of each List. In Helm's values, `items` is an ordinary key.
     """
-    parsed = Parsed([], [], [])
+    parsed = Parsed([], [], [], [])
     aliased = 0
     for line, document in _documents(text):
         builder = _Builder(aliased)
@@ -88,6 +89,8 @@ def parse(text: str, *, resolves_lists: bool = True) -> Parsed:
             raise
         parsed.repeated_keys.extend((key, line + offset, column) for key, offset, column in builder.repeated)
         parsed.unprintable_keys.extend((key, line + offset, column) for key, offset, column in builder.unprintable)
+        if isinstance(content, dict) and "items" in content and _has_name(content):
+            parsed.mistaken_lists.append(line + builder.lines.get(id(content), 0))
         aliased = builder.aliased
     return parsed
 
@@ -166,6 +169,12 @@ def _items(content: Any, lines: dict[int, int]) -> Iterator[tuple[int, Any]]:
     for item in items:
         named = not isinstance(item, dict) or item.get("kind") or item.get("apiVersion")
         yield lines.get(id(item), line), item if named else {**item, **inherited}
+
+
+def _has_name(content: dict[str, Any]) -> bool:
+    """Return whether a mapping has a name, and does not call itself a list."""
+    metadata = content.get("metadata")
+    return isinstance(metadata, dict) and "name" in metadata and not str(content.get("kind")).endswith("List")
 
 
 def number(value: int | float) -> int | float:

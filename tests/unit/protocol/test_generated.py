@@ -103,6 +103,11 @@ def test_a_written_manifest_stays_as_it_is():
     assert generated.without_generated(written) == written
 
 
+def test_the_dns_server_keeps_the_address_that_the_kubelets_have():
+    exported = item("Service", SERVICE, name="kube-dns", namespace="kube-system", uid="u")
+    assert generated.without_generated(exported)["spec"]["clusterIP"] == "10.0.0.9"
+
+
 def test_bindings_go_even_if_someone_has_removed_the_uid():
     assert "selector" not in generated.without_generated(item("Job", JOB))["spec"]
     claim = generated.without_generated(item("PersistentVolumeClaim", CLAIM))
@@ -120,6 +125,8 @@ def test_only_exports_are_taken_for_the_clusters_own_objects():
     assert generated.is_made_by_cluster(item("ConfigMap", "{}", name="kube-root-ca.crt", uid="u"))
     assert generated.is_made_by_cluster(item("Service", "{}", name="kubernetes", namespace="default", uid="u"))
     assert not generated.is_made_by_cluster(item("Service", "{}", name="kubernetes", namespace="shop", uid="u"))
+    assert generated.is_made_by_cluster(item("Namespace", "{}", name="kube-system", uid="u"))
+    assert generated.is_made_by_cluster(item("Pod", "{}", annotations={"kubernetes.io/config.mirror": "1"}, uid="u"))
     assert not generated.is_made_by_cluster(item("Node", "{}"))
 
 

@@ -37,7 +37,7 @@ _VOLUME_CLIENTS: Final = {"iscsi": ("iscsiadm", "open-iscsi"), "nfs": ("mount.nf
 def warnings(
     cluster: Cluster, rendered: Sequence[Manifest] = (), violation: Callable[[Object], str] = lambda _: ""
 ) -> list[BakeWarning]:
-    """Return a warning, with place and remedy, for each repeated key and each object without effect in extraObjects.
+    """Return a warning, with place and remedy, for each object without effect in extraObjects.
 
     The API server must have accepted the objects.
 
@@ -46,13 +46,13 @@ def warnings(
         rendered: The objects of helmCharts, which are checked too.
         violation: Returns the reason why Pod Security refuses the pods of a workload, or "".
     """
-    contained, lines = operator_objects.read(cluster.extra_objects)
+    contained, _ = operator_objects.read(cluster.extra_objects)
     contained = [*operator_objects.last_copies(contained), *rendered]
     manifests = [item for item in contained if kinds.group_kind(item.content)[0] in operator_objects.OWN_GROUPS]
     problems = [*_problems(cluster, manifests, violation), *_unknown_images(cluster, manifests, contained)]
     if not cluster.has_os_image:  # Nodebake's operating system has open-iscsi and nfs-common
         problems += _storage_clients(manifests)
-    return [*lines, *as_warnings(cluster, problems)]
+    return as_warnings(cluster, problems)
 
 
 def as_warnings(cluster: Cluster, problems: Iterable[Problem]) -> list[BakeWarning]:

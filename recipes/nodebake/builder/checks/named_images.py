@@ -59,20 +59,19 @@ def check(
         for image in of_charts.get(chart.title, ()):
             if image.name in artifacts and _is_unpacked(image):
                 errors.setdefault(image.name, _not_an_image(image, chart.where))
-    for file in cluster.extra_objects:
-        for manifest in operator_objects.read([file])[0]:
-            for image in find([manifest.content], cluster, file.ignored_images + ignored):
-                name, place, is_guess, exemption = image
-                if name in artifacts and _is_unpacked(image):
-                    errors.setdefault(name, _not_an_image(image, manifest.where))
-                if exemption or name in provided:
-                    continue
-                if is_guess:
-                    text = f"{manifest.where}: {name} may be an image that the machines lack ({place}). {remedy}"
-                    warnings.setdefault(name, BakeWarning(Kind.POSSIBLE_IMAGE, text, name))
-                else:
-                    problem = f"the machines would lack the image {name} ({place})"
-                    errors.setdefault(name, BakeError(problem, where=manifest.where, remedy=remedy))
+    for manifest, file in operator_objects.read_with_files(cluster.extra_objects)[0]:
+        for image in find([manifest.content], cluster, file.ignored_images + ignored):
+            name, place, is_guess, exemption = image
+            if name in artifacts and _is_unpacked(image):
+                errors.setdefault(name, _not_an_image(image, manifest.where))
+            if exemption or name in provided:
+                continue
+            if is_guess:
+                text = f"{manifest.where}: {name} may be an image that the machines lack ({place}). {remedy}"
+                warnings.setdefault(name, BakeWarning(Kind.POSSIBLE_IMAGE, text, name))
+            else:
+                problem = f"the machines would lack the image {name} ({place})"
+                errors.setdefault(name, BakeError(problem, where=manifest.where, remedy=remedy))
     if errors:
         raise BakeErrors(list(errors.values()))
     return list(warnings.values())

@@ -36,16 +36,15 @@ def check(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWarni
             their kinds.
 
     Returns:
-        A warning, with place and remedy, for each kind whose definition a controller may create later.
+        The warnings from reading the manifests, and one for each kind whose definition a controller may create later.
 
     Raises:
         BakeErrors: One error for each invalid object, hook, missing Namespace and missing kind, with file and line.
     """
-    applied, _ = operator_objects.read(cluster.extra_objects)
+    applied, warnings = operator_objects.read(cluster.extra_objects)
     manifests = [*applied, *rendered]
     supply = _Supply(cluster, [manifest.content for manifest in manifests])
     errors = [*_hooks(applied), *_missing_namespaces(manifests, supply)]
-    warnings = []
     for (api_version, kind), users in _undefined_kinds(applied, supply).items():
         # The operators of Calico and KubeVirt define kinds when they run. A similar kind suggests a typing mistake.
         if supply.definers and not supply.similar_kind(api_version, kind):

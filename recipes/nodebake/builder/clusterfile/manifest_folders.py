@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.util import links
+from nodebake.builder.util.warning_kinds import Kind
+from nodebake.builder.util.warnings import BakeWarning
 
 _SUFFIXES: Final = (".yaml", ".yml", ".json")
+# Documentation, and what git, editors and file managers add. Nobody expects these to be applied.
+_NO_OBJECTS: Final = re.compile(
+    r".*\.md|(readme|licen[cs]e|notice)(\.txt)?|thumbs\.db|desktop\.ini|.*:zone\.identifier"
+    r"|\.(git(attributes|hub|ignore|keep|modules)?|keep|editorconfig|ds_store|idea|vscode|_.*|.*\.swp)",
+    re.IGNORECASE,
+)
 # File -> command that renders its folder. The other files in such a folder are patches or templates.
 _RENDERED_BY: Final = {
     "Chart.yaml": "helm template --no-hooks",
@@ -19,8 +28,8 @@ _RENDERED_BY: Final = {
 }
 
 
-def manifests_in(folder: Path, cluster_file: Path) -> list[Path]:
-    """Return the YAML and JSON files in a folder and its subfolders, sorted by name. Hidden ones are left out.
+def manifests_in(folder: Path, cluster_file: Path) -> tuple[list[Path], list[BakeWarning]]:
+    """Return the YAML and JSON files in a folder and its subfolders, sorted by name, and warnings about other entries.
 
     Raises:
         Malformed: The folder cannot be read, has no manifests, or has files that must not be applied.
@@ -28,26 +37,37 @@ def manifests_in(folder: Path, cluster_file: Path) -> list[Path]:
     try:
         if cluster_file.resolve().is_relative_to(folder.resolve()):  # the secret store and build/ may be there too
             raise Malformed("it contains the cluster file", "Move the manifests into a directory of their own.")
-        files = list(_walk(folder, folder))
+        entries = list(_walk(folder, folder))
     except OSError as error:
         raise Malformed(f"{error.filename}: {error.strerror}", "Make the directory readable.") from error
+    files = list(filter(_is_manifest, entries))
     if not files:
         raise Malformed("it contains no manifest", f"Add files that end in {', '.join(_SUFFIXES)}, or remove it.")
-    return files
+    return files, [_warning(path) for path in entries if not (_is_manifest(path) or _NO_OBJECTS.fullmatch(path.name))]
+
+
+def _is_manifest(path: Path) -> bool:
+    return path.suffix.lower() in _SUFFIXES and not path.name.startswith(".")
+
+
+def _warning(path: Path) -> BakeWarning:
+    reason = "begins with a dot" if path.name.startswith(".") else f"ends in none of {', '.join(_SUFFIXES)}"
+    text = f"{path}: this is not applied, because the name {reason}. Rename it, or move it out of the directory"
+    return BakeWarning(Kind.IGNORED_FILE, text, path.name)
 
 
 def _walk(folder: Path, top: Path) -> Iterator[Path]:
+    """Yield all files, and the hidden directories without their content."""
     for path in sorted(folder.iterdir()):
-        if path.name.startswith("."):
-            continue
         if path.name in _RENDERED_BY:
             remedy = f"Write the output of `{_RENDERED_BY[path.name]}` to a file, and name that file."
             raise Malformed(f"{path} shows that its directory must be rendered first", remedy)
-        if path.is_dir() and path.is_symlink():  # it could form a loop
-            raise Malformed(f"{path} is a link to a directory", "Remove the link, and add its target to extraObjects.")
-        if path.is_dir():
+        if not path.name.startswith(".") and path.is_dir():
+            if path.is_symlink():  # it could form a loop
+                remedy = "Remove the link, and add its target to extraObjects."
+                raise Malformed(f"{path} is a link to a directory", remedy)
             yield from _walk(path, top)
-        elif path.suffix in _SUFFIXES:
-            if reason := links.refusal(path, top):
-                raise Malformed(f"{path} {reason}", links.remedy(path))
+        elif _is_manifest(path) and (reason := links.refusal(path, top)):
+            raise Malformed(f"{path} {reason}", links.remedy(path))
+        else:
             yield path

@@ -874,10 +874,11 @@ class _Rules:
             folder = self._resolve(entry.path, *loc)
             if os.path.isdir(folder):  # noqa: PTH112 (Path.is_dir() raises errors that _file() reports)
                 try:
-                    files = manifests_in(folder, self.document.file)
+                    files, warnings = manifests_in(folder, self.document.file)
                 except fields.Malformed as error:
                     self.error(f"cannot use the directory {entry.path}: {error.problem}", error.remedy, *loc)
                     continue
+                self.warnings += warnings
                 names = [str(entry.path / file.relative_to(folder)) for file in files]
             for name in names:
                 if path := self._file(name, *loc):

@@ -53,7 +53,7 @@ def rehearse(site: Build, manifests: Sequence[str]) -> Result:
     timeout = argument("timeout") or str(TIMEOUT_S)
     if not timeout.isdecimal() or not int(timeout):
         raise BakeError(f"cannot use timeout={timeout}: it is not a number above 0", remedy="use whole seconds")
-    seeds, tests = _seeds_and_tests(manifests, site.cluster)
+    seeds, tests = _seeds_and_tests(manifests, site)
     archives = background.archives(Path(images).absolute()) if (images := argument("images")) else []
     origin = earlier.find(site, argument("from"))
     with redirect_stdout(sys.stderr), _temporary_lab(site.host.build / "lab/runs") as (disks, namespaces):
@@ -142,13 +142,13 @@ def _temporary_lab(folder: Path) -> Iterator[tuple[Path, Namespaces]]:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
-def _seeds_and_tests(manifests: Iterable[str], cluster: Cluster) -> tuple[_Files, _Files]:
+def _seeds_and_tests(manifests: Iterable[str], site: Build) -> tuple[_Files, _Files]:
     """Read both kinds of manifests. A seed is never a test: it would replace the data that an update has lost."""
     name = argument("seed")
-    seeds = _read([name] if name else [], cluster)
+    seeds = _read([name] if name else [], site)
     if name and not _jobs(seeds):
         raise BakeError(f"cannot use seed={name}: it has no Job", remedy="create the data with a Job of batch/v1")
-    tests = {path: objects for path, objects in _read(manifests, cluster).items() if path not in seeds}
+    tests = {path: objects for path, objects in _read(manifests, site).items() if path not in seeds}
     files: dict[str, Path] = {}  # by the title of a Job
     for path, objects in (seeds | tests).items():
         for title in map(title_of, _jobs({path: objects})):
@@ -159,16 +159,20 @@ def _seeds_and_tests(manifests: Iterable[str], cluster: Cluster) -> tuple[_Files
     return seeds, tests
 
 
-def _read(names: Iterable[str], cluster: Cluster) -> _Files:
-    """Return the manifests in these files and directories."""
+def _read(names: Iterable[str], site: Build) -> _Files:
+    """Return the manifests in these files and directories. Warn about the other files."""
+    cluster = site.cluster
     paths = []
     for path in map(Path, names):
         try:
             if not os.path.exists(path):  # noqa: PTH110 - never raises
                 raise Malformed("there is no such file", "Specify a manifest, or a directory with manifests.")
-            paths += manifests_in(path, cluster.file) if path.is_dir() else [path]
+            files, warnings = manifests_in(path, cluster.file) if path.is_dir() else ([path], [])
         except Malformed as error:
             raise BakeError(f"cannot add manifests: {error.problem}", where=path, remedy=error.remedy) from error
+        paths += files
+        for warning in warnings:
+            site.host.progress.warn(warning)
     if shipped := sorted({path.resolve() for path in paths} & {file.path.resolve() for file in cluster.extra_objects}):
         raise BakeError(
             "cannot add manifests: extraObjects has this file too, so the real site would get its objects",

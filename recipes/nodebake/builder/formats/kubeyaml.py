@@ -47,15 +47,33 @@ def read(file: Path) -> tuple[list[Manifest], list[BakeWarning]]:
     """Return the objects in a file, with Lists resolved into their items, and warnings about repeated keys.
 
     Raises:
-        BakeError: kubectl could not read the file.
+        BakeError: kubectl could not read the file, or would lose one of its objects.
     """
     parsed = _parse(file, text_files.read(file, "the manifest"), resolves_lists=True)
+    _check_losses(file, parsed)
     warnings = []
     for key, line, column in parsed.repeated_keys:
         location = Location(file, line + 1, column + 1)
         text = f"{location}: the key {key} is repeated; like kubectl, Nodebake uses the last value"
         warnings.append(BakeWarning(Kind.REPEATED_KEY, text))
     return [Manifest(item, Location(file, line + 1)) for line, item in parsed.objects], warnings
+
+
+def _check_losses(file: Path, parsed: Parsed) -> None:
+    """Raise BakeError for a manifest from which kubectl would drop an object without an error."""
+    if parsed.mistaken_lists:
+        raise BakeError(
+            "cannot read this object: its field `items` makes it count as a List",
+            where=Location(file, parsed.mistaken_lists[0] + 1),
+            remedy="put the object among the items of a document with apiVersion: v1 and kind: List",
+        )
+    repeated = [(line, key) for key, line, column in parsed.repeated_keys if column == 0]
+    if {key for _, key in repeated} >= {"kind", "metadata"}:  # as after `kubectl get -o yaml >> FILE`
+        raise BakeError(
+            "cannot read the manifest: a second object begins in the same document, and would replace the first",
+            where=Location(file, min(repeated)[0] + 1),
+            remedy="put a line with --- between the objects",
+        )
 
 
 def read_values(file: Path) -> str:

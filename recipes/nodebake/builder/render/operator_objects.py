@@ -15,10 +15,12 @@ from nodebake.builder.formats import kubeyaml
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.model.resources import ADDON_LABEL
-from nodebake.builder.render import kinds
+from nodebake.builder.render import kinds, omissions
 from nodebake.builder.util.compact_json import Object, canonical_json
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
+from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
+from nodebake.protocol import generated
 
 _API_VERSION = re.compile(r"([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?v[a-z0-9]{1,30}")
 _KIND = re.compile(r"[A-Za-z][A-Za-z0-9]{0,62}")
@@ -86,12 +88,35 @@ def _without_addon_label(item: Object) -> Object:
 
 
 def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[BakeWarning]]:
-    """Return the objects in the operator's manifests, with their files' default namespaces, and warnings.
+    """Return the objects in the operator's manifests, and warnings that name everything that is left out.
+
+    The objects have their files' default namespaces, and nothing that another cluster has generated.
 
     Raises:
         BakeErrors: One error for each mistake, with its location.
     """
-    valid_manifests: list[tuple[Manifest, str | None]] = []  # each with its default namespace
+    pairs, warnings = read_with_files(files)
+    return [manifest for manifest, _ in pairs], warnings
+
+
+def read_with_files(files: Iterable[ManifestFile]) -> tuple[list[tuple[Manifest, ManifestFile]], list[BakeWarning]]:
+    """Return the same as read(), but each object together with its file."""
+    written, warnings = _parse(files)
+    cluster_scoped = kinds.cluster_scoped(manifest.content for manifest, _ in written)
+    placed = [(in_namespace(manifest, file.namespace, cluster_scoped), file) for manifest, file in written]
+    owners = omissions.Owners([manifest for manifest, _ in placed])
+    pairs = [
+        (replace(manifest, content=generated.without_generated(manifest.content)), file)
+        for manifest, file in placed
+        if not owners.creates(manifest.content)
+    ]
+    applied = [manifest for manifest, _ in pairs]
+    check_size_of_record(applied)
+    return pairs, [*warnings, *owners.warnings(), *omissions.replaced_copies(applied)]
+
+
+def _parse(files: Iterable[ManifestFile]) -> tuple[list[tuple[Manifest, ManifestFile]], list[BakeWarning]]:
+    pairs: list[tuple[Manifest, ManifestFile]] = []
     warnings: list[BakeWarning] = []
     mistakes: list[BakeError] = []
     for file in files:
@@ -102,13 +127,13 @@ def read(files: Iterable[ManifestFile]) -> tuple[list[Manifest], list[BakeWarnin
             mistakes += single_errors(error)
             continue
         warnings += reported
-        valid_manifests += [(manifest, file.namespace) for manifest in manifests]
+        if not manifests:
+            text = f"{file.path}: this manifest has no object. If a command writes the file, run that command again. "
+            warnings.append(BakeWarning(Kind.IGNORED_FILE, f"{text}Otherwise remove the file", file.path.name))
+        pairs += [(manifest, file) for manifest in manifests]
     if mistakes:
         raise BakeErrors(mistakes)
-    cluster_scoped = kinds.cluster_scoped(manifest.content for manifest, _ in valid_manifests)
-    placed = [in_namespace(manifest, namespace, cluster_scoped) for manifest, namespace in valid_manifests]
-    check_size_of_record(placed)
-    return placed, warnings
+    return pairs, warnings
 
 
 def last_copies(manifests: Iterable[Manifest]) -> list[Manifest]:
@@ -154,6 +179,8 @@ def _shape_error(candidate: Any) -> str | None:
             return f"{field} is missing"
         if not pattern.fullmatch(value):
             return f"{field} has an invalid format"
+    if candidate["kind"] == "List":
+        return "a List must have `items`, and must not be inside another List"
     metadata = candidate.get("metadata")
     if isinstance(metadata, dict) and metadata.get("generateName") and not metadata.get("name"):
         return "server-side apply needs metadata.name instead of generateName"  # also for Helm's hooks

@@ -154,7 +154,13 @@ class Kind(StrEnum):
         "device",
         "the name can refer to another disk after a reboot",
     )
-    IGNORED_FILE = ("ignored-file", Group.FILE, "path", "containerd does not read the file")
+    IGNORED_FILE = (
+        "ignored-file",
+        Group.FILE,
+        "path, or name of a manifest",
+        "containerd does not read the file, or a [file of `extraObjects`](cluster-file.md#extra-objects) has no "
+        "object, or is not applied because of its name",
+    )
     ADVISORIES = (
         "advisories",
         Group.FILE,
@@ -202,6 +208,13 @@ class Kind(StrEnum):
     )
 
     REPEATED_KEY = ("repeated-key", Group.OBJECTS, "", "a manifest has the same key twice")
+    SKIPPED_OBJECT = (
+        "skipped-object",
+        Group.OBJECTS,
+        "file name or object",
+        "[an export](cluster-file.md#exported-objects) has objects that the cluster creates itself, or a later copy "
+        "replaces an object",
+    )
     REJECTED = (
         "rejected",
         Group.OBJECTS,

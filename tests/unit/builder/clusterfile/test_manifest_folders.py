@@ -29,6 +29,17 @@ def test_a_folder_stands_for_its_manifests_in_the_order_of_their_names(tmp_path:
     assert files == [("z.yaml", None), *((name, "shop") for name in manifests)]
 
 
+def test_each_file_that_is_not_applied_is_named(tmp_path: Path) -> None:
+    named = [".old/a.yaml", ".web.yaml", "db", "setup/a.yaml.txt", "web.yaml.j2", "web.yaml~"]
+    harmless = ["README.md", "LICENSE", ".gitignore", ".git/a.yaml", "._A.YAML", "A.YAML:Zone.Identifier", ".DS_Store"]
+    files = load(tmp_path, "[shop]", *(f"shop/{name}" for name in ("A.YAML", *named, *harmless)))
+    assert files == [("shop/A.YAML", None)]
+    warnings = [item for item in validation.load(tmp_path / "c.yaml", now=NOW).warnings if item.kind == "ignored-file"]
+    assert [warning.text.partition(": ")[0] for warning in warnings] == [
+        f"{tmp_path}/shop/{name}" for name in (".old", *named[1:])
+    ]
+
+
 def test_one_file_can_serve_several_namespaces(tmp_path: Path) -> None:
     entries = "[{path: quota.yaml, namespace: a}, {path: quota.yaml, namespace: b}]"
     assert load(tmp_path, entries, "quota.yaml") == [("quota.yaml", "a"), ("quota.yaml", "b")]

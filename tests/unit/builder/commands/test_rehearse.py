@@ -73,7 +73,7 @@ def test_a_seed_file_among_the_tests_is_no_test(site: Build, tmp_path: Path) -> 
         job = f"{{apiVersion: batch/v1, kind: Job, metadata: {{name: {name}, namespace: null}}}}"
         (folder / f"{name}.yaml").write_text(job)
     command_line.options["seed"] = str(folder / "../rehearsal/seed.yaml")
-    files = rehearse._seeds_and_tests([str(folder)], site.cluster)
+    files = rehearse._seeds_and_tests([str(folder)], site)
     assert [list(map(title_of, rehearse._jobs(part))) for part in files] == [["Job default/seed"], ["Job default/test"]]
 
 
@@ -82,7 +82,7 @@ def test_jobs_with_one_name_are_refused_because_only_one_would_run(site: Build, 
     for file, namespace in zip(files, ("null", "default"), strict=True):
         file.write_text(f"{{apiVersion: batch/v1, kind: Job, metadata: {{name: check, namespace: {namespace}}}}}")
     with pytest.raises(BakeError, match=r"Job default/check: .*first\.yaml has a Job with this name"):
-        rehearse._seeds_and_tests(list(map(str, files)), site.cluster)
+        rehearse._seeds_and_tests(list(map(str, files)), site)
 
 
 def test_seeds_without_a_job_are_refused(site: Build, tmp_path: Path) -> None:
