@@ -6,6 +6,7 @@ Facts have no secrets, so the history stores them as text. A value that may be s
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
@@ -179,12 +180,20 @@ def removed_kubelets(facts: Facts) -> set[str]:
     return names.difference(facts.get(Topic.CREDENTIALS, ()))
 
 
+def _without_comment(key: str) -> str:
+    """Return the options, type and data in a line of authorized_keys."""
+    words = re.findall(r'(?:"(?:\\"|[^"])*+"|\S)+', key)
+    has_options = len(words) > 2 and words[1].startswith(("ssh-", "ecdsa-", "sk-"))
+    return " ".join(words[: 3 if has_options else 2])
+
+
 def login_ids(name: str, keys: Iterable[str], password_hash: str | None) -> dict[str, str]:
     """Return public ID -> SSH key or password hash, for an account.
 
-    A key's comment does not count. Only a password's salt counts, so that the ID does not help to guess the password.
+    A key's options count, and its comment does not. Only a password's salt counts, so that the ID does not help to
+    guess the password.
     """
-    public_parts = {" ".join(key.split()[:2]): key for key in keys}
+    public_parts = {_without_comment(key): key for key in keys}
     if password_hash:
         public_parts[password_hash.rpartition("$")[0]] = password_hash
     return {hashlib.sha256(f"{name} {part}".encode()).hexdigest()[:16]: login for part, login in public_parts.items()}

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 from urllib.parse import urlsplit
-
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from nodebake.builder.model import kubernetes
 from nodebake.builder.model.cluster import ROLE_LABEL, AddressRange, Endpoint
@@ -133,15 +129,6 @@ _COMPONENT: Final = r"[a-z0-9]+([._-]+[a-z0-9]+)*"
 _REPOSITORY: Final = rf"{_COMPONENT}(/{_COMPONENT})*"
 _DIGEST: Final = "@sha256:[0-9a-f]{64}"
 _IMAGE_NAME: Final = rf"([^/@]+)/{_REPOSITORY}(:[A-Za-z0-9_][A-Za-z0-9_.-]{{0,127}})?({_DIGEST})?"
-_SSH_KEYS: Final = (
-    "ssh-ed25519",
-    "ssh-rsa",
-    "ecdsa-sha2-nistp256",
-    "ecdsa-sha2-nistp384",
-    "ecdsa-sha2-nistp521",
-    "sk-ssh-ed25519@openssh.com",
-    "sk-ecdsa-sha2-nistp256@openssh.com",
-)
 
 
 class Malformed(ValueError):
@@ -549,22 +536,6 @@ def admin_name(text: str) -> str:
     if _account_name(text).endswith(".rotation"):
         raise Malformed(f"Nodebake reserves the file name {text}.conf", "Choose another name.")
     return text
-
-
-def ssh_key(text: str) -> str:
-    """Parse a line of authorized_keys without options."""
-    if "PRIVATE KEY" in text:
-        raise Malformed("this is a private key", "Specify the public key (the .pub file), and replace the key pair.")
-    try:
-        kind, key, *_ = text.split()
-        base64.b64decode(key, validate=True)  # cryptography skips characters that are not base64
-        load_ssh_public_key(text.encode())
-        if kind in _SSH_KEYS:
-            return text
-    except (ValueError, UnsupportedAlgorithm):
-        pass
-    remedy = f"Copy the whole line of a .pub file. It begins with {', '.join(_SSH_KEYS[:-1])} or {_SSH_KEYS[-1]}."
-    raise Malformed(f"{_quote(text)} is not a valid SSH public key", remedy)
 
 
 def url(text: str) -> str:

@@ -30,8 +30,8 @@ MAX_VALUE_LENGTH: Final = 8192  # characters. An SSH key with 16,384 bits has 2,
 # hide what is written.
 _INVISIBLE: Final = "\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ufffe\uffff"
 _NOT_IN_FILE: Final = re.compile(f"[{_INVISIBLE}]")
-# Only here a text may have several lines: certificates in PEM format, and expressions.
-_MULTILINE: Final = ("kubernetes", "apiServer", "authentication")
+# Only here a text may have several lines: certificates in PEM format, expressions, and SSH keys from PuTTY.
+_MULTILINE: Final = (("kubernetes", "apiServer", "authentication"), ("access", "machineUsers", "", "sshAuthorizedKeys"))
 _RELEASE: Final = ("helmCharts", 0)  # stands for each entry of that list
 _DISK_RULE: Final = ("operatingSystem", "installDisk")  # never merged, or `wipe` could reach another disk
 _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
@@ -239,7 +239,7 @@ class _Parser:
         column = event.start_mark.column + 1
         if isinstance(event, yaml.ScalarEvent):
             raw = event.value
-            self._check_text(event, is_multiline=parents[:3] == _MULTILINE)
+            self._check_text(event, is_multiline=any(parents[: len(keys)] == keys for keys in _MULTILINE))
             is_bare_word = event.implicit[0] and not event.style
             return YamlValue(resolve(raw) if is_bare_word else raw, self._file, line, column, raw, _NO_CHILDREN)
         if len(parents) == MAX_DEPTH:

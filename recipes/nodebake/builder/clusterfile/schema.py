@@ -31,7 +31,15 @@ from pydantic.config import JsonDict
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue, NoDefault
 from pydantic_core import ErrorDetails, PydanticCustomError
 
-from nodebake.builder.clusterfile import fields, ipv6_fields, kernel_args, locations, machine_fields, spellings
+from nodebake.builder.clusterfile import (
+    fields,
+    ipv6_fields,
+    kernel_args,
+    locations,
+    machine_fields,
+    spellings,
+    ssh_keys,
+)
 from nodebake.builder.clusterfile.locations import Document, YamlValue
 from nodebake.builder.model.cluster import AddressRange, Approval, Arch, Endpoint, Kernel, KeyType, Media, Role
 from nodebake.builder.model.findings import Loc
@@ -118,7 +126,7 @@ MountPathOrFalse = Annotated[
 Addresses = Annotated[AddressRange, *_text(fields.address_range, examples=["192.168.10.200-192.168.10.220"])]
 UserName = Annotated[str, *_text(fields.user_name, maxLength=32)]
 AdminName = Annotated[str, *_text(fields.admin_name, maxLength=32)]
-SshKey = Annotated[str, *_text(fields.ssh_key)]
+SshKey = Annotated[str, *_text(ssh_keys.parse)]
 Url = Annotated[str, *_text(fields.url, format="uri")]
 ChartRepository = Annotated[str, *_text(fields.chart_repository, format="uri")]
 PayloadServer = Annotated[str, *_text(fields.url, examples=["http://192.168.10.2:8080"])]
@@ -297,9 +305,9 @@ class PodSecurity(Section):
 
 class PublicCertificateEntry(Section):
     names: list[DnsName] = Field(min_length=1, description="DNS names for which clients get this certificate")
-    cert_file: Text = Field(description="PEM file with the certificate, followed by its intermediate CAs")
-    key_file: Text | None = Field(None, description="PEM file with the private key, unless the secret store has it")
-    ca: Text = Field(description="PEM file with the root CA that clients trust, to check the chain")
+    cert_file: Text = Field(description="File with the certificate and its intermediate CAs")
+    key_file: Text | None = Field(None, description="File with the private key, unless the secret store has it")
+    ca: Text = Field(description="File with the root CA that clients trust, to check the chain")
 
 
 class ApiServer(Daemon):
@@ -356,7 +364,7 @@ class SystemSettings(Section):
     kernel_args: list[KernelArgument] = Field([], max_length=MAX_ITEMS, description="Kernel command line arguments")
     kernel_modules: list[KernelModule] = Field([], max_length=MAX_ITEMS, description="Kernel modules to load")
     trusted_cas: list[Text] = Field(
-        [], alias="trustedCAs", max_length=MAX_ITEMS, description="PEM files with CAs that the machines trust"
+        [], alias="trustedCAs", max_length=MAX_ITEMS, description="Files with CAs that the machines trust"
     )
     disks: list[DiskEntry] = Field([], max_length=MAX_ITEMS, description="Data disks, on machines with a kubelet")
     install_disk: InstallDisk | None = Field(
@@ -418,7 +426,7 @@ class UserEntry(Section):
 class RegistryEntry(Section):
     host: RegistryHost = Field(description="Name of the registry in image references")
     mirrors: list[Url] = Field([], max_length=MAX_ITEMS, description="URLs tried in order before the registry itself")
-    ca: Text | None = Field(None, description="PEM file with the registry's CA certificate")
+    ca: Text | None = Field(None, description="File with the registry's CA certificate")
     username: RegistryUser | None = Field(None, description="User name for the registry")
     password_file: Text | None = Field(None, description="File whose first line is the password. All nodes get it")
     machines_pull: Literal["missing", "all"] | None = Field(
@@ -435,7 +443,7 @@ class ImageEntry(Section):
         [], description="Only the nodes of these pools get the image, from the control planes"
     )
     public: bool = Field(False, description="Anybody who reaches a control plane may read it, such as Flux or Argo CD")
-    signed_by: Text | None = Field(None, description="PEM file with the public key whose cosign signature it must have")
+    signed_by: Text | None = Field(None, description="File with the public key whose cosign signature it must have")
 
 
 def _expand_image(value: object) -> object:
@@ -475,7 +483,7 @@ class ChartEntry(Section):
     version: Annotated[Text, _AS_WRITTEN] | None = Field(
         None, description="Exact version of a chart that is downloaded"
     )
-    signed_by: Text | None = Field(None, description="PEM file with the public key whose cosign signature it must have")
+    signed_by: Text | None = Field(None, description="File with the public key whose cosign signature it must have")
     values_file: Annotated[list[Text], BeforeValidator(_as_list, json_schema_input_type=Text | list[Text])] = Field(
         [], description="YAML file with the values of the release, or a list in which later files take precedence"
     )
@@ -540,8 +548,8 @@ class Access(Section):
 
 
 class EndorsementsEntry(Section):
-    cert_files: list[Text] = Field([], description="PEM files, each with one signed request and its intermediate CAs")
-    ca: Text = Field(description="PEM file with the root CA that clients trust, to check the chains")
+    cert_files: list[Text] = Field([], description="Files, each with one signed request and its intermediate CAs")
+    ca: Text = Field(description="File with the root CA that clients trust, to check the chains")
 
 
 class CaSubject(Section):
@@ -605,7 +613,7 @@ class Addons(Section):
 
 class Syslog(Section):
     server: SyslogServer = Field(description="Name or address in the collector's certificate, with a port unless 6514")
-    ca: Text = Field(description="PEM file with the collector's CA certificate")
+    ca: Text = Field(description="File with the collector's CA certificate")
 
 
 class Monitoring(Section):
@@ -618,7 +626,7 @@ class Monitoring(Section):
 class DownloadHostEntry(Section):
     host: RegistryHost = Field(description="Name of a server or registry, with its port unless that is 443")
     mirror: Url | None = Field(None, description="URL that the build host contacts instead of this host")
-    ca: Text | None = Field(None, description="PEM file with this host's CA certificate")
+    ca: Text | None = Field(None, description="File with this host's CA certificate")
     username: RegistryUser | None = Field(None, description="User name for this host")
     password_file: Text | None = Field(None, description="File whose first line is the password. No machine gets it")
 

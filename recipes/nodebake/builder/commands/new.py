@@ -19,10 +19,10 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from nodebake.builder.clusterfile import fields, validation
+from nodebake.builder.clusterfile import fields, ssh_keys, validation
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.util import atomic, portable_yaml
-from nodebake.builder.util.errors import BakeError, BakeErrors, os_errors, printable, single_errors
+from nodebake.builder.util.errors import BakeError, BakeErrors, Location, os_errors, printable, single_errors
 
 TEMPLATES = Path(__file__).with_name("site_files")
 IGNORED = ("/build/", "/.venv/", "__pycache__/")  # lines of .gitignore; the secret store has its own
@@ -54,18 +54,11 @@ def _addresses(text: str) -> list[IPv4Address]:
 
 def _ssh_keys(text: str) -> list[str]:
     """Read the keys of a .pub file or of an authorized_keys file."""
-    remedy = "Specify a public key file, like ~/.ssh/id_ed25519.pub."
     try:
-        lines = Path(os.path.expanduser(text)).read_text("utf-8", "replace").splitlines()  # noqa: PTH111 - never raises
-    except OSError as error:
-        raise Malformed(f"cannot read {text}: {error.strerror}", remedy) from error
-    try:
-        keys = [fields.ssh_key(line.strip()) for line in lines if line.strip() and not line.startswith("#")]
-    except Malformed:  # its message quotes the line, which may be a secret
-        keys = []
-    if not keys:
-        raise Malformed(f"{text} is not a file of public SSH keys", remedy)
-    return keys
+        return ssh_keys.read(Path(os.path.expanduser(text)))  # noqa: PTH111 - never raises
+    except BakeError as error:
+        line = error.where.line if isinstance(error.where, Location) else None
+        raise Malformed(f"line {line}: {error.problem}" if line else error.problem, error.remedy or "") from None
 
 
 @dataclass(frozen=True)

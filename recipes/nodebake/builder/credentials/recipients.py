@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import pyrage
 
+from nodebake.builder.clusterfile import ssh_keys
+from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.credentials.store_key import Key
-from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
 
 NO_SITE_KEY = "noSiteKey"  # for accept=
@@ -79,7 +80,7 @@ def _read_argument(argument: str) -> list[str]:
         _parse(argument, argument)
         return [argument]
     try:
-        recipients = {line: where for where, line in text_files.entries(Path(argument), "the recipients")}
+        recipients = {_plain(entry): where for where, entry in ssh_keys.entries(Path(argument), "the recipients")}
     except BakeError as error:
         if not os.access(argument, os.R_OK):  # the argument may be a mistyped recipient
             error.remedy = _REMEDY
@@ -89,6 +90,14 @@ def _read_argument(argument: str) -> list[str]:
     for line, where in recipients.items():
         _parse(line, str(where))
     return list(recipients)
+
+
+def _plain(entry: str) -> str:
+    """Return an SSH key from PuTTY or authorized_keys in the form that age reads, and any other entry unchanged."""
+    try:
+        return ssh_keys.without_options(ssh_keys.parse(entry))
+    except Malformed:
+        return entry
 
 
 def _parse(line: str, where: str) -> object:

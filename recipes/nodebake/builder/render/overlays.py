@@ -30,7 +30,7 @@ from nodebake.builder.model.cluster import Cluster, Node, Role
 from nodebake.builder.model.distribution import Fetch
 from nodebake.builder.model.files import USERS, File
 from nodebake.builder.render.settings import with_fields, with_flags
-from nodebake.builder.util import text_files
+from nodebake.builder.util import machine_content, text_files
 from nodebake.builder.util.cpu_limit import cpu_limit
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
@@ -121,7 +121,9 @@ class _Template:
         """Return the rendered file, or None if only white space results."""
         is_setting = not self.name.endswith(IDENTITY)
         text = _render(_environment(self.tree), self.tree, self.name, settings_context if is_setting else context)
-        return File(self.target, data=text.encode(), mode=self.mode, is_setting=is_setting) if text.strip() else None
+        data = text.encode()
+        mode = machine_content.mode_of(data, self.mode)
+        return File(self.target, data=data, mode=mode, is_setting=is_setting) if text.strip() else None
 
 
 def trees_of(cluster: Cluster, role: Role) -> tuple[str, ...]:
@@ -254,14 +256,19 @@ def inputs(names: Iterable[str], root: Path = OVERLAYS) -> list[Path]:
     return sorted(path for name in {*names, SNIPPETS} for path in _walk(root / name))
 
 
+def sources(names: Iterable[str]) -> dict[str, Path]:
+    """Return the path on the machine -> the file in the last of these trees that has one."""
+    return {_target(OVERLAYS / name, path): path for name in names for path in _walk(OVERLAYS / name)}
+
+
 def render(tree: Path, context: Mapping[str, Any]) -> list[File]:
     """Render a tree, and return its files sorted by path. All of them belong to root.
 
     A process reads each tree only once.
 
     - A file that ends in `.j2` is rendered and loses this ending. If only white space results, it is left out.
-    - Executable files get the mode 0755, files that only root may read 0600, and all others 0644.
-      The umask of the checkout does not matter.
+    - Scripts, binaries and other executable files get the mode 0755, files that only root may read 0600, and all
+      others 0644. The umask of the checkout does not matter.
     - A file that ends in `.symlink` becomes a symbolic link without this ending. Its one line is the link's target.
 
     Raises:
@@ -278,9 +285,9 @@ def _read_tree(tree: Path) -> tuple[File | _Template, ...]:
 def _sources(cluster: Cluster, role: Role) -> Iterable[tuple[Path, Path]]:
     """Return tree and path of the file in the last tree that has one, for each path on a role's machines."""
     trees = [OVERLAYS / name for name in trees_of(cluster, role)]
-    sources = {_target(tree, path): (tree, path) for tree in trees for path in _walk(tree)}
+    by_target = {_target(tree, path): (tree, path) for tree in trees for path in _walk(tree)}
     unused = () if cluster.kube_proxy else _KUBE_PROXY
-    return [source for target, source in sources.items() if target not in unused]
+    return [source for target, source in by_target.items() if target not in unused]
 
 
 def _is_template(path: Path) -> bool:
@@ -296,7 +303,8 @@ def _file(tree: Path, path: Path) -> File:
     target = _target(tree, path)
     if path.suffix == SYMLINK:
         return File(target, link=text_files.read(path, "the link").strip(), is_setting=True)
-    return File(target, data=path.read_bytes(), mode=_mode(path, target), is_setting=True)
+    data = machine_content.read(path, target)
+    return File(target, data=data, mode=machine_content.mode_of(data, _mode(path, target)), is_setting=True)
 
 
 def _template(tree: Path, path: Path) -> _Template:

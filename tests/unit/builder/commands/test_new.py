@@ -124,7 +124,7 @@ def test_a_folder_whose_name_cannot_be_a_clusters_needs_a_name(tmp_path: Path) -
 def test_a_private_key_is_refused_and_not_shown(site: Path, tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_bytes(KEY.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).partition(b"\n")[2])
-    with pytest.raises(BakeError, match="not a file of public SSH keys") as caught:
+    with pytest.raises(BakeError, match="line 1: this is not one SSH public key") as caught:
         create_site(site, REQUIRED | {"sshKey": str(file)})
     assert file.read_text()[:20] not in str(caught.value)
 
