@@ -110,6 +110,8 @@ def read_with_files(files: Iterable[ManifestFile]) -> tuple[list[tuple[Manifest,
         for manifest, file in placed
         if not owners.creates(manifest.content)
     ]
+    # Kubernetes deletes the Secret for a token if its ServiceAccount does not exist yet.
+    pairs.sort(key=lambda pair: pair[0].content.get("type") == "kubernetes.io/service-account-token")
     applied = [manifest for manifest, _ in pairs]
     check_size_of_record(applied)
     return pairs, [*warnings, *owners.warnings(), *omissions.replaced_copies(applied)]

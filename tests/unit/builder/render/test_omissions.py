@@ -106,6 +106,11 @@ def test_owned_objects_are_left_to_their_owners_in_any_file(tmp_path):
     assert all(kinds.title(json.loads(text)) in warnings["skipped-object:0.yaml"] for text in owned)
 
 
+def test_a_token_follows_its_service_account(tmp_path):
+    token = "{apiVersion: v1, kind: Secret, metadata: {name: a}, type: kubernetes.io/service-account-token}"
+    assert read(tmp_path, token, exported("ServiceAccount", "a"))[0] == ["ServiceAccount shop/a", "Secret a"]
+
+
 def test_owned_data_stays(tmp_path):
     data = [exported(kind, "db", "Database/db") for kind in ("Secret", "PersistentVolumeClaim")]
     titles, warnings = read(tmp_path, exported("Database", "db"), *data)
