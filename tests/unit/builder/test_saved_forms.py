@@ -68,6 +68,8 @@ def test_a_site_is_the_same_in_every_form(tmp_path, form):
         ("values.yaml", "a:\n\u00a0\u00a0b: hunter2\n", r"values.yaml:2:1: .* U\+00A0 \(NO-BREAK SPACE\)"),
         ("values.yaml", "a: 1\nb:\u00a0hunter2\nc: 1\n", r"values.yaml:3:\d+: .* Line 2 contains .* U\+00A0"),
         ("values.yaml", "a: 1\nb: c: hunter2\n", "values.yaml:2:5: cannot read this YAML"),
+        ("values.yaml", "a:\n\tb: hunter2\n", "values.yaml:2:1: .* indented with a tab"),
+        ("objects.yaml", "```yaml\nkind: Secret\n```\n", "objects.yaml:1:1: .* Markdown code fence"),
         ("values.yaml", "hunter2\n", "values.yaml:1: .* not a mapping"),
         ("objects.yaml", "kind: Secret\nmetadata:\n  \u200bname: a\n", r"objects.yaml:3:3: .* U\+200B"),
         ("base.yaml", "arch: amd64\u200b\n", r"base.yaml:1:7: .* U\+200B"),

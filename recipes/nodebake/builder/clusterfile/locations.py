@@ -262,7 +262,8 @@ class _Parser:
             raise self._error(event, problem, "Shorten the text, or check its quotes.")
         if invisible := text_files.first_invisible(event.value.replace("\n", "") if is_multiline else event.value):
             problem = f"the text contains {text_files.describe(invisible)}"
-            raise self._error(event, problem, "Write the text on one line, without that character.")
+            remedy = "Write the text without that character, and use ordinary spaces."
+            raise self._error(event, problem, "Write the text on one line." if invisible == "\n" else remedy)
 
     def _check_key(self, key: YamlValue, siblings: Mapping[str | int, YamlValue]) -> None:
         if len(key.raw) > MAX_KEY_LENGTH:

@@ -117,12 +117,18 @@ def describe(character: str) -> str:
 
 
 def syntax_error(problem: str, where: Location, text: str, remedy: str) -> BakeError:
-    """Return a parser's error. An invisible character in its line or the line above is named as the likely cause."""
-    line = where.line or 1
-    for number, content in list(enumerate(text.split("\n", line), 1))[max(line - 2, 0) : line]:
-        if character := first_invisible(content.partition("#")[0].replace("\t", " ")):
-            problem += f". Line {number} contains {describe(character)} in column {content.index(character) + 1}"
-            remedy = "Remove the character, or replace it with a space."
+    """Return a YAML parser's error, with the likely cause if an editor hides it or it comes from copying the text."""
+    number = where.line or 1
+    lines = dict(enumerate(text.split("\n", number), 1))
+    if re.match(" *\t", lines.get(number, "")):
+        return BakeError(f"{problem}. The line is indented with a tab", where=where, remedy="Use spaces, no tabs.")
+    if lines.get(number, "").startswith("```"):
+        return BakeError(f"{problem}. The line is a Markdown code fence", where=where, remedy="Remove the fences.")
+    for nearby in (number, number - 1):
+        line = lines.get(nearby, "")
+        if character := first_invisible(line.partition("#")[0].replace("\t", " ")):
+            cause = f"Line {nearby} contains {describe(character)} in column {line.index(character) + 1}"
+            return BakeError(f"{problem}. {cause}", where=where, remedy="Remove it, or replace it with a space.")
     return BakeError(problem, where=where, remedy=remedy)
 
 
