@@ -93,6 +93,41 @@ def test_an_endless_overlay(tmp_path, text, problem):
     assert "motd.j2:2: cannot render this template" in output and problem in output
 
 
+ON_A_SMALL_DISK = 'mount -t tmpfs -o size=256k tmpfs "$0" && cd "$0" && exec "$@"'
+FULL_DISK = """\
+import subprocess
+from pathlib import Path
+from nodebake.builder.commands import cli
+from nodebake.builder.sources.cache import Cache
+from nodebake.builder.tasks.doit_plugin import runner, tasks
+def fill(folder):
+    return subprocess.run(["dd", "if=/dev/zero", f"of={{folder}}/zeros"], capture_output=True)
+def command(_):
+    {}
+cli._execute = command
+raise SystemExit(cli.main([]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "Path('file').write_bytes(bytes(1 << 20))",
+        "raise SystemExit(tasks.action(Path('file').write_bytes, bytes(1 << 20))().message)",
+        "fill('.'); runner.run([], [], Path.cwd(), always=False, keep_going=False)",
+        "with Cache(Path.cwd()).temporary_folder() as folder: fill(folder).check_returncode()",
+    ],
+    ids=["command", "task", "build state", "another program"],
+)
+def test_a_full_disk_is_named(tmp_path, statement):
+    namespace = ["unshare", "--map-root-user", "--mount", "sh", "-c", ON_A_SMALL_DISK, tmp_path]
+    done = subprocess.run([*namespace, *CAPPED, FULL_DISK.format(statement)], capture_output=True, text=True)
+    if "unshare:" in done.stderr:
+        pytest.skip(f"this build host does not let a process have a namespace of its own: {done.stderr}")
+    assert done.returncode and "the disk is full\n  -> free some" in done.stderr and "Traceback" not in done.stderr
+
+
 @pytest.mark.built
 @pytest.mark.parametrize(
     ("template", "problem"),

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from nodebake.builder.sources import cache_key
 from nodebake.builder.util import atomic
-from nodebake.builder.util.atomic import disk_errors, fsync
+from nodebake.builder.util.atomic import check_space, disk_errors, fsync
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.filecopy import CHUNK
 from nodebake.builder.util.hashing import hash_file, known_sha256, remember, sha256_of, shows_changes, stat_key
@@ -182,7 +182,11 @@ class Cache:
             BakeError: The disk is full or not writable.
         """
         with disk_errors(self.root), tempfile.TemporaryDirectory(dir=self._temporary_root()) as name:
-            yield Path(name)
+            try:
+                yield Path(name)
+            except Exception:
+                check_space(self.root)  # before the removal of the directory frees space
+                raise
 
     def _temporary_root(self) -> Path:
         folder = self.root / "temp"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,8 +14,20 @@ from typing import IO
 from nodebake.builder.util.errors import BakeError
 
 WORTH_SYNCING_ALL = 16  # files; above this, one os.sync() is faster, though it also writes other programs' data
+_NEARLY_NOTHING = 1 << 20  # bytes
 
 _unsynced: list[Path] = []  # written, but not yet synced
+
+
+def check_space(folder: Path) -> None:
+    """Raise BakeError if a directory's disk is full. Call it after a failure: many programs report another cause."""
+    if shutil.disk_usage(folder).free < _NEARLY_NOTHING:
+        raise _disk_is_full(folder)
+
+
+def _disk_is_full(where: Path | str) -> BakeError:
+    remedy = "free some disk space, then run doit again"
+    return BakeError("cannot write here: the disk is full", where=where, remedy=remedy)
 
 
 @contextmanager
@@ -26,8 +39,7 @@ def full_disk_errors(where: Path | None = None) -> Iterator[None]:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         if place := where or error.filename:
-            remedy = "free some disk space, then run doit again"
-            raise BakeError("cannot write here: the disk is full", where=place, remedy=remedy) from error
+            raise _disk_is_full(place) from error
         remedy = "free some disk space for build/, the download cache and temporary files, then run doit again"
         raise BakeError("cannot write a file: the disk is full", remedy=remedy) from error
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from doit.control import TaskControl
-from doit.dependency import Dependency
+from doit.dependency import DatabaseException, Dependency
 from doit.exceptions import InvalidTask, TaskFailed, UnmetDependency
 from doit.loader import load_tasks
 from doit.reporter import ZeroReporter
@@ -19,11 +19,12 @@ from doit.task import Stream
 
 from nodebake.builder.tasks.doit_plugin.state import Checker, State
 from nodebake.builder.tasks.doit_plugin.tasks import PARALLEL, error_message
-from nodebake.builder.util.atomic import defer_syncs, pending_syncs
+from nodebake.builder.util.atomic import check_space, defer_syncs, pending_syncs
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES, WorkerPool
 
 MIN_PARALLEL_TASKS = 20  # fewer are finished before a pool of processes has started
+_STATE = ".state.db"
 _SKIPPED = TaskFailed("a task that this one needs has failed")
 
 
@@ -63,13 +64,15 @@ def run(tasks: Sequence[Any], names: Sequence[str], folder: Path, *, always: boo
     control.process(list(names))
     selected = list(control.selected_tasks)
     try:
-        state = Dependency(State, str(folder / ".state.db"), checker_cls=Checker)
+        state = Dependency(State, str(folder / _STATE), checker_cls=Checker)
         reporter = Reporter(state.backend)
         runner = Runner(state, reporter, keep_going, always, Stream(verbosity=2))
         exit_code = runner.run_all(control.task_dispatcher())
-    except sqlite3.OperationalError as error:
-        remedy = "free some disk space, or repair the file system, then run doit again"
-        raise BakeError(f"cannot write the build state: {error}", where=folder, remedy=remedy) from error
+    except (sqlite3.DatabaseError, DatabaseException) as error:
+        check_space(folder)  # SQLite reports a full disk as an I/O error, and doit as a corrupt file
+        reason = error.__context__ if isinstance(error, DatabaseException) else error
+        remedy = f"free some disk space, repair the file system, or delete a damaged {_STATE}. Then run doit again"
+        raise BakeError(f"cannot write the build state: {reason}", where=folder, remedy=remedy) from error
     receipts = [task.values for task in tasks if task.values]
     return Outcome(exit_code, selected, receipts, reporter.has_worked, reporter.errors)
 
