@@ -38,6 +38,7 @@ from nodebake.builder.util.errors import BakeError, BakeErrors, Location
 from nodebake.protocol.generation import Generation, Lineage
 from tests.support import artifacts, reading, samples
 from tests.support.artifacts import ADDON_IMAGES
+from tests.support.certificates import private_ca
 
 NOW = datetime(2026, 11, 23, 12, tzinfo=UTC)
 IMAGES = {"pause": "registry.k8s.io/pause:3.10.2", "coredns": "registry.k8s.io/coredns/coredns:v1.14.6"}
@@ -135,7 +136,7 @@ CLUSTERS = {"shared": SHARED, "balanced": BALANCED}
 
 def write_named_files(folder: Path) -> None:
     """Write the files that the cluster files name."""
-    (folder / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----\n")
+    private_ca(folder, "registry.example")
     (folder / "password").write_text("hunter2\n")
     (folder / "objects.yaml").write_text("apiVersion: q.invalid/v1\nkind: Thing\nmetadata: {name: q}\n")
 

@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Final
-
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from nodebake.builder.clusterfile import kernel_args
 from nodebake.builder.clusterfile.schema import FileEntry, OperatingSystem, Syslog, SystemSettings
 from nodebake.builder.model.cluster import LogCollector, Role
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.machine import DataDisk, MachineSettings, OperatorFile, can_be_enabled
+from nodebake.builder.util import certificate_files, machine_content
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.protocol import paths
 from nodebake.protocol.installer_settings import DiskRule, is_persistent
 
 MAX_BYTES: Final = 1 << 20  # of all files of a machine. Each machine has its own copy in an update bundle.
 MAX_TOTAL_BYTES: Final = 64 << 20  # of all these copies. A control plane that catches up reads at most 256 MiB.
-_CONTAINERD_DROP_INS: Final = "/etc/containerd/conf.d/"
+# A directory, the program that reads it, the names that the program reads there, and these names in words
+_READ_NAMES: Final = (
+    (r"/etc/containerd/conf\.d", "containerd", r".*\.toml", "that ends in .toml"),
+    (r"/etc/modprobe\.d", "modprobe", r".*\.conf", "that ends in .conf"),
+    (r"/etc/ssh/sshd_config\.d", "sshd", r".*\.conf", "that ends in .conf"),
+    (r"/etc/sudoers\.d", "sudo", r"[^.]*", "without a dot"),
+    (r"/etc/(systemd/.*|sysusers|tmpfiles)\.d", "systemd", r".*\.conf", "that ends in .conf"),
+    (r"/etc/udev/rules\.d", "udev", r".*\.rules", "that ends in .rules"),
+)
 # The kubelet (protectKernelDefaults) and the pod network need these values.
 REQUIRED_SYSCTLS: Final = {
     "kernel.keys.root_maxbytes": "25000000",
@@ -120,7 +128,7 @@ class MachineRules:
         return rule
 
     def log_collector(self, entry: Syslog) -> LogCollector:
-        certificates = self._certificates(entry.ca, ("monitoring", "syslog", "ca"))
+        certificates = self._certificates(entry.ca, ("monitoring", "syslog", "ca"), for_go=False)
         return LogCollector(entry.server, b"".join(certificates).decode())
 
     def _check_units(self, settings: MachineSettings, entry: SystemSettings, loc: Loc) -> None:
@@ -185,28 +193,33 @@ class MachineRules:
                 problem = f"cannot write {entry.path}: the machine already gets the file {other.path}"
                 remedy = "Remove one of them. The files of a node or pool are added to those of the cluster."
                 self.findings.append(Finding(problem, remedy, (*loc, "path")))
-        if entry.path.startswith(_CONTAINERD_DROP_INS) and not entry.path.endswith(".toml"):
-            problem = f"containerd ignores {entry.path}"
-            self.findings.append(
-                Finding(problem, "Use a name that ends in .toml.", (*loc, "path"), Kind.IGNORED_FILE, entry.path)
-            )
+        folder, _, name = entry.path.rpartition("/")
+        for folders, program, names, rule in _READ_NAMES:
+            if re.fullmatch(folders, folder) and not re.fullmatch(names, name):
+                problem = f"{program} ignores {entry.path}"
+                place = (*loc, "path")
+                self.findings.append(Finding(problem, f"Use a name {rule}.", place, Kind.IGNORED_FILE, entry.path))
         self._check_links(entry.source, *loc, "source")
-        data = self._read(entry.source, (*loc, "source"))
-        if data is not None:
-            yield OperatorFile(entry.path, data, entry.permissions or 0o644, tuple(entry.restart))
+        if source := self._source(entry.source, (*loc, "source")):
+            try:
+                data = machine_content.read(source, entry.path)
+            except BakeError as error:
+                self.findings.append(Finding.of(error, (*loc, "source")))
+                return
+            mode = entry.permissions or machine_content.mode_of(data)
+            yield OperatorFile(entry.path, data, mode, tuple(entry.restart))
 
-    def _certificates(self, name: str, loc: Loc) -> list[bytes]:
-        data = self._read(name, loc)
+    def _certificates(self, name: str, loc: Loc, *, for_go: bool = True) -> list[bytes]:
+        path = self._source(name, loc)
         try:
-            certificates = x509.load_pem_x509_certificates(data) if data is not None else []
-        except (ValueError, x509.InvalidVersion):
-            remedy = "Specify the certificate of the CA in PEM format."
-            self.findings.append(Finding(f"{name} is not a PEM certificate", remedy, loc))
+            certificates = certificate_files.certificates(path, for_go=for_go) if path else []
+        except BakeError as error:
+            self.findings.append(Finding.of(error, loc))
             return []
-        return [certificate.public_bytes(Encoding.PEM) for certificate in certificates]
+        return [certificate_files.as_pem([certificate]) for certificate in certificates]
 
-    def _read(self, name: str, loc: Loc) -> bytes | None:
-        """Return the content of a file, or None after an error."""
+    def _source(self, name: str, loc: Loc) -> Path | None:
+        """Return the path of a file that machines may get, or None after an error."""
         path = self._find_file(name, *loc)
         if path is None:
             return None
@@ -214,9 +227,8 @@ class MachineRules:
             problem = f"{name} is larger than {MAX_BYTES} bytes"
             self.findings.append(Finding(problem, "Put large files into a container image.", loc))
             return None
-        data = path.read_bytes()
-        if b"PRIVATE KEY-----" in data:
+        if certificate_files.has_private_key(path.read_bytes()):
             problem = f"cannot put {name} on the machines: it contains a private key"
             self.findings.append(Finding(problem, "Remove the key. Give keys to pods as Secrets.", loc))
             return None
-        return data
+        return path

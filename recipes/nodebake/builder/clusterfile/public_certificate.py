@@ -11,19 +11,20 @@ from typing import Final
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.verification import VerificationError
 
 from nodebake.builder.clusterfile.schema import EndorsementsEntry, Kubernetes
 from nodebake.builder.model.cluster import Endorsement, PublicCertificate
 from nodebake.builder.model.findings import Finding, Loc
-from nodebake.builder.util import chains
+from nodebake.builder.util import certificate_files, chains
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 
 _LOC: Final = ("kubernetes", "apiServer", "publicCertificate")
 _ENDORSEMENTS: Final = ("certificates", "endorsements")
 _INTERNAL_NAME: Final = re.compile(r"localhost|apiserver-loopback-client|kubernetes(\.default(\.svc(\..*)?)?)?")
-_CONSTRAINT: Final = re.compile(r"(?a)(?![\d.]+$)(([\w+-]+(\.[\w+-]+)*@|\.)?[\w-]+(\.[\w-]+)*)?")  # RFC 5280, 4.2.1.10
 _CURVES: Final = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)  # those of Go's crypto/tls
 _WARNING_PERIOD: Final = timedelta(days=90)  # as on the machines
 
@@ -33,6 +34,11 @@ class _Refused(Exception):
 
     def __init__(self, problem: str, remedy: str, *path: str | int) -> None:
         self.finding = Finding(problem, remedy, path)
+
+    @classmethod
+    def of(cls, error: BakeError, loc: Loc) -> _Refused:
+        finding = Finding.of(error, loc)
+        return cls(finding.problem, finding.remedy, *loc)
 
 
 def read(
@@ -52,7 +58,7 @@ def read(
     if not (cert_file and ca_file):
         return None, []
     try:
-        certificates = _certificates(cert_file, *_LOC, "certFile")
+        certificates = _chain(cert_file, *_LOC, "certFile")
         roots = _certificates(ca_file, *_LOC, "ca")
         key = _key(key_file, certificates[0]) if key_file else b""
         for at, name in enumerate(entry.names):
@@ -80,11 +86,9 @@ def read_endorsements(
         for at, name in enumerate(entry.cert_files):
             loc = (*_ENDORSEMENTS, "certFiles", at)
             if file := find_file(name, *loc):
-                chain = _verified_chain(_certificates(file, *loc), roots, None, now, loc)
+                chain = _verified_chain(_chain(file, *loc), roots, None, now, loc)
                 if any(chain[0].public_key() == other[0].public_key() for other in verified):
                     raise _Refused(f"cannot use {name}: another file endorses the same CA", "Remove one file.", *loc)
-                for certificate in chain[:-1]:
-                    _check_constraints(certificate, loc)
                 verified.append(chain)
                 warnings += _expiry(chain, now, loc)
     except _Refused as refused:
@@ -92,48 +96,42 @@ def read_endorsements(
     return tuple(tuple(certificate.public_bytes(Encoding.PEM) for certificate in chain) for chain in verified), warnings
 
 
-def _check_constraints(certificate: x509.Certificate, loc: Loc) -> None:
-    """Refuse constraints that Go cannot parse. They fail every handshake, even if the client ignores the chain."""
-    try:
-        constraints = certificate.extensions.get_extension_for_class(x509.NameConstraints).value
-        for subtree in (*(constraints.permitted_subtrees or ()), *(constraints.excluded_subtrees or ())):
-            if isinstance(subtree.value, str) and not _CONSTRAINT.fullmatch(subtree.value):
-                raise ValueError(subtree.value)
-    except x509.ExtensionNotFound:
-        pass
-    except (ValueError, TypeError, x509.UnsupportedGeneralNameType) as error:
-        problem = f"cannot parse the name constraints of {certificate.subject.rfc4514_string()!r}: {error}"
-        raise _Refused(problem, "Have the certificate issued with plain domains, such as example.org.", *loc) from None
-
-
 def _certificates(file: Path, *loc: str | int) -> list[x509.Certificate]:
     try:
-        certificates = x509.load_pem_x509_certificates(file.read_bytes())
-        _ = certificates[0].extensions, certificates[0].public_key()  # the library parses them on first use
-        return certificates
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension):
-        raise _Refused(f"{file.name} is not a PEM certificate", "Convert the file to PEM.", *loc) from None
+        return certificate_files.certificates(file)
+    except BakeError as error:
+        raise _Refused.of(error, loc) from None
+
+
+def _chain(file: Path, *loc: str | int) -> list[x509.Certificate]:
+    """Return a file's certificates. The first one has issued none of the others: PKCS #7 has no order."""
+    certificates = _certificates(file, *loc)
+    issuers = {certificate.issuer for certificate in certificates}
+    return sorted(certificates, key=lambda certificate: certificate.subject in issuers)
 
 
 def _key(file: Path, certificate: x509.Certificate) -> bytes:
     """Return the certificate's private key as PKCS #8 in PEM."""
     try:
-        key = load_pem_private_key(file.read_bytes(), password=None)
-        matches = key.public_key() == certificate.public_key()
-    except (ValueError, TypeError, UnsupportedAlgorithm):
-        remedy = "Convert the key to PEM without a passphrase: openssl pkey -in FILE -out NEW_FILE."
-        raise _Refused(f"cannot read a private key from {file.name}", remedy, *_LOC, "keyFile") from None
-    if not matches:
+        key = certificate_files.private_key(file)
+    except BakeError as error:
+        raise _Refused.of(error, (*_LOC, "keyFile")) from None
+    if not _is_key_of(key, certificate):
         problem = f"{file.name} is not the key of the certificate {certificate.subject.rfc4514_string()!r}"
-        raise _Refused(
-            problem, "Specify the matching key, and put the server's certificate first in certFile.", *_LOC, "keyFile"
-        )
+        raise _Refused(problem, "Specify the key for which the certificate was requested.", *_LOC, "keyFile")
     is_rsa = isinstance(key, rsa.RSAPrivateKey) and key.key_size >= 2048
     is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES)
     if not is_rsa and not is_ecdsa:
         remedy = "Request a certificate for RSA with at least 2048 bits, or for ECDSA with P-256, P-384 or P-521."
         raise _Refused(f"cannot use {file.name}: its type or size is not supported", remedy, *_LOC, "keyFile")
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def _is_key_of(key: PrivateKeyTypes, certificate: x509.Certificate) -> bool:
+    try:
+        return key.public_key() == certificate.public_key()
+    except (ValueError, UnsupportedAlgorithm):
+        return False
 
 
 def _check_name(kubernetes: Kubernetes, name: str, at: int) -> None:

@@ -9,7 +9,9 @@ import difflib
 import json
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any, Final
 
 from nodebake.builder.clusterfile import audit_rules
@@ -19,6 +21,8 @@ from nodebake.builder.clusterfile.schema import ClusterFile, Kubernetes, Machine
 from nodebake.builder.model.cluster import DNS_SERVICE_INDEX
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.settings import Settings, leaves, merge
+from nodebake.builder.util import certificate_files
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
 from nodebake.builder.util.warning_kinds import Kind
 
@@ -35,7 +39,7 @@ def settings(kubernetes: Kubernetes) -> Settings:
         controller_manager=tuple(sorted(kubernetes.controller_manager.extra_args.items())),
         scheduler=tuple(sorted(kubernetes.scheduler.extra_args.items())),
         etcd=tuple(sorted(kubernetes.etcd.extra_args.items())),
-        authentication=_as_json(kubernetes.api_server.authentication),
+        authentication=_as_json(_with_clean_cas(kubernetes.api_server.authentication)),
         audit_policy=_as_json(kubernetes.api_server.audit_policy),
         pod_security=_as_json({name: value for name, value in kubernetes.api_server.pod_security if value}),
         kube_proxy=_as_json(kubernetes.kube_proxy.config if kubernetes.kube_proxy else {}),
@@ -47,6 +51,22 @@ def kubelet_config(spec: ClusterFile, entry: MachineEntry) -> str:
     if entry.role not in ("control-plane", "worker"):
         return ""
     return _as_json(merge(spec.kubelet.config, entry.kubelet.config))
+
+
+def _with_clean_cas(value: Any, key: str = "") -> Any:
+    """Return a copy of the authentication settings, in which the issuers' CAs are PEM as Go reads it."""
+    if isinstance(value, dict):
+        return {name: _with_clean_cas(item, name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_with_clean_cas(item) for item in value]
+    if key == "certificateAuthority" and isinstance(value, str):
+        with suppress(BakeError):  # findings() reports it
+            return _clean_pem(value)
+    return value
+
+
+def _clean_pem(text: str) -> str:
+    return certificate_files.as_pem(certificate_files.certificates_in(text, Path("FILE"))).decode()
 
 
 def _as_json(fields: Mapping[str, Any]) -> str:
@@ -156,6 +176,11 @@ def _value(component: str, path: Loc, value: object, loc: Loc) -> Iterator[Findi
             host_of_url(text)  # kube-apiserver accepts ports that do not exist
         except Malformed as error:
             yield Finding(error.problem, error.remedy, loc)
+    if component == "authentication" and name == "jwt.issuer.certificateAuthority" and text:
+        try:
+            _clean_pem(text)
+        except BakeError as error:
+            yield Finding(error.problem, "Paste the output of: openssl x509 -in CA_FILE", loc)
     keys = tables.KUBELET_KEYS.get(str(path[0])) if component == "kubelet" and len(path) > 1 else None
     if keys and path[1] not in keys:
         close = difflib.get_close_matches(str(path[1]), keys, n=1)

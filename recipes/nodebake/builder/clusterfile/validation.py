@@ -71,7 +71,7 @@ from nodebake.builder.model.cluster import (
 )
 from nodebake.builder.model.findings import Finding, Loc
 from nodebake.builder.model.lifetimes import Lifetimes
-from nodebake.builder.util import links, text_files
+from nodebake.builder.util import certificate_files, links, text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
@@ -713,11 +713,7 @@ class _Rules:
     # Files and registries
 
     def _registry(self, entry: RegistryEntry, loc: Loc) -> Registry:
-        ca = self._file(entry.ca, *loc, "ca") if entry.ca else None
-        if ca and b"-----BEGIN CERTIFICATE-----" not in _head(ca):
-            self.error(
-                f"{entry.ca} is not a PEM certificate", "Specify the certificate of the CA in PEM format.", *loc, "ca"
-            )
+        ca = self._registry_ca(entry.ca, (*loc, "ca")) if entry.ca else ""
         password = self._password_file(entry, loc)
         self._check_login(entry, loc)
         if password:
@@ -729,6 +725,15 @@ class _Rules:
             )
             self.error(f"every node would get the password for {entry.host}", remedy, *loc, "passwordFile")
         return Registry(entry.host, tuple(entry.mirrors), ca, entry.username, password, entry.machines_pull == "all")
+
+    def _registry_ca(self, name: str, loc: Loc) -> str:
+        """Return only the certificates of a file. It may also contain a key, or be a supplier's link to a secret."""
+        if path := self._file(name, *loc):
+            try:
+                return certificate_files.as_pem(certificate_files.certificates(path)).decode()
+            except BakeError as error:
+                self._report([Finding.of(error, loc)])
+        return ""
 
     def _password_file(self, entry: RegistryEntry | schema.BackupTargetEntry, loc: Loc) -> Path | None:
         password = self._file(entry.password_file, *loc, "passwordFile") if entry.password_file else None
@@ -974,8 +979,3 @@ def _duplicates(values: Iterable[_T]) -> Iterator[tuple[int, _T]]:
         if value in seen:
             yield at, value
         seen.add(value)
-
-
-def _head(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return file.read(1 << 20)

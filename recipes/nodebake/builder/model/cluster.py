@@ -258,7 +258,7 @@ class Registry:
 
     host: str
     mirrors: tuple[str, ...] = ()  # URLs, tried in order
-    ca: Path | None = None  # PEM file on the build host
+    ca: str = ""  # PEM
     username: str | None = None
     password_file: Path | None = None  # on the build host; secret, so only node files contain the password
     pull_all: bool = False  # the artifacts leave out the images that charts and objects need from this registry
@@ -286,7 +286,7 @@ class DownloadHost:
     host: str  # as in URLs, without the port 443
     where: Location  # the entry in the cluster file
     mirror: str | None = None  # URL that is contacted instead
-    ca: Path | None = None  # PEM file
+    ca: Path | None = None
     username: str | None = None
     password_file: Path | None = None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
 
 Loc = tuple[str | int, ...]  # the keys and indices that lead to a value
@@ -27,3 +28,8 @@ class Finding(NamedTuple):
     warning: Kind | None = None
     subject: str = ""
     key: bool = False
+
+    @classmethod
+    def of(cls, error: BakeError, loc: Loc) -> Finding:
+        """Return the finding for an error in the file that the value at loc names."""
+        return cls(f"{error.where}: {error.problem}", error.remedy or "", loc)

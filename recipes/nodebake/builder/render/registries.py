@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
-import shlex
 from functools import lru_cache
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from nodebake.builder.credentials.profiles import CONTENT_CA
@@ -14,7 +12,6 @@ from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.model.cluster import Cluster, Node, Registry
 from nodebake.builder.model.files import File
 from nodebake.builder.util.compact_json import canonical_json
-from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.quoting import quoted
 from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTENT_PORT
@@ -25,12 +22,8 @@ _DEFAULT_HOSTS = f"{_CERTS}/_default/hosts.toml"
 
 
 def authorities(cluster: Cluster) -> list[File]:
-    """Return the registries' CA certificates.
-
-    Raises:
-        BakeError: A CA certificate cannot be read, or is not PEM.
-    """
-    return [File(f"{_CERTS}/{item.host}/ca.crt", data=_pem(item.ca)) for item in cluster.registries if item.ca]
+    """Return the registries' CA certificates."""
+    return [File(f"{_CERTS}/{item.host}/ca.crt", data=item.ca.encode()) for item in cluster.registries if item.ca]
 
 
 def pieces(cluster: Cluster) -> list[File]:
@@ -66,7 +59,7 @@ def default_hosts(cluster: Cluster, node: Node) -> File:
 
 @lru_cache(maxsize=256)  # all nodes have the same pieces
 def _pieces(registry: Registry) -> tuple[File, File]:
-    ca = f"{_CERTS}/{registry.host}/ca.crt" if registry.ca is not None else None
+    ca = f"{_CERTS}/{registry.host}/ca.crt" if registry.ca else None
     # containerd tries the registry itself after all mirrors. Its settings are top-level keys, so they have to come
     # before the first TOML table.
     server = [f"server = {quoted(f'https://{server_of(registry.host)}')}"]
@@ -114,23 +107,3 @@ def registry_credentials(cluster: Cluster) -> list[File]:
         if (pair := credentials(registry)) is not None:
             auths[registry.host] = {"auth": base64.b64encode(":".join(pair).encode()).decode()}
     return [File("/var/lib/kubelet/config.json", data=canonical_json({"auths": auths}), mode=0o600)] if auths else []
-
-
-def _pem(path: Path) -> bytes:
-    """Return only the certificates of a file. It may also contain a key, or be a supplier's link to a secret."""
-    try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise BakeError(
-            f"cannot read the registry's CA certificate: {error.strerror}",
-            where=path,
-            remedy="correct `ca` of the registry in the cluster file",
-        ) from None
-    certificates = re.findall(rb"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----\s*", data)
-    if not certificates:
-        raise BakeError(
-            "the registry's CA certificate is not in PEM format",
-            where=path,
-            remedy=f"convert it: openssl x509 -inform der -in {shlex.quote(path.name)} -out ca.pem",
-        )
-    return b"".join(certificates)

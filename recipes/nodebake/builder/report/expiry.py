@@ -105,7 +105,7 @@ def _certificates(cluster: Cluster, secrets: Secrets, owner: str, node: Node | N
 def _operator_authorities(cluster: Cluster) -> Iterator[list[Lifetime]]:
     """Yield the CAs in each of the operator's files."""
     bundles = {("trustedCAs", pem) for node in cluster.nodes if node.system for pem in node.system.trusted_cas}
-    bundles |= {(registry.host, registry.ca.read_bytes()) for registry in cluster.registries if registry.ca}
+    bundles |= {(registry.host, registry.ca.encode()) for registry in cluster.registries if registry.ca}
     for entry in json.loads(cluster.settings.authentication or "{}").get("jwt", ()):
         bundles.add((entry["issuer"]["url"], entry["issuer"].get("certificateAuthority", "").encode()))
     bundles |= {("endorsements", pem) for chain in cluster.endorsements or () for pem in chain}

@@ -25,7 +25,7 @@ from nodebake.builder.site.fingerprint import digest, digest_of_files, stamp
 from nodebake.builder.sources import records
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.components import versions_of
-from nodebake.builder.util.hashing import sha256_of, stat_key
+from nodebake.builder.util.hashing import stat_key
 
 
 @cache
@@ -77,7 +77,7 @@ def portable_cluster(build: Build) -> Cluster:
         extra_objects=(),
         helm_charts=(),
         local_packages=tuple(package._replace(path=Path()) for package in cluster.local_packages),
-        registries=tuple(replace(registry, ca=None, password_file=None) for registry in cluster.registries),
+        registries=tuple(replace(registry, password_file=None) for registry in cluster.registries),
         backup_target=cluster.backup_target and replace(cluster.backup_target, password_file=None),
         warnings=(),
         acknowledged_warnings=(),
@@ -97,7 +97,7 @@ def image_stamps(cluster: Cluster) -> list[tuple[Path, tuple[int, ...]]]:
 def contents(build: Build) -> dict[str, object]:
     """Return the other inputs of node files, with secrets. Operators see the names of those that change."""
     registries = build.cluster.registries
-    registry_files = [path for registry in registries for path in (registry.ca, registry.password_file) if path]
+    registry_files = [registry.password_file for registry in registries if registry.password_file]
     return {
         "Nodebake's code": build.code,
         "extraObjects": extra_objects(build),
@@ -130,7 +130,7 @@ def common_node_files(build: Build) -> str:
 def settings(build: Build, role: Role) -> Sequence[object]:
     """Return digests of the templates and files from which the settings of a role are made."""
     cluster = build.cluster
-    authorities = [sha256_of(registry.ca) for registry in cluster.registries if registry.ca is not None]
+    authorities = [registry.ca for registry in cluster.registries]
     return [digest_of_overlays(*overlays.trees_of(cluster, role)), authorities]
 
 

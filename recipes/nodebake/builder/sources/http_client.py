@@ -19,7 +19,8 @@ import urllib3.exceptions
 
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.logins import find_login, login_remedy, rate_limit_remedy
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util import certificate_files
+from nodebake.builder.util.errors import BakeError, Location
 from nodebake.protocol import untrusted
 
 Origin = tuple[str, str | None, int | None]  # scheme, host and port
@@ -363,6 +364,14 @@ def _as_sent(url: str) -> str:
     return str(requests.Request("GET", url).prepare().url)
 
 
+def _certificates(file: Path, entry: Location) -> str:
+    """Return the `ca` of an entry of downloads.hosts as PEM."""
+    try:
+        return certificate_files.as_pem(certificate_files.certificates(file, for_go=False)).decode()
+    except BakeError as error:
+        raise BakeError(f"{error.where}: {error.problem}", where=entry, remedy=error.remedy) from None
+
+
 def tls_context(url: str, build_host: BuildHost) -> ssl.SSLContext:
     """Return a context that trusts the system's CAs, those of the environment, and the `ca` of the URL's host.
 
@@ -373,7 +382,10 @@ def tls_context(url: str, build_host: BuildHost) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough, as for curl and apt
     paths = {Path(text): name for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE") if (text := os.environ.get(name))}
     if (settings := build_host.settings_for(url)) and settings.ca:
-        paths[settings.ca] = str(settings.where)
+        if settings.ca.is_dir():
+            paths[settings.ca] = str(settings.where)
+        else:
+            context.load_verify_locations(cadata=_certificates(settings.ca, settings.where))
     for path, where in paths.items():
         try:
             context.load_verify_locations(**{"capath" if path.is_dir() else "cafile": str(path)})

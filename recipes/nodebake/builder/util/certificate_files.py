@@ -197,11 +197,15 @@ def _pem_key(data: bytes, file: Path, kind: str, load: Callable[[bytes], _T], re
 
 def _checked(loaded: list[x509.Certificate], where: Location) -> list[x509.Certificate]:
     for certificate in loaded:
-        if reason := go_certificates.objection(certificate):
-            title = "a certificate"
-            with suppress(ValueError, TypeError):
-                title = f"the certificate {certificate.subject.rfc4514_string()!r}"
-            problem = f"containerd and Kubernetes cannot load {title}: {reason}"
+        title = "a certificate"
+        with suppress(ValueError, TypeError):
+            title = f"the certificate {certificate.subject.rfc4514_string()!r}"
+        try:
+            reason = go_certificates.objection(certificate)
+            problem = reason and f"containerd and Kubernetes cannot load {title}: {reason}"
+        except ValueError as error:
+            problem = f"cannot use {title}: a part of it is malformed ({error})"
+        if problem:
             raise BakeError(problem, where=where, remedy="Have the certificate issued again, or remove it.")
     return loaded
 

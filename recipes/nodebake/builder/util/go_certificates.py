@@ -27,7 +27,11 @@ _AUTHORITY: Final = re.compile(r"[^:/?#]*://(?:[^/?#]*@)?([^/?#]*)")
 
 
 def objection(certificate: x509.Certificate) -> str | None:
-    """Return the reason why Go cannot load a certificate, or None."""
+    """Return the reason why Go cannot load a certificate, or None.
+
+    Raises:
+        ValueError: A part of the certificate violates RFC 5280. Go tolerates only a few such flaws.
+    """
     if certificate.serial_number < 0:
         return "its serial number is negative"
     if not _has_one_signature_algorithm(certificate):
@@ -37,8 +41,8 @@ def objection(certificate: x509.Certificate) -> str | None:
         return _key_objection(certificate) or _extension_objection(certificate)
     except x509.UnsupportedGeneralNameType:
         return None  # Go skips such names
-    except (ValueError, TypeError, x509.DuplicateExtension) as error:
-        return f"a part of it is malformed ({error})"
+    except (TypeError, x509.DuplicateExtension) as error:
+        raise ValueError(error) from error
 
 
 def _has_one_signature_algorithm(certificate: x509.Certificate) -> bool:

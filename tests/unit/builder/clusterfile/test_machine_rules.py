@@ -85,7 +85,7 @@ def test_a_file_that_containerd_ignores_gives_a_warning(tmp_path: Path) -> None:
         ("operatingSystem: {disks: [{device: /dev/sdb, mountPoint: /var/lib/etcd.img}]}", "would hide"),
         ("access: {machineUsers: [{name: a}]}", "nobody can log in as a"),
         ("operatingSystem: {kernelModules: [a b]}", "modprobe.d"),
-        ("operatingSystem: {trustedCAs: [a]}", "not a PEM certificate"),
+        ("operatingSystem: {trustedCAs: [a]}", "cannot read a certificate"),
         (
             f'access: {{machineUsers: [{{name: a, sshAuthorizedKeys: ["{samples.SSH_KEY}"], passwordHash: hunter2}}]}}',
             "mkpasswd",

@@ -42,7 +42,7 @@ def with_certificate(**changes: Any) -> str:
         ({"names": ["192.168.10.9"]}, "192", "not a DNS name"),
         ({"keyFile": "key.pem"}, "key.pem", "not the key of the certificate"),
         ({"keyFile": "leaf.crt"}, "leaf.crt", "cannot read a private key"),
-        ({"certFile": "key.pem"}, "key.pem", "not a PEM certificate"),
+        ({"certFile": "key.pem"}, "key.pem", "cannot read a certificate"),
         ({"keyFile": "missing"}, "missing", "no such file"),
     ],
 )

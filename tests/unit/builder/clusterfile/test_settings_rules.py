@@ -187,9 +187,9 @@ def test_a_cluster_without_kube_proxy_has_only_its_kubeconfig(tmp_path: Path) ->
 
 
 def test_only_the_authentication_has_texts_with_several_lines(tmp_path: Path) -> None:
-    lines = ["kubernetes:", " apiServer:", "  authentication:", "    jwt:", "    - issuer:"]
-    loaded = load(tmp_path, cluster(*lines, "        certificateAuthority: |", "          a", "          b"))
-    assert json.loads(loaded.settings.authentication) == {"jwt": [{"issuer": {"certificateAuthority": "a\nb\n"}}]}
+    lines = ["kubernetes:", " apiServer:", "  authentication:", "    jwt:", "    - claimValidationRules:"]
+    loaded = load(tmp_path, cluster(*lines, "      - expression: |", "          a", "          b"))
+    assert json.loads(loaded.settings.authentication) == {"jwt": [{"claimValidationRules": [{"expression": "a\nb\n"}]}]}
     assert settings.needed_programs(loaded) == ["kube-apiserver"]
     with pytest.raises(BakeError, match="invisible character"):
         load(tmp_path, cluster(flag("apiServer", 'v: "1\\n--x"')))

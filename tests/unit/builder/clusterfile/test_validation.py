@@ -20,6 +20,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster, Endpoint, Link, ManifestFile
 from nodebake.builder.util.errors import BakeError
 from tests.support import samples
+from tests.support.certificates import private_ca
 from tests.support.cluster_files import NOW, cluster, errors, load, node
 from tests.support.progress import by_name
 from tests.support.runbook import REFERENCE
@@ -309,7 +310,7 @@ RULES: dict[str, tuple[str, int, int, str, str]] = {
         "cannot read ca.pem: there is no such file",
         "relative to this file",
     ),
-    "CA that is none": ("registries: [{host: r.x, ca: c.yaml}]", 8, 30, "not a PEM certificate", "PEM"),
+    "CA that is none": ("registries: [{host: r.x, ca: c.yaml}]", 8, 30, "cannot read a certificate", "PEM"),
     "missing objects": ("extraObjects: [a.yaml]", 8, 16, "cannot read a.yaml", "relative"),
     "a device": ("extraObjects: [/dev/null]", 8, 16, "not a regular file", "path of a readable file"),
     "missing archive": ("images: [./app.tar]", 8, 10, "cannot read ./app.tar", "relative"),
@@ -797,7 +798,7 @@ def test_taints_denied_and_labels(tmp_path: Path) -> None:
 def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
     (tmp_path / "app.tar").write_bytes(b"x")
     (tmp_path / "pods.yaml").write_text("kind: Pod\n")
-    (tmp_path / "ca.pem").write_text("-----BEGIN CERTIFICATE-----\n")
+    ca, _ = private_ca(tmp_path, "r.x")
     (tmp_path / "password").write_text("secret\n")
     reference = f"registry.example:5000/team/app:1.0@{DIGEST}"
     loaded = load(tmp_path, cluster(
@@ -808,7 +809,7 @@ def test_files_beside_the_cluster_file(tmp_path: Path) -> None:
     ))  # fmt: skip
     assert loaded.images == (str(tmp_path / "app.tar"), reference)
     assert loaded.extra_objects == (ManifestFile(tmp_path / "pods.yaml"),)
-    assert (loaded.registries[0].ca, loaded.registries[0].password_file) == (tmp_path / "ca.pem", tmp_path / "password")
+    assert (loaded.registries[0].ca, loaded.registries[0].password_file) == (ca.read_text(), tmp_path / "password")
     (tmp_path / "password").write_text("\nsecret\n")
     assert (
         "first line"

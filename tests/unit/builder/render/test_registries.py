@@ -9,7 +9,6 @@ from pathlib import Path
 from nodebake.builder.artifacts.payload import NOT_BUILT
 from nodebake.builder.credentials import store
 from nodebake.builder.model.cluster import Registry
-from nodebake.builder.render import registries
 from nodebake.protocol import paths
 from nodebake.protocol.parts import PartDescription
 from tests.support import artifacts, samples
@@ -28,10 +27,3 @@ def test_workers_begin_with_different_control_planes_for_a_listed_registry(tmp_p
         first_hosts.add(next(iter(tomllib.loads(texts[path])["host"])))
         assert path in PartDescription.parse(texts[paths.SETTINGS_PART]).joined, "a rollback restores the mirrors"
     assert len(first_hosts) == len(cluster.control_planes)
-
-
-def test_nodes_get_only_the_certificates_in_a_ca_file(tmp_path: Path) -> None:
-    certificate = b"-----BEGIN CERTIFICATE-----\r\nYQ==\r\n-----END CERTIFICATE-----\r\n"
-    (tmp_path / "ca").write_bytes(certificate + b"password: hunter2\n" + certificate)
-    [file] = registries.authorities(samples.ha(registries=(Registry("registry.example", ca=tmp_path / "ca"),)))
-    assert file.data == 2 * certificate

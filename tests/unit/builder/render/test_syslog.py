@@ -27,7 +27,7 @@ def test_only_a_site_with_a_collector_gets_rsyslog_and_a_firewall_rule(tmp_path:
     ("keys", "problem"),
     [
         ("server: 192.168.10.2", "has no ca"),
-        ("server: 192.168.10.2, ca: c.yaml", "not a PEM certificate"),
+        ("server: 192.168.10.2, ca: c.yaml", "cannot read a certificate"),
         ("server: 192.168.10.2, ca: key.pem", "contains a private key"),
         ("server: 'tls://192.168.10.2', ca: ca.pem", "not host:port"),
         ("server: logs.example.internal, ca: ca.pem", "cannot reach the log collector"),

@@ -12,6 +12,7 @@ from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.debian import mirrors
 from nodebake.builder.sources.http_client import tls_context
 from nodebake.builder.sources.logins import find_login
+from nodebake.builder.util import certificate_files
 from nodebake.builder.util.errors import BakeError
 
 
@@ -34,7 +35,7 @@ def settings(uris: Iterable[str], build_host: BuildHost) -> str:
     # apt ignores the port here, and takes the last line for a name. So the archives' own entries come last.
     for entry in sorted(build_host.hosts, key=lambda entry: entry.host in hosts):
         if entry.ca:
-            lines.append(f'Acquire::https::{entry.host.partition(":")[0]}::CaInfo "{entry.ca}";\n')
+            lines.append(f'Acquire::https::{entry.host.partition(":")[0]}::CaInfo "{_ca_file(entry.ca)}";\n')
     return "".join(lines)
 
 
@@ -44,12 +45,25 @@ def environment() -> dict[str, str]:
     return {name.lower(): os.environ[name] for name in names if name in os.environ} | dict(os.environ)
 
 
+def _ca_file(file: Path) -> Path:
+    """Return the path of a file with the same certificates as PEM, which is the only format that apt reads."""
+    try:
+        return _unnamed_file(certificate_files.as_pem(certificate_files.certificates(file, for_go=False)))
+    except BakeError:  # the file of a host that apt does not contact may be missing
+        return file
+
+
 def _auth_file(logins: str) -> Path:
-    """Return the path of a file with these logins and apt's own. The file has no name, and ends with this process."""
+    """Return the path of a file with these logins and apt's own."""
     system = mirrors.SETTINGS / "auth.conf"
     if not logins:
         return system
+    return _unnamed_file(logins.encode() + (system.read_bytes() if os.access(system, os.R_OK) else b""))
+
+
+def _unnamed_file(data: bytes) -> Path:
+    """Return the path of a new file, which has no name in any directory, and ends with this process."""
     descriptor, name = tempfile.mkstemp()
     Path(name).unlink()
-    os.write(descriptor, logins.encode() + (system.read_bytes() if os.access(system, os.R_OK) else b""))
+    os.write(descriptor, data)
     return Path("/proc/self/fd").resolve() / str(descriptor)
