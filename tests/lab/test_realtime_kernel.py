@@ -1,4 +1,4 @@
-"""Start one machine with Debian's real-time kernel."""
+"""Install one machine with Debian's real-time kernel."""
 
 from __future__ import annotations
 
@@ -30,13 +30,12 @@ CHECKS = (
 
 def test_a_machine_runs_the_realtime_kernel(bake: Baker) -> None:
     file = bake.write("packages", "operatingSystem: {kernel: realtime}")
-    bake.run("packages", "disk:etcd-1")
+    bake.run("packages", "node:etcd-1")
     cluster = validation.load(file, now=datetime.now(UTC))
     with Lab(bake.project.root / "build/packages", cluster, Server) as lab:
         machine = server(lab, "etcd-1")
-        machine.disks[0].write_image(lab.build / "disks/etcd-1.raw.gz")
-        machine.eject("cidata")
         machine.power_on()
-        machine.expect("is up and healthy", failures=REFUSALS)
+        for text in ("step 1 of 5", "starting slot a", "first-boot", "starting the services", "is up and healthy"):
+            machine.expect(text, failures=REFUSALS)
         results = {command: machine.run(command, check=False) for command in CHECKS}
     assert not {command: result.stdout + result.stderr for command, result in results.items() if result.returncode}

@@ -74,7 +74,9 @@ class MachineRules:
         self._find_file = find_file
         self._check_links = check_links
         self._total_bytes = 0
-        self._shared = self._merged(MachineSettings(), spec, ("operatingSystem",))
+        # The real-time kernel hides the firmware's variables by default. The installer, mirrors and updates need them.
+        required = MachineSettings(kernel_args=("efi=runtime",) if spec.kernel == "realtime" else ())
+        self._shared = self._merged(required, spec, ("operatingSystem",))
 
     def settings(
         self, entry: SystemSettings, loc: Loc, count: int, role: Role, *, runs_etcd: bool

@@ -19,6 +19,12 @@ def test_the_image_has_only_the_chosen_kernel(tmp_path, arch):
     assert len(digests) == 2
 
 
+def test_the_realtime_kernel_gets_access_to_the_firmware(tmp_path):
+    site = load(tmp_path, cluster("operatingSystem: {kernel: realtime, kernelArgs: [iommu=pt]}"))
+    assert {node.kernel_args for node in site.nodes} == {"efi=runtime iommu=pt"}
+    assert {node.kernel_args for node in load(tmp_path, cluster("")).nodes} == {""}
+
+
 def test_a_kernel_among_the_extra_packages_leads_to_the_key(tmp_path):
     [(_, _, _, remedy)] = errors(tmp_path, cluster("operatingSystem: {extraPackages: [linux-image-rt-amd64]}"))
     assert "operatingSystem.kernel: realtime" in remedy
