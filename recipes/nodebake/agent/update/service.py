@@ -23,7 +23,7 @@ from ..kube.backoff import RetryLoop
 from ..metrics.snapshot import Snapshot
 from ..status.console import Console
 from ..status.monitor import HealthMonitor
-from ..volumes import proofs
+from ..volumes import clone_space, proofs
 from ..volumes.expiry import Expiry
 from ..volumes.listing import Publisher
 from ..volumes.watch import Watcher
@@ -53,6 +53,7 @@ def main() -> None:
         expiry = Expiry(system, machine.node, lambda: watcher.awaited, partial(proofs.digests, system, machine.node))
         loops["check the volumes of this machine's pods"] = watcher.reconcile
         loops["look after the data that was set aside"] = expiry.reconcile
+        loops["delete the clones that an interrupted copy has left"] = partial(clone_space.sweep, system)
         loops["list the data that was set aside"] = Publisher(system, machine.node).reconcile
     loops["collect this machine's metrics"] = Snapshot(system, monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)

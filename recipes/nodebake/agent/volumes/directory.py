@@ -20,7 +20,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -85,6 +85,7 @@ class Directory:
         is_declared: True if the cluster file has the volume.
         is_mount: True if the directory is a mount point, which cannot be renamed.
         work: The directory for new and for replaced data, on the same file system.
+        excluded: The names at the top of the directory that are not the application's data.
         content: The place of the data while the volume is held.
     """
 
@@ -93,6 +94,7 @@ class Directory:
         self.is_declared = path in declared(system)
         self.is_mount = str(self.path) in _mount_points()
         self.work = self.path / RESERVED / "nodebake" if self.is_mount else work_beside(self.path)
+        self.excluded: tuple[str, ...] = (RESERVED,) if self.is_mount else ()
         self.content = self.path if self.is_mount else self.work / "held"
         self._system = system
         self._state = system.path(paths.VOLUME_RUNTIME) / _file_name(path)
@@ -105,14 +107,14 @@ class Directory:
         return self.is_declared and not self._known.exists() and self._mark() not in ("", "0", _HELD)
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Exclude other processes that hold or release the volume, or raise BusyError."""
+    def locked(self, task: str = "restore") -> Iterator[None]:
+        """Exclude other processes with the same task, or raise BusyError. Holding and releasing count as a restore."""
         self._state.mkdir(parents=True, exist_ok=True)
-        with (self._state / "lock").open("w") as lock:
+        with (self._state / ("lock" if task == "restore" else f"{task}-lock")).open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise BusyError("another restore of this volume is running", "Wait until it has ended") from None
+                raise BusyError(f"another {task} of this volume is running", "Wait until it has ended") from None
             yield
 
     def is_lost(self, bound_at: int) -> bool:
@@ -248,6 +250,23 @@ def without_links(path: Path) -> Path:
     if link := next((part for part in (*reversed(path.parents), path) if part.is_symlink()), None):
         raise AgentError(f"{link} is a symbolic link", "Remove the link, and run the command again")
     return path
+
+
+@contextmanager
+def pinned(directory: Path, *, create: bool = False) -> Iterator[Path]:
+    """Yield a path that stays this directory. The pods of a mount point can replace it with a link at any time."""
+    descriptor = os.open("/", os.O_PATH)
+    try:
+        for part in directory.parts[1:]:
+            parent = descriptor
+            if create:
+                with suppress(FileExistsError):
+                    os.mkdir(part, 0o700, dir_fd=parent)
+            descriptor = os.open(part, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+            os.close(parent)
+        yield Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
 
 
 def pods_with(volume: str) -> list[str]:

@@ -18,17 +18,17 @@ _THRESHOLD = re.compile(r'(nodefs|imagefs)\.(available|inodesFree)"?: *"?(\d[\w.
 _WATCHED = {"nodefs": paths.KUBELET_DATA, "imagefs": paths.CONTAINERD_DATA}
 
 
-def is_short(system: System, directory: Path) -> bool:
-    """Return whether the disk with this directory has too few free bytes or inodes."""
+def is_short(system: System, directory: Path, size: int = 0, files: int = 0) -> bool:
+    """Return whether the disk with this directory has too few free bytes or inodes, after `files` with `size` bytes."""
     disk = os.statvfs(directory)
     supply = {
-        "available": (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize),
-        "inodesFree": (disk.f_favail, disk.f_files),
+        "available": (disk.f_bavail * disk.f_frsize - size, disk.f_blocks * disk.f_frsize),
+        "inodesFree": (disk.f_favail - files, disk.f_files),
     }
     thresholds = _thresholds(system, directory.stat().st_dev)
     for signal, (free, total) in supply.items():
         reserved = max((_amount(value, total) for name, value in thresholds if name == signal), default=0)
-        if free < reserved + _MARGIN * total:
+        if total and free < reserved + _MARGIN * total:  # btrfs counts no inodes
             return True
     return False
 

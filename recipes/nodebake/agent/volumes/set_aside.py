@@ -22,7 +22,7 @@ from nodebake.protocol.errors import AgentError
 from ..host import files
 from ..host.system import System, run_checked
 from . import swap, tree
-from .directory import BusyError, Directory, declared, work_beside
+from .directory import BusyError, Directory, declared, pinned, work_beside
 
 log = logging.getLogger(__name__)
 
@@ -134,9 +134,14 @@ def scan(system: System) -> list[Entry]:
     return sorted(valid, key=lambda entry: (entry.name.partition("-")[2], entry.volume))
 
 
+def volumes_with(system: System, name: str) -> list[str]:
+    """Return the volumes that have a directory with this name in their Directory.work."""
+    return [volume for volume, found in _directories(system) if found == name]
+
+
 def measure(system: System, entry: Entry) -> int:
     """Return the bytes that an entry takes on the disk."""
-    with _opened(Directory(system, entry.volume).work) as work:
+    with pinned(Directory(system, entry.volume).work) as work:
         return tree.used_bytes(work / entry.name)
 
 
@@ -160,7 +165,7 @@ def taken(system: System, entry: Entry) -> Iterator[Path]:
 def free(system: System, entry: Entry) -> None:
     """Delete an entry. It first loses its name, so that no restore can find a part of it. Raises as taken() does."""
     with taken(system, entry) as data:
-        with _opened(data.parent) as work:
+        with pinned(data.parent) as work:
             _delete_remains(work)
             (work / entry.name).rename(work / _FREEING)
             files.fsync(work)
@@ -170,10 +175,10 @@ def free(system: System, entry: Entry) -> None:
 
 def finish_freeing(system: System) -> None:
     """Delete what an interrupted free() has left."""
-    for volume in [volume for volume, name in _directories(system) if name == _FREEING]:
+    for volume in volumes_with(system, _FREEING):
         directory = Directory(system, volume)
         with suppress(AgentError, OSError), directory.locked():  # the next call tries again
-            with _opened(directory.work) as work:
+            with pinned(directory.work) as work:
                 _delete_remains(work)
             _remove_if_empty(volume, directory.work)
 
@@ -213,26 +218,12 @@ def _directories(system: System) -> Iterator[tuple[str, str]]:
         works[volume] = Directory(system, volume).work
     for volume, work in works.items():
         try:
-            with _opened(work) as opened, os.scandir(opened) as items:
+            with pinned(work) as opened, os.scandir(opened) as items:
                 names = [item.name for item in islice(items, _MAX_ENTRIES) if item.is_dir(follow_symlinks=False)]
         except OSError as error:  # most volumes have no such directory, and a failed disk must not hide the others
             log.debug("cannot list %s: %s", work, error)
         else:
             yield from ((volume, name) for name in names)
-
-
-@contextmanager
-def _opened(directory: Path) -> Iterator[Path]:
-    """Yield a path that stays this directory. The pods of a mount point can replace it with a link at any time."""
-    descriptor = os.open("/", os.O_PATH)
-    try:
-        for part in directory.parts[1:]:
-            parent = descriptor
-            descriptor = os.open(part, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
-            os.close(parent)
-        yield Path(f"/proc/{os.getpid()}/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
 
 
 def _delete_remains(work: Path) -> None:

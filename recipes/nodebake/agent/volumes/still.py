@@ -1,8 +1,15 @@
-"""Give a reader a still image of volumes, on their node."""
+"""Give a reader a still image of volumes, on their node.
+
+A quiet volume is read as it is, and a busy one is cloned (cloning.py). Fingerprints prove the result: if a quiet volume
+changes before all volumes have been read, it counts as busy, and the work begins again. So all images are of one
+moment. If no clone is possible, the reader gets the live files, and the result says why.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,7 +17,14 @@ from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError
 
 from ..host.system import System
-from .directory import Directory
+from . import clone_space, cloning, containers, rewrites, scan
+from .clone import Clone
+from .directory import BusyError, Directory
+from .scan import Scan
+
+log = logging.getLogger(__name__)
+
+_CHANGING = "changing"  # the memo of a copy that is not consistent
 
 
 @dataclass(frozen=True)
@@ -77,10 +91,194 @@ class Reading:
 def read_all(
     system: System, volumes: Sequence[Volume], pause_s: float, read: Callable[[Image], str]
 ) -> list[Reading | AgentError]:
-    """Call `read` with an image of each volume that has changed, and return one result for each volume."""
-    raise NotImplementedError
+    """Read the volumes that have changed, as they were at one moment, and return one result for each volume.
+
+    Args:
+        system: This machine.
+        volumes: Volumes that share a pod.
+        pause_s: The longest pause of the containers.
+        read: Stores an image, and returns a name for it. It may be called again for a volume, and must then have the
+            same parent. It must accept that live files vanish.
+    """
+    items = [_Item(system, volume, read) for volume in volumes]
+    for item in items:
+        with item.step():
+            item.begin()
+    try:
+        while not _read_one_moment(system, _usable(items), pause_s):
+            log.info("files have changed during the copy, so their volume is cloned")
+    except AgentError as obstacle:
+        log.info("copying the live files, because %s", obstacle.problem)
+        for item in _usable(items):
+            with item.step():
+                item.read_changing(f"files have changed during the copy, and {obstacle}")
+    for item in _usable(items):
+        with item.step():
+            item.end()
+    return [item.outcome for item in items]
 
 
 def fingerprint(directory: Path) -> str:
     """Return a digest of the names, sizes and times of a directory's files, or "" if they cannot be listed."""
-    raise NotImplementedError
+    try:
+        return scan.scan(directory).fingerprint
+    except (AgentError, OSError):
+        return ""
+
+
+def _usable(items: Sequence[_Item]) -> list[_Item]:
+    return [item for item in items if not item.has_failed]
+
+
+def _read_one_moment(system: System, items: Sequence[_Item], pause_s: float) -> bool:
+    """Read all volumes, and return False if a quiet one has become busy. Raise AgentError if no clone is possible."""
+    busy = [item for item in items if item.is_busy]
+    quiet = [item for item in items if not item.is_busy]
+    for item in quiet:
+        with item.step():
+            item.settle()
+    with ExitStack() as stack:
+        originals = [(item.volume.directory, item.summary) for item in busy]
+        clones = cloning.clone_all(system, originals, pause_s, stack) if busy else []
+        for clone, _ in clones:
+            stack.enter_context(clone_space.watched(system, clone.path))
+        for item, (clone, summary) in zip(busy, clones, strict=True):
+            item.read_clone(clone, summary)
+    for item in _usable(quiet):
+        with item.step():
+            item.read_quiet()
+    if any(not item.is_unchanged for item in items):
+        for item in _usable(quiet):
+            with item.step():
+                item.is_busy = item.has_changed()
+    return not any(item.is_busy for item in _usable(quiet))
+
+
+class _Item:
+    """The work on one volume.
+
+    Attributes:
+        summary: The last scan.
+        is_busy: The volume needs a clone.
+        has_failed: The outcome is a final error.
+        outcome: The result so far.
+    """
+
+    summary: Scan
+
+    def __init__(self, system: System, volume: Volume, read: Callable[[Image], str]) -> None:
+        self._system = system
+        self._read = read
+        self.volume = volume
+        self.is_busy = False
+        self.has_failed = False
+        self.outcome: Reading | AgentError = AgentError("the volume has not been read")
+
+    @property
+    def is_unchanged(self) -> bool:
+        """True if the last copy has the files of the last scan."""
+        return not self.has_failed and self.summary.fingerprint == self.volume.fingerprint
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Make an error the outcome of this volume, so that the other volumes continue."""
+        try:
+            yield
+        except AgentError as error:
+            self.outcome = error
+            self.has_failed = True
+        except OSError as error:
+            self.outcome = AgentError(f"the volume cannot be read ({error})", "Check its disk")
+            self.has_failed = True
+
+    def begin(self) -> None:
+        """Scan the volume, and guess whether it is busy."""
+        directory = self.volume.directory
+        if directory.is_inherited:  # after a reinstallation, no pod may have needed the volume yet
+            with suppress(BusyError), directory.locked():
+                directory.adopt(self.volume.bound_at)
+        self._require_data()
+        self.summary = scan.scan(directory.path, directory.excluded)
+        if not self.summary.is_quiet and not self.is_unchanged:
+            self.is_busy = bool(containers.writing_to(self._system, [directory.path]))
+
+    def settle(self) -> None:
+        """Make sure that each further write changes the fingerprint."""
+        if not self.is_unchanged:
+            scan.wait_for_tick(self.summary.changed_at)
+            cloning.write_back(self.volume.directory)
+
+    def has_changed(self) -> bool:
+        """Scan the volume again, and return whether the result differs."""
+        earlier = self.summary.fingerprint
+        self.summary = scan.scan(self.volume.directory.path, self.volume.directory.excluded)
+        return self.summary.fingerprint != earlier
+
+    def read_quiet(self) -> None:
+        """Read the live files. The outcome counts only if they do not change."""
+        result = "" if self.is_unchanged else self._read_live(self._options())
+        self._record(result, Kind.IDLE_FILES)
+
+    def read_clone(self, clone: Clone, summary: Scan) -> None:
+        """Read a clone of the files in `summary`. Raise AgentError if the clone was damaged meanwhile."""
+        self.summary = summary
+        with self.step():
+            self._record(
+                self._read(Image(self.volume, clone.path, (), self._options(), summary.size)), Kind.PAUSED_FILES
+            )
+        with suppress(OSError):
+            if scan.scan(clone.path).shape == summary.shape:
+                return
+        self.has_failed = False  # the damage may have made the reader fail
+        raise AgentError(
+            "the clone was lost, because the disk ran short or a pod changed lost+found",
+            "Free space on the node, or give the pod a backup command",
+        )
+
+    def read_changing(self, doubt: str) -> None:
+        """Read the live files, although they will probably change."""
+        self.has_changed()
+        if self.is_unchanged:
+            self._record("", Kind.IDLE_FILES)
+            return
+        self.settle()
+        # Reading everything would be too much for a copy that will probably not be consistent.
+        is_thorough = self.volume.memo != _CHANGING
+        result = self._read_live(self._options() if is_thorough else ())
+        has_changed = self.has_changed()
+        if not has_changed and not is_thorough:
+            result = self._read_live(self._options())
+            has_changed = self.has_changed()
+        if has_changed:
+            self.outcome = Reading(
+                result, Kind.LIVE_FILES, self.summary.size, self.summary.is_empty, "", _CHANGING, doubt
+            )
+        else:
+            self._record(result, Kind.IDLE_FILES)
+
+    def end(self) -> None:
+        """Check that no restore has begun meanwhile, and prepare the next copy."""
+        self._require_data()
+        if isinstance(self.outcome, Reading) and self.outcome.fingerprint and self.outcome.result:
+            rewrites.remember(self._system, self.volume.name, self.summary)
+
+    def _require_data(self) -> None:
+        if self.volume.directory.is_lost(self.volume.bound_at):
+            remedy = "Run: kubectl nodebake restore NAMESPACE/CLAIM"
+            raise AgentError(f"the data of the volume {self.volume.name} is gone", remedy)
+
+    def _read_live(self, options: tuple[str, ...]) -> str:
+        directory = self.volume.directory
+        return self._read(Image(self.volume, directory.path, directory.excluded, options, self.summary.size))
+
+    def _options(self) -> tuple[str, ...]:
+        """Return the options with which restic reads every file that has changed, and few others."""
+        if not self.volume.fingerprint:  # a file of that copy can be outdated, although its times are not
+            return ("--force",)
+        if rewrites.are_possible(self._system, self.volume.name, self.volume.fingerprint, self.summary):
+            return ()
+        return ("--ignore-inode", "--ignore-ctime")
+
+    def _record(self, result: str, kind: Kind) -> None:
+        summary = self.summary
+        self.outcome = Reading(result, kind, summary.size, summary.is_empty, summary.fingerprint, "", "")
