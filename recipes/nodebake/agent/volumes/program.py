@@ -7,13 +7,17 @@ import re
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import IO, cast
 
 from ..host.log import printable
 
 log = logging.getLogger(__name__)
 
+IDLE_S = 360.0  # restic repeats a request that has hung for five minutes
 _KEPT_ERRORS = 2000  # bytes
+_IDLE_BYTES = 1 << 16  # a restic that hangs still renews its lock
 
 
 class Program:
@@ -24,9 +28,11 @@ class Program:
         environment: All variables, or None for those of this process.
         descriptors: Open files that the program inherits.
         fatal: The program is ended when its standard error matches.
-        has_input: Standard input is empty, but ends only with close().
+        has_input: Standard input is a pipe.
+        must_progress: The program is ended when it has read and written almost nothing for IDLE_S.
 
     Attributes:
+        input: Standard input, with `has_input`.
         output: Standard output.
     """
 
@@ -38,6 +44,7 @@ class Program:
         descriptors: Sequence[int] = (),
         fatal: re.Pattern[bytes] | None = None,
         has_input: bool = False,
+        must_progress: bool = False,
     ) -> None:
         log.debug("running %s", " ".join(command))
         self._process = subprocess.Popen(
@@ -48,16 +55,25 @@ class Program:
             env=environment,
             pass_fds=descriptors,
         )
+        self.input = cast(IO[bytes], self._process.stdin)
         self.output = cast(IO[bytes], self._process.stdout)
         self._errors = b""
         self._reader = threading.Thread(target=self._read_errors, args=(fatal,), daemon=True)
         self._reader.start()
+        self._is_closed = threading.Event()
+        if must_progress:
+            threading.Thread(target=self._watch, daemon=True).start()
 
     def wait(self) -> int:
         """Wait until the program has ended, and return its exit code."""
         code = self._process.wait()
         self._reader.join(5)  # a child of the program may keep the pipe open
         return code
+
+    def end_input(self, seconds: float) -> None:
+        """Close standard input, and give the program time to end by itself."""
+        self.input.close()
+        self._reader.join(seconds)
 
     def last_errors(self, limit: int = 400) -> str:
         """Return the end of standard error as one line that is safe for a terminal."""
@@ -70,6 +86,7 @@ class Program:
 
     def close(self) -> None:
         """End the program if it still runs. It gets a moment to clean up."""
+        self._is_closed.set()
         self.output.close()
         if self._process.stdin:
             self._process.stdin.close()
@@ -79,6 +96,18 @@ class Program:
         except subprocess.TimeoutExpired:
             self.kill()
         self.wait()
+
+    def _watch(self) -> None:
+        done = 0
+        with suppress(OSError):  # the program has ended
+            while not self._is_closed.wait(IDLE_S):
+                counters = Path(f"/proc/{self._process.pid}/io").read_text()
+                before = done
+                done = sum(map(int, re.findall(r"^[rw]char: (\d+)", counters, re.MULTILINE)))
+                if done - before < _IDLE_BYTES and self._process.poll() is None:
+                    self._errors += f" (ended after {IDLE_S / 60:.0f} minutes without progress)".encode()
+                    self.kill()
+                    return
 
     def _read_errors(self, fatal: re.Pattern[bytes] | None) -> None:
         with cast(IO[bytes], self._process.stderr) as errors:
