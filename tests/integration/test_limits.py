@@ -70,8 +70,9 @@ def test_yaml_beyond_a_limit(tmp_path, name, case):
 
 
 @pytest.mark.slow
-def test_a_long_value_in_the_cluster_file(tmp_path):
-    assert "longer than 8,192 characters" in refusal(tmp_path, "c.yaml", f"{FILE}images: [{LONG}]\n")
+@pytest.mark.parametrize("line", ["images: [%s]", "access: {machineUsers: [{sshAuthorizedKeys: [ssh-rsa %s]}]}"])
+def test_a_long_value_in_the_cluster_file(tmp_path, line):
+    assert "longer than 8,192 characters" in refusal(tmp_path, "c.yaml", line % LONG)
 
 
 @pytest.mark.slow

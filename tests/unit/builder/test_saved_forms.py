@@ -6,6 +6,7 @@ import pyrage
 import pytest
 
 from nodebake.builder.clusterfile import validation
+from nodebake.builder.commands.new import create_site
 from nodebake.builder.credentials import recipients
 from nodebake.builder.credentials.registry_login import credentials
 from nodebake.builder.credentials.store_key import Key
@@ -81,6 +82,12 @@ def test_an_error_names_what_an_editor_does_not_show(tmp_path, name, text, messa
     with pytest.raises(BakeError, match=message) as caught:
         read_site(tmp_path, "notepad", {name: text})
     assert "hunter2" not in str(caught.value)
+
+
+def test_a_new_site_makes_a_gitignore_from_powershell_readable_for_git(tmp_path):
+    (tmp_path / ".gitignore").write_bytes(FORMS["powershell"]("*.bak\n"))
+    create_site(tmp_path, {"name": "a", "subnet": "192.168.10.0/24"})
+    assert (tmp_path / ".gitignore").read_bytes().startswith(b"*.bak\n/")
 
 
 def key_file(folder, data):

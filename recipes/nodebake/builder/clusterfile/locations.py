@@ -30,8 +30,9 @@ MAX_VALUE_LENGTH: Final = 8192  # characters. An SSH key with 16,384 bits has 2,
 # hide what is written.
 _INVISIBLE: Final = "\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ufffe\uffff"
 _NOT_IN_FILE: Final = re.compile(f"[{_INVISIBLE}]")
+_AUTHENTICATION: Final = ("kubernetes", "apiServer", "authentication")  # may hold a long bundle of certificates
 # Only here a text may have several lines: certificates in PEM format, expressions, and SSH keys from PuTTY.
-_MULTILINE: Final = (("kubernetes", "apiServer", "authentication"), ("access", "machineUsers", "", "sshAuthorizedKeys"))
+_MULTILINE: Final = (_AUTHENTICATION, ("access", "machineUsers", "", "sshAuthorizedKeys"))
 _RELEASE: Final = ("helmCharts", 0)  # stands for each entry of that list
 _DISK_RULE: Final = ("operatingSystem", "installDisk")  # never merged, or `wipe` could reach another disk
 _NO_CHILDREN: Final[Mapping[str | int, YamlValue]] = {}
@@ -239,7 +240,7 @@ class _Parser:
         column = event.start_mark.column + 1
         if isinstance(event, yaml.ScalarEvent):
             raw = event.value
-            self._check_text(event, is_multiline=any(parents[: len(keys)] == keys for keys in _MULTILINE))
+            self._check_text(event, parents)
             is_bare_word = event.implicit[0] and not event.style
             return YamlValue(resolve(raw) if is_bare_word else raw, self._file, line, column, raw, _NO_CHILDREN)
         if len(parents) == MAX_DEPTH:
@@ -256,8 +257,9 @@ class _Parser:
         start = YamlValue(None, self._file, line, column, "", _NO_CHILDREN)
         return start.with_children(children, is_list=isinstance(event, yaml.SequenceStartEvent))
 
-    def _check_text(self, event: Any, *, is_multiline: bool) -> None:
-        if len(event.value) > MAX_VALUE_LENGTH and not is_multiline:
+    def _check_text(self, event: Any, parents: tuple[str, ...]) -> None:
+        is_multiline = any(parents[: len(keys)] == keys for keys in _MULTILINE)
+        if len(event.value) > MAX_VALUE_LENGTH and parents[: len(_AUTHENTICATION)] != _AUTHENTICATION:
             problem = f"the text is longer than {MAX_VALUE_LENGTH:,} characters"
             raise self._error(event, problem, "Shorten the text, or check its quotes.")
         if invisible := text_files.first_invisible(event.value.replace("\n", "") if is_multiline else event.value):

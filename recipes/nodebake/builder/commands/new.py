@@ -21,7 +21,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from nodebake.builder.clusterfile import fields, ssh_keys, validation
 from nodebake.builder.clusterfile.fields import Malformed
-from nodebake.builder.util import atomic, portable_yaml
+from nodebake.builder.util import atomic, portable_yaml, text_files
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location, os_errors, printable, single_errors
 
 TEMPLATES = Path(__file__).with_name("site_files")
@@ -225,7 +225,7 @@ def _validate(cluster_file: str) -> None:
 def _gitignore(folder: Path) -> dict[str, str]:
     """Return .gitignore with the lines that it has now, and with those that it lacks."""
     path = folder / ".gitignore"
-    lines = path.read_text("utf-8", "surrogateescape").splitlines() if path.exists() else []
+    lines = text_files.read(path, "the file").splitlines() if path.exists() else []
     lines += [line for line in IGNORED if line not in lines]
     return {path.name: "".join(f"{line}\n" for line in lines)}
 

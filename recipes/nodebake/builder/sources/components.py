@@ -13,6 +13,7 @@ import yaml
 from nodebake.builder import addons
 from nodebake.builder.model.cluster import Arch, Cluster
 from nodebake.builder.model.versions import numbers
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.portable_yaml import LOADER
 
@@ -131,7 +132,7 @@ def load_components(path: Path = COMPONENTS) -> dict[str, Component]:
         BakeError: The file is malformed.
     """
     try:
-        return dict(_parse(path.read_text(encoding="utf-8")))
+        return dict(_parse(text_files.read(path, "the list of components")))
     except (yaml.YAMLError, KeyError, TypeError, AttributeError) as error:
         raise BakeError(f"cannot read the list of components: {type(error).__name__}: {error}", where=path) from error
 

@@ -49,7 +49,7 @@ MISTAKES = {
     "an escaped line end": ('name: "a\\nb"\n', 1, 7, "U+000A", "one line"),
     "a line separator": ("name: a\nmedia: {installBy: 9\u2028d}\n", 2, 21, "U+2028", "Remove"),
     "a line end in a needed list": (
-        'name: a\naccess:\n  machineUsers:\n    - {name: x, sshAuthorizedKeys: ["a\\n"]}\n', 4, 37, "U+000A", "one line"
+        'name: a\naccess:\n  clusterAdmins: ["a\\n"]\n', 3, 19, "U+000A", "one line"
     ),
     "a line end in a key": ('name: a\n"na\\nme": b\n', 2, 1, "U+000A", "one line"),
     "reversed writing": ("name: a\u202eb\n", 1, 8, "U+202E", "Remove"),

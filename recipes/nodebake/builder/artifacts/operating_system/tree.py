@@ -20,6 +20,7 @@ from nodebake.builder.model.files import Fetched, File
 from nodebake.builder.render import overlays
 from nodebake.builder.sources.debian import packages, runtime
 from nodebake.builder.sources.debian.tools import Tools
+from nodebake.builder.util import text_files
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.links import stays_in
 from nodebake.builder.util.portable_yaml import LOADER
@@ -52,7 +53,7 @@ class Definition:
 
     @classmethod
     def read(cls, arch: Arch, kernel: Kernel) -> Definition:
-        text = (overlays.OVERLAYS / "os.yaml").read_text(encoding="utf-8")
+        text = text_files.read(overlays.OVERLAYS / "os.yaml", "the list of packages")
         flavour = f"rt-{arch}" if kernel == "realtime" else arch
         text = text.replace("{arch}", arch).replace("{kernel}", flavour)
         fields = yaml.load(text, Loader=LOADER)  # noqa: S506 - LOADER is a safe loader
