@@ -140,6 +140,10 @@ def opens(keys: bytes, encrypted: bytes) -> bool:
     return False
 
 
+def opens_new_objects(iso: Iso, path: str, site: Site) -> bool:
+    return site.files[paths.OBJECTS_KEY].split()[0] in iso[path].split()
+
+
 def opens_a_new_backup(iso: Iso, path: str, site: Site) -> bool:
     """Encrypt like `age --encrypt -i`: for every key in the file."""
     keys = map(pyrage.x25519.Identity.from_str, site.files[paths.ETCD_BACKUP_KEY].decode().split())
@@ -184,6 +188,7 @@ ATTACKS: dict[str, Callable[[Iso, str, Site], bool]] = {
     paths.ENCRYPTION_CONFIGURATION: has_the_key_of_new_secrets,
     paths.ETCD_BACKUP_KEY: opens_a_new_backup,
     paths.RETIRED_BACKUP_KEYS: opens_a_new_backup,
+    paths.OBJECTS_KEY: opens_new_objects,
     paths.UPDATE_KEY: opens_part_of_the_bundle,
     paths.WORKERS_KEY: opens_part_of_the_bundle,
     paths.MACHINE_CERTIFICATE: is_a_current_machine,
@@ -251,6 +256,7 @@ def test_no_generated_secret_of_a_lost_iso_works_afterwards(cluster: Cluster, is
     for earlier in (first, before):
         assert opens_part_of_the_bundle(after.files, paths.WORKERS_KEY, earlier)
         assert opens_a_new_backup(after.files, paths.RETIRED_BACKUP_KEYS, earlier)
+        assert opens_new_objects(after.files, paths.OBJECTS_KEY, earlier)
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -123,7 +123,7 @@ def test_the_newest_bundles_return_and_an_empty_store_displaces_nothing(
     blob = site.target / "ha/control-1/bundles" / min(second)
     content = blob.read_bytes()
     blob.write_bytes(content[::-1])
-    os.utime(site.folder / "bundles-checked", (0, 0))
+    (site.target / "ha/control-1/bundles-checked").write_text("0")
     site.upload(system)
     assert blob.read_bytes() == content
 

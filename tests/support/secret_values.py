@@ -22,6 +22,7 @@ def values(stored: store.Secrets) -> dict[str, bytes]:
     secrets |= {"recovery": stored.recovery_identity.strip()} if stored.recovery_identity else {}
     return secrets | {
         "backup": stored.backup_key.strip(),
+        "saved objects": stored.objects_keys.split()[0],
         "service account": pki.private_number(stored.service_account.private_pem),
         "signing": pki.private_number(stored.signing.private_pem),
         "encryption": stored.encryption_keys[1],

@@ -10,14 +10,17 @@ import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import StrEnum
 from pathlib import PurePosixPath
 
+from . import intervals
 from .types import Json
 
 COMMAND = "nodebake.local/backup-command"  # on a pod: the command that writes a tar archive to standard output
 PATH = "nodebake.local/backup-path"  # on a pod: the container's directory that the archive stands for
 ENABLED = "nodebake.local/backup"  # on a claim: "false" leaves it out
+INTERVAL = "nodebake.local/backup-interval"  # on a namespace: the time between its copies, such as 30m
 LIMIT = "nodebake.local/backup-limit"  # on a namespace: the largest copy of each claim, as a quantity
 PAUSE = "nodebake.local/backup-pause"  # on a namespace: the longest pause of its containers for a copy, such as 20s
 
@@ -81,6 +84,15 @@ def name_of(claim: Json) -> str:
 def annotations_of(item: Json) -> Mapping[str, str]:
     """Return the annotations of an object."""
     return (item.get("metadata") or {}).get("annotations") or {}
+
+
+def interval(namespace: Json, default: timedelta) -> timedelta:
+    """Return the time between the copies of a namespace, or raise ValueError."""
+    annotations = annotations_of(namespace)
+    try:
+        return intervals.parse(str(annotations[INTERVAL])) if INTERVAL in annotations else default
+    except ValueError:
+        raise ValueError(f"the annotation {INTERVAL} of its namespace is not {intervals.ALLOWED}") from None
 
 
 def pause_s(namespace: Json) -> float:

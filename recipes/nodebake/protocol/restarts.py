@@ -60,6 +60,8 @@ READ_AT_EACH_USE = (
     paths.SITE_SERVICES,
     paths.ETCD_BACKUP_KEY,
     paths.RETIRED_BACKUP_KEYS,
+    paths.OBJECTS_KEY,
+    paths.BACKUP_INTERVAL,
     paths.BACKUP_TARGET,
     paths.METRICS_CERTIFICATE,
     paths.METRICS_KEY,

@@ -11,22 +11,31 @@ import fcntl
 import os
 import re
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
+import tempfile
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from nodebake.protocol import paths
+from nodebake.protocol import intervals, paths
 from nodebake.protocol.errors import AgentError, UsageError
 
 from ..host.identity import identity
-from ..host.system import System, run
+from ..host.system import System
+from . import watchdog
 
 REMEDY = f"Read {paths.RUNBOOK}/set-up-a-backup-target.md"
 # The timer tries again, so rclone need not hide an outage for long.
 _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--timeout=2m")
-_TRANSFER_S = 4 * 3600
+# With SSE-KMS, an ETag looks like an MD5 sum but is none, and rclone would delete each upload as corrupt. The server
+# still refuses a damaged upload, because rclone sends the header Content-MD5. For a stream, it does so only in parts.
+_BUCKET_OPTIONS = ("--ignore-checksum",)
+_STREAM_OPTIONS = ("--s3-upload-cutoff=0",)
+_DISK_S = 120  # for one system call
+_GLANCE_S = 2
 # Other files get lower numbers. So the path of a closed Target never leads to a directory of the boot disk.
 _LOWEST_DESCRIPTOR = 900
 
@@ -58,17 +67,42 @@ class Target:
         """Return the whole command line of rclone."""
         # Variables of root's shell could set a proxy, or any option of rclone.
         program = ["env", "-i", "HOME=/", str(self.system.path(f"{paths.PROGRAMS}/rclone"))]
-        location = [f"--alias-remote={self.disk}"] if self.disk else []
-        return [*program, f"--config={_configuration(self.system)}", *location, *_OPTIONS, *arguments]
+        options = [f"--config={_configuration(self.system)}", *_OPTIONS]
+        options += [f"--alias-remote={self.disk}"] if self.disk else _BUCKET_OPTIONS
+        if "serve" in arguments:
+            options += _STREAM_OPTIONS
+        return [*program, *options, *arguments]
 
     def rclone(self, action: str, *arguments: str) -> str:
         """Run rclone and return its output, or raise AgentError with the text "cannot ACTION the backup target"."""
-        result = run(self.command(*arguments), seconds=_TRANSFER_S, errors=True)
-        if result.code != 0 or result.error:
-            last_error = re.split(r"Failed to [^:]*: (?:last error was: )?(?:error in ListJSON: )?", result.text)[-1]
-            reason = " ".join(re.findall("[!-~]+", last_error))[:400]  # the server's text reaches terminals
-            raise AgentError(f"cannot {action} the backup target: {result.error or reason}", REMEDY)
-        return result.text
+        return _run(action, self.command(*arguments))
+
+    def upload(self, file: Path, name: str) -> None:
+        """Store a file, even if the target has one with that name and size."""
+        self.rclone("upload to", "copyto", "--ignore-times", str(file), self.path(name))
+        if self.disk:  # which may be unplugged next
+            _run("upload to", ["sync", f"{self.disk}/{identity(self.system).cluster}/{name}"])
+
+    def download(self, name: str, file: Path) -> None:
+        """Fetch a file, which the caller must verify."""
+        self.rclone("download from", "copyto", "--ignore-times", self.path(name), str(file))
+
+    def read(self, name: str) -> str:
+        """Return the text of a small file without its surrounding white space, or "" if the file is missing."""
+        return self.rclone("read from", "cat", self.path(name)).strip() if self.find(name) else ""
+
+    def write(self, name: str, line: str) -> None:
+        """Store one line of text."""
+        with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+            file.write(f"{line}\n")
+            self.upload(Path(file.name), name)
+
+    def delete(self, names: Collection[str]) -> None:
+        """Delete files, in any order."""
+        if names:
+            with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+                file.writelines(f"{name}\n" for name in names)
+                self.rclone("delete from", "delete", f"--files-from-raw={file.name}", self.path())
 
     def find(self, pattern: str) -> list[str]:
         """Return the names of the files that match a pattern of rclone."""
@@ -99,7 +133,10 @@ class Target:
         """Return the size of the disk, or None for a bucket."""
         if self.disk is None:
             return None
-        usage = shutil.disk_usage(self.disk)
+        try:
+            usage = watchdog.call(partial(shutil.disk_usage, self.disk), _DISK_S)
+        except OSError as error:
+            raise AgentError(f"cannot use the backup target: {error}", REMEDY) from error
         return Space(usage.free, usage.total)
 
 
@@ -111,32 +148,65 @@ def attached(system: System) -> Iterator[Target]:
     if location is None:
         yield Target(system, None)
         return
-    descriptor = _open_disk(location)
+    try:
+        descriptor = watchdog.call(partial(_open_disk, location), _DISK_S)
+    except OSError as error:
+        raise AgentError(f"cannot use the backup target: {location}: {error.strerror or error}", REMEDY) from error
+    if descriptor is None:
+        raise AgentError(f"cannot use the backup target: {location} is not mounted", REMEDY)
     try:
         yield Target(system, Path(f"/proc/{os.getpid()}/fd/{descriptor}"))
     finally:
         os.close(descriptor)
 
 
-def _open_disk(location: str) -> int:
-    """Return a descriptor. The check follows the opening, because the disk could be unmounted between the two."""
-    not_mounted = AgentError(f"cannot use the backup target: {location} is not mounted", REMEDY)
+def disk_lacks(system: System, name: str) -> bool:
+    """Return True if a disk is mounted, and certainly lacks a file. This waits for two seconds at most."""
+
+    def lacks(location: Path) -> bool:
+        try:
+            (location / identity(system).cluster / name).stat()
+        except FileNotFoundError:
+            return location.is_mount()
+        return False
+
+    if location := mount_point(system):
+        with suppress(OSError):
+            return watchdog.call(partial(lacks, Path(location)), _GLANCE_S)
+    return False
+
+
+def _run(action: str, command: list[str]) -> str:
+    try:
+        return watchdog.run(command)
+    except OSError as error:
+        last_error = re.split(r"Failed to [^:]*: (?:last error was: )?(?:error in ListJSON: )?", str(error))[-1]
+        reason = " ".join(re.findall("[!-~]+", last_error))[:400]  # the server's text reaches terminals
+        raise AgentError(f"cannot {action} the backup target: {reason}", REMEDY) from error
+
+
+def _open_disk(location: str) -> int | None:
+    """Return a descriptor, or None without a disk. A check before the opening would leave time for an unmount."""
     try:
         directory = os.open(location, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            if not _is_top_of_disk(directory):
-                raise not_mounted
-            return fcntl.fcntl(directory, fcntl.F_DUPFD_CLOEXEC, _LOWEST_DESCRIPTOR)
-        finally:
-            os.close(directory)
     except FileNotFoundError:
-        raise not_mounted from None
-    except OSError as error:
-        raise AgentError(f"cannot use the backup target: {location}: {error.strerror}", REMEDY) from error
+        return None
+    try:
+        return fcntl.fcntl(directory, fcntl.F_DUPFD_CLOEXEC, _LOWEST_DESCRIPTOR) if _is_top_of_disk(directory) else None
+    finally:
+        os.close(directory)
 
 
 def _is_top_of_disk(directory: int) -> bool:
     return os.fstat(directory).st_dev != os.stat("..", dir_fd=directory).st_dev
+
+
+def interval(system: System) -> timedelta:
+    """Return the time between two backups that the cluster file sets."""
+    try:
+        return intervals.parse((system.text(paths.BACKUP_INTERVAL) or "").strip())
+    except ValueError:
+        return intervals.DEFAULT
 
 
 def require(system: System) -> None:

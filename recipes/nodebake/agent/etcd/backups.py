@@ -23,12 +23,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated
 
-from nodebake.protocol import paths
+from nodebake.protocol import intervals, paths
 from nodebake.protocol.typed_json import INLINE, Reader, UnreadableRecord
 
 from ..host.files import rename_durably, write_atomic
 from ..host.system import System
-from . import database, retention
+from . import backup_target, database, retention
 from .client import API_SERVER, CLIENT, OWN_URL, Etcd, EtcdError, revision_of, run_tool
 from .retention import Backup
 
@@ -180,10 +180,15 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
     files = listed(system)
     line = f"{len(files)} on this machine, the newest is {files[max(files)]}" if files else "none yet"
     last = last_time(system)
-    if last and abs(now - last) > OVERDUE:  # a time in the future would otherwise hide failures until that time
+    if last and abs(now - last) > max_age(system):  # a time in the future would otherwise hide failures until that time
         overdue = f"this machine has written no etcd backup since {last:%Y-%m-%d %H:%M} UTC"
         return line, [f"{overdue}. To write one, or to see why that fails: sudo nodebake backup"]
     return line, []
+
+
+def max_age(system: System) -> timedelta:
+    """Return the age above which this machine's newest backup is overdue."""
+    return intervals.max_age(backup_target.interval(system))
 
 
 def last_time(system: System) -> datetime | None:

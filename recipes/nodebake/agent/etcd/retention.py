@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import chain, groupby, pairwise, zip_longest
 
-_PERIOD = timedelta(hours=6)  # the interval of nodebake-backup.timer
+_PERIOD = timedelta(hours=6)
 _TIER_PERIODS = (28, 4, 1)  # weekly, daily and six-hourly
 _KEPT_PER_TIER = 8
+_RECENT_PERIODS = 8  # 48 hours, in which all backups are kept
 _KEPT_PER_EVENT = 4  # for updates, and again for restores
 _ALWAYS_KEPT = 2  # the newest backups, even if they exceed the budget
 _TIME = "%Y%m%d-%H%M%S"
@@ -83,6 +84,7 @@ def retained(sizes: Mapping[Backup, int], budget: float) -> set[Backup]:
     """Return the backups to keep.
 
     If the budget is too small, all tiers become shorter together. So recent backups never displace all older backups.
+    The other backups of the last 48 hours get the room that is left.
 
     Args:
         sizes: Backup -> bytes, for all backups of one machine.
@@ -91,7 +93,8 @@ def retained(sizes: Mapping[Backup, int], budget: float) -> set[Backup]:
     backups = sorted(sizes)
     kept = set(backups[-_ALWAYS_KEPT:])
     newest_first = [reversed(tier) for tier in _tiers(backups)]
-    for backup in filter(None, chain.from_iterable(zip_longest(*newest_first))):
+    recent = [backup for backup in reversed(backups) if backups[-1].period - backup.period <= _RECENT_PERIODS]
+    for backup in filter(None, chain(*zip_longest(*newest_first), recent)):
         if sum(sizes[other] for other in kept | {backup}) <= budget:
             kept.add(backup)
     return kept

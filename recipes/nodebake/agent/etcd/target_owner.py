@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tempfile
 from datetime import datetime
 
 from nodebake.protocol.errors import AgentError
@@ -21,10 +20,10 @@ def require_own(target: Target, installation: str) -> None:
     Machines that are installed again from their ISOs bootstrap an empty cluster with the same name and keys. Only the
     UID of kube-system differs, and a restore brings the earlier UID back.
     """
-    cluster = identity(target.system).cluster
-    if not target.find(_INSTALLATION):
-        _write_owner(target, cluster, installation)
-    owner = _owner(target)
+    owner = target.read(_INSTALLATION)
+    if not owner and not target.find(_INSTALLATION):
+        target.write(_INSTALLATION, installation)
+        owner = target.read(_INSTALLATION)
     if owner.startswith(_MOVING):
         raise AgentError(
             "cannot write to the backup target: `nodebake backup start-over` has not finished",
@@ -47,23 +46,13 @@ def set_aside(target: Target, now: datetime) -> str:
     name = f"{cluster}.{now:%Y%m%d-%H%M%S}"
     if not target.find("**"):
         return name
-    owner = _owner(target) if target.find(_INSTALLATION) else ""
+    owner = target.read(_INSTALLATION)
     if interrupted := re.fullmatch(rf"{_MOVING}({re.escape(cluster)}\.[0-9-]+)", owner):
         name = interrupted[1]
     else:
         if owner:
-            _write_owner(target, name, owner)
-        _write_owner(target, cluster, f"{_MOVING}{name}")
+            target.rclone("write to", "copyto", target.path(_INSTALLATION), f"target:{name}/{_INSTALLATION}")
+        target.write(_INSTALLATION, f"{_MOVING}{name}")
     target.rclone("rename at", "move", f"--exclude=/{_INSTALLATION}", target.path(), f"target:{name}")
     target.rclone("delete from", "deletefile", target.path(_INSTALLATION))
     return name
-
-
-def _owner(target: Target) -> str:
-    return target.rclone("read from", "cat", target.path(_INSTALLATION)).strip()
-
-
-def _write_owner(target: Target, directory: str, owner: str) -> None:
-    with tempfile.NamedTemporaryFile("w", buffering=1) as file:
-        file.write(f"{owner}\n")
-        target.rclone("write to", "copyto", file.name, f"target:{directory}/{_INSTALLATION}")

@@ -75,6 +75,7 @@ class Snapshot:
                     yield Sample(Gauge.ROLLOUT_STATE, state == rollout.state_name, {"state": state})
         if backups.TIMER in units and (last_backup := backups.last_time(system)):
             yield Sample(Gauge.LAST_BACKUP_TIMESTAMP_SECONDS, last_backup.timestamp())
+            yield Sample(Gauge.BACKUP_MAX_AGE_SECONDS, backups.max_age(system).total_seconds())
         if uploads.TIMER in units and (last_upload := uploads.last_time(system)):
             yield Sample(Gauge.UPLOADED_BACKUP_TIMESTAMP_SECONDS, last_upload.timestamp())
         if "etcd.service" in units and (database := etcd.database()):

@@ -107,11 +107,11 @@ def upload(target: Target, installation: str, workspace: Path) -> None:
     system = target.system
     content = local_client(600)
     index = _describe(system, content, installation)
-    folder = target.path(_folder(system))
+    folder = _folder(system)
     present = _sizes_at_target(target)
     if not index.entries and not all(name.startswith("index-") for name in present):
         raise AgentError("cannot upload the update bundles: this control plane has none, so the earlier ones stay")
-    damaged = _find_damage_if_due(target, workspace.with_name("bundles-checked"))
+    damaged = _find_damage_if_due(target)
     text = index.to_json()
     index_name = f"index-{_authenticate(system, text)}.json"
     wanted = index.sizes | {index_name: len(text)}
@@ -124,9 +124,9 @@ def upload(target: Target, installation: str, workspace: Path) -> None:
                 raise AgentError(f"cannot upload the update bundles: {problem}")
             with file.open("wb") as part:
                 part.writelines([text.encode()] if name == index_name else content.stream("GET", f"/blobs/{name}"))
-            target.rclone("upload to", "copyto", "--ignore-times", str(file), f"{folder}/{name}")
+            target.upload(file, f"{folder}/{name}")
     for name in sorted(present.keys() - wanted.keys(), key=lambda name: not name.startswith("index-")):
-        target.rclone("delete from", "deletefile", f"{folder}/{name}")
+        target.delete([f"{folder}/{name}"])
 
 
 def read_index(system: System) -> Index:
@@ -169,7 +169,7 @@ def download(system: System, content: Client, index: Index) -> None:
         for digest, size in missing.items():
             file = Path(temporary, digest)
             if present.get(digest) == size:
-                target.rclone("download from", "copyto", target.path(f"{_folder(system)}/{digest}"), str(file))
+                target.download(f"{_folder(system)}/{digest}", file)
             if not file.exists() or _digest_of(file) != digest:
                 raise DamagedBlobError(
                     f"cannot download the update bundles: bundles/{digest} is missing or damaged at the backup target",
@@ -191,9 +191,11 @@ def publish(content: Client, index: Index, kept: Collection[str] = ()) -> None:
             content.call("PUT", f"/entries/{name}", [entry.top, *entry.blobs])
 
 
-def _find_damage_if_due(target: Target, marker: Path) -> set[str]:
+def _find_damage_if_due(target: Target) -> set[str]:
     """Return the blobs at the target that differ from their digests. A week after a clean result, read them again."""
-    if marker.exists() and abs(time.time() - marker.stat().st_mtime) < _CHECK_INTERVAL_S:
+    marker = f"{_folder(target.system)}-checked"  # at the target, because each of two disks needs its own checks
+    checked = target.read(marker)
+    if re.fullmatch("[0-9]{1,12}", checked) and abs(time.time() - int(checked)) < _CHECK_INTERVAL_S:
         return set()
     selection = f"--include=/{identity(target.system).cluster}/{_folder(target.system)}/*"  # which may be missing
     listing = target.rclone("read from", "hashsum", "sha256", "--download", selection, "target:")
@@ -201,8 +203,8 @@ def _find_damage_if_due(target: Target, marker: Path) -> set[str]:
     damaged = {name for digest, name in digests if digest != name}
     if damaged:
         log.warning("replacing %d damaged files of the update bundles. Check the backup target's disk", len(damaged))
-    else:
-        marker.touch()
+    elif digests:
+        target.write(marker, f"{time.time():.0f}")
     return damaged
 
 

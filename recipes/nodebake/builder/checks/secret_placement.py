@@ -38,6 +38,7 @@ from nodebake.protocol.paths import (
     BACKUP_TARGET,
     ETCD_BACKUP_KEY,
     MACHINE_CERTIFICATE,
+    OBJECTS_KEY,
     RETIRED_BACKUP_KEYS,
     UPDATE_KEY,
     WORKERS_KEY,
@@ -124,6 +125,7 @@ _BACKUP = Kind("key of backups", tuple(SecretLocation(holder, ETCD_BACKUP_KEY) f
 _RETIRED_BACKUP = Kind(
     "retired key of backups", tuple(SecretLocation(holder, RETIRED_BACKUP_KEYS) for holder in _HOLDERS_OF_KEYS)
 )
+_OBJECTS = Kind("key of saved objects", (SecretLocation("control-plane", OBJECTS_KEY),))
 _UPDATE = Kind(
     "key of updates", tuple(SecretLocation(role, UPDATE_KEY) for role in ROLES if role != "worker"), per_machine=True
 )
@@ -169,6 +171,7 @@ TABLE: tuple[Kind, ...] = (
     _ENCRYPTION,
     _BACKUP,
     _RETIRED_BACKUP,
+    _OBJECTS,
     _UPDATE,
     _WORKERS,
     _MACHINE,
@@ -299,6 +302,7 @@ def _index_of_secrets(cluster: Cluster, secrets: Secrets) -> tuple[SecretIndex[S
         keys[secrets.sni_key] = Secret(_SNI)
     texts = dict.fromkeys(secrets.backup_key.split(), Secret(_BACKUP))
     texts |= dict.fromkeys(secrets.retired_backup_keys.split(), Secret(_RETIRED_BACKUP))
+    texts |= dict.fromkeys(secrets.objects_keys.split(), Secret(_OBJECTS))
     texts |= dict.fromkeys(secrets.recovery_identity.split(), Secret(_RECOVERY))
     texts |= {passphrase: Secret(_PASSPHRASE, machine) for machine, passphrase in secrets.iso_passphrases.items()}
     for owner, identities in secrets.update_keys.items():

@@ -80,6 +80,7 @@ def for_node(cluster: Cluster, node: Node, secrets: Secrets) -> list[File]:
             _file(f"{PKI}/sa.pub", secrets.trusted[SERVICE_ACCOUNT]),
             _file(f"{PKI}/sa.key", secrets.service_account.private_pem, secret=True),
             _file(paths.WORKERS_KEY, secrets.update_keys[WORKERS], secret=True),
+            _file(paths.OBJECTS_KEY, secrets.objects_keys, secret=True),
         ]
         if cluster.public_certificate:
             files += _public_files(cluster.public_certificate, secrets)

@@ -12,6 +12,7 @@
       encryption.key                   encrypts Secrets in etcd (32 bytes, base64)
       retired/<id>/                    the files above that one rotation has replaced (rotation.py)
       backup.key                       encrypts backups (an age identity); backup-retired.key: those before it
+      saved-objects.key                encrypts the saved objects of namespaces (age); all keys so far, the newest first
       recovery.key                     decrypts the disks' recovery keys (an age identity), only with diskEncryption
       update/<node>.key                decrypts a machine's files in updates (age); _workers.key: those of all workers.
                                        Both have one line for each key so far, the newest first
@@ -85,6 +86,7 @@ from nodebake.protocol.rotation import BACKUP, CA, ENCRYPTION, SERVICE_ACCOUNT, 
 
 _BACKUP = "backup.key"
 _RETIRED_BACKUP = "backup-retired.key"
+_OBJECTS = "saved-objects.key"
 _RECOVERY = "recovery.key"
 _PASSPHRASE = "iso.passphrase"  # noqa: S105 - the name of a file
 _RENEWED = "renewed"
@@ -152,6 +154,7 @@ class Secrets:
     previous: Secrets | None = field(repr=False)  # with the shared keys from before the last rotation
     backup_key: bytes = field(repr=False)
     retired_backup_keys: bytes = field(repr=False)  # one per line, the newest first; they only decrypt
+    objects_keys: bytes = field(repr=False)  # one per line; the first line encrypts, and changes with backup_key
     recovery_identity: bytes = field(repr=False)  # empty if the cluster never had diskEncryption; rekey() keeps it
     sni_key: bytes = field(repr=False)  # PEM; empty without publicCertificate
     iso_passphrases: Mapping[str, bytes] = field(repr=False)  # by node
@@ -495,7 +498,7 @@ def _complete(cluster: Cluster, contents: _Contents, now: datetime) -> _Contents
     passphrase_files = [f"keys/{node.name}/{_PASSPHRASE}" for node in cluster.nodes if cluster.needs_passphrase(node)]
     keys |= {name: passphrases.generate() for name in passphrase_files if name not in contents.files}
     update_owners = {WORKERS, *map(update_owner, cluster.nodes)}
-    identities = [_BACKUP] + [_update_file(owner) for owner in update_owners]
+    identities = [_BACKUP, _OBJECTS] + [_update_file(owner) for owner in update_owners]
     identities += [_RECOVERY] if cluster.disk_encryption else []
     age_keys = {name: _new_age_identity() for name in sorted(identities) if name not in contents.files}
     tokens = _generate_tokens(cluster, contents.tokens)
@@ -554,10 +557,11 @@ def _rotated(cluster: Cluster, contents: _Contents, kinds: Collection[str], now:
     record = replace(record, rotations=[*record.rotations, rotation], authoritiesEnd=end.isoformat())
     tokens = {} if CA in kinds else contents.tokens  # a machine with an old ISO would join, and trust only the old CAs
     files = {**contents.files, **retired, **new}
-    # These two keys do not go to retired/, because even the rounds of earlier rotations must use the newest ones.
+    # These keys do not go to retired/, because even the rounds of earlier rotations must use the newest ones.
     if BACKUP in kinds:
         files[_RETIRED_BACKUP] = files[_BACKUP] + files.get(_RETIRED_BACKUP, b"")
         files[_BACKUP] = _new_age_identity()
+        files[_OBJECTS] = _new_age_identity() + files.get(_OBJECTS, b"")
     rotated = replace(contents, record=record, files=files, tokens=tokens)
     return _with_new_workers_key(rotated, cluster) if WORKER_FILES in kinds else rotated
 
@@ -649,6 +653,7 @@ def _secrets(cluster: Cluster, contents: _Contents) -> Secrets:
         previous=previous,
         backup_key=files[_BACKUP],
         retired_backup_keys=files.get(_RETIRED_BACKUP, b""),
+        objects_keys=files.get(_OBJECTS, b""),
         recovery_identity=files.get(_RECOVERY, b""),
         sni_key=files.get(_sni_file(cluster.public_certificate), b"") if cluster.public_certificate else b"",
         iso_passphrases={Path(name).parent.name: data for name, data in files.items() if name.endswith(_PASSPHRASE)},

@@ -63,7 +63,7 @@ def test_six_hourly_daily_and_weekly_backups_are_kept() -> None:
         for interval in (TIMER, DAY, 7 * DAY):
             assert ages[-1] >= 7 * interval
             assert all(older - age <= interval for age, older in pairwise(ages) if age < 7 * interval)
-        assert len(ages) <= 21
+        assert len(ages) <= 22
 
 
 def test_backups_from_before_an_update_and_a_restore_outlive_the_weekly_backups() -> None:
@@ -88,6 +88,18 @@ def test_many_manual_backups_do_not_displace_the_tiers() -> None:
     for _ in range(100):
         machine.back_up(timedelta(seconds=1))
     assert machine.kept >= earlier
+
+
+def test_everything_is_kept_for_48_hours_and_displaces_no_tier_on_a_small_disk() -> None:
+    large = Machine()
+    small = Machine(budget=30)
+    for machine in (large, small):
+        machine.run(days=20)
+        for _ in range(60):
+            machine.back_up(timedelta(hours=1))
+    assert large.kept >= set(large.written[-49:]) and not large.kept >= set(large.written[-60:])
+    assert len(small.kept) == 30 and small.ages()[-1] > 14 * DAY
+    assert retention.expired_copies(large.kept, small.kept) == set()
 
 
 @pytest.mark.parametrize("jump", [-10 * YEAR, -10 * DAY, -TIMER, 60 * DAY, 10 * YEAR], ids=str)
@@ -156,6 +168,15 @@ def test_only_backups_beyond_the_budget_are_deleted(tmp_path: Path, files: list[
 def test_status_warns_after_two_missed_backups(tmp_path: Path, files: list[Path], hours: int, count: int) -> None:
     line, warnings = backups.state(System(tmp_path), START + timedelta(hours=hours))
     assert line.endswith(files[-1].name) and len(warnings) == count
+
+
+@pytest.mark.parametrize(("minutes", "count"), [(45, 0), (46, 1)])
+def test_overdue_follows_the_interval(tmp_path: Path, files: list[Path], minutes: int, count: int) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.BACKUP_INTERVAL), "15m\n")
+    write_atomic(system.path(paths.UPLOAD_RESULT), f'{{"newest": "{files[-1].name}"}}')
+    for state in (backups.state, uploads.state):
+        assert len(state(system, START + timedelta(minutes=minutes))[1]) == count
 
 
 def upload_for_days(machine: Machine, copies: set[Backup], days: int) -> set[Backup]:

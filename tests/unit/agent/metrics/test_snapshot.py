@@ -33,6 +33,7 @@ def test_the_files_follow_the_machine_until_metrics_are_switched_off(tmp_path: P
     assert "nodebake_generation 7" in after_writing(paths.GENERATION, Lineage(Generation(7)).to_json())
     backup = f"{paths.ETCD_BACKUPS}/etcd-000001-19700102-000000-a.db.gz.age"
     assert "nodebake_last_backup_timestamp_seconds 86400" in after_writing(backup, "")
+    assert "nodebake_backup_max_age_seconds 2700" in after_writing(paths.BACKUP_INTERVAL, "15m")
     result = '{"newest": "etcd-000000-19700101-000100-a.db.gz.age"}'
     assert "nodebake_uploaded_backup_timestamp_seconds 60" in after_writing(paths.UPLOAD_RESULT, result)
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.content.index import FINISHED, Entry
-from nodebake.agent.etcd import backup_target, backups, retention, uploads
+from nodebake.agent.etcd import backup_target, backups, retention, target_owner, uploads
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.restore import bundles
@@ -33,7 +33,8 @@ def test_a_blob_that_the_local_disk_cannot_take_is_reported(
     newest = retention.next_backup(set(), NOW, 0xA, is_before_update=False)
     index = bundles.Index("uid", ClusterRecord(), {FINISHED: Entry(1, "model", {"model": size})}, 2)
     content = Mock(stream=Mock(side_effect=OSError(errno.EIO, "Input/output error")))
-    monkeypatch.setattr(uploads, "_upload", Mock(return_value=newest))
+    monkeypatch.setattr(uploads, "_synchronize", Mock())
+    monkeypatch.setattr(target_owner, "require_own", Mock())
     monkeypatch.setattr(backup_target.Target, "rclone", Mock(return_value=""))
     monkeypatch.setattr(backups, "written_here", Mock(return_value={newest: tmp_path / newest.name}))
     monkeypatch.setattr(backups, "installation", Mock(return_value="uid"))

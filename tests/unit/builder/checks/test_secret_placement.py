@@ -125,6 +125,7 @@ def expected(cluster: Cluster, node: Node) -> set[tuple[str, str]]:
     plane = {
         *((f"{PKI}/{name}.key", f"{node.name}: {name}") for name in (*clients, "content", "content-api-client")),
         ("/etc/nodebake/workers.key", "_workers: update"),
+        ("/etc/nodebake/saved-objects.key", "saved objects"),
         ("/etc/kubernetes/metrics-server/server.key", f"{node.name}: metrics-server"),
         ("/etc/kubernetes/controller-manager.conf", f"{node.name}: kube-controller-manager"),
         ("/etc/kubernetes/scheduler.conf", f"{node.name}: kube-scheduler"),

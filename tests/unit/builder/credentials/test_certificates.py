@@ -81,6 +81,7 @@ def test_a_control_plane_has_only_the_keys_that_its_daemons_read(secrets: Secret
         "/etc/etcd/pki/backup.key",
         "/etc/nodebake/update.key",
         "/etc/nodebake/workers.key",
+        "/etc/nodebake/saved-objects.key",
         "/etc/kubernetes/pki/content.key",
         "/etc/kubernetes/pki/content-api-client.key",
         "/etc/kubernetes/pki/kubernetes-ca.key",

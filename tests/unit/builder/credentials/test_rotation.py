@@ -32,7 +32,7 @@ def rounds(tmp_path: Path) -> list[store.Secrets]:
     for kinds in (KINDS, [SERVICE_ACCOUNT], KINDS):
         store.rekey(tmp_path / "store", CLUSTER, (), now=NOW, kinds=kinds)
     rounds = rotation.rounds(store.open(tmp_path / "store", CLUSTER, now=NOW))
-    in_all_rounds = ("tokens", "backup_key", "retired_backup_keys", "update_keys")
+    in_all_rounds = ("tokens", "backup_key", "retired_backup_keys", "objects_keys", "update_keys")
     assert replace(rounds[0], **{name: getattr(first, name) for name in in_all_rounds}) == first
     assert not {*first.tokens.values()} & {*rounds[0].tokens.values()}
     return rounds

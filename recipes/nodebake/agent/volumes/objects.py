@@ -1,0 +1,115 @@
+"""Store a namespace's objects at the backup target, as a List in JSON, compressed with gzip and encrypted with age.
+
+The objects include Secrets, and etcd machines have the backup key. So these files have a key that only control planes
+have. A file's name is an HMAC of its content: unchanged objects need no new file, and no file can pass for another.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hmac
+import json
+import logging
+import os
+import subprocess
+import tempfile
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..etcd.backup_target import Target
+from ..host.system import System
+
+log = logging.getLogger(__name__)
+
+_FOLDER = "objects"
+_ENDING = ".json.gz.age"
+
+
+@dataclass(frozen=True)
+class Objects:
+    """The objects of one namespace.
+
+    Attributes:
+        items: The objects, without the fields that the cluster has generated, but with their UIDs and owners.
+        gaps: One text for each kind of object that is missing from `items`, with the reason.
+    """
+
+    items: Sequence[Json]
+    gaps: Sequence[str] = ()
+
+
+def save(target: Target, objects: Objects) -> str:
+    """Upload objects unless the target has an intact file with them. Return the file's name, or raise AgentError."""
+    key = _keys(target.system)[0]
+    document = {"apiVersion": "v1", "kind": "List", "items": objects.items, "gaps": objects.gaps}
+    content = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
+    name = _name(key, content)
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, name)
+        if target.find(f"{_FOLDER}/{name}"):
+            target.download(f"{_FOLDER}/{name}", file)
+            with suppress(AgentError):
+                _open(target.system, file)
+                return name
+            log.warning("replacing the damaged file %s/%s. Check the backup target's disk", _FOLDER, name)
+        file.write_bytes(_age(target.system, "encrypt", [key], gzip.compress(content, 3)))
+        target.upload(file, f"{_FOLDER}/{name}")
+    return name
+
+
+def load(target: Target, name: str) -> Objects:
+    """Return the objects that save() has stored under a name, or raise AgentError."""
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, Path(name).name)
+        target.download(f"{_FOLDER}/{file.name}", file)
+        document = json.loads(_open(target.system, file))
+    return Objects(document["items"], tuple(document["gaps"]))
+
+
+def delete_except(target: Target, names: Collection[str]) -> None:
+    """Delete all other files that save() has written."""
+    unused = [path for path in target.find(f"{_FOLDER}/*{_ENDING}") if Path(path).name not in names]
+    target.delete(unused)
+
+
+def _open(system: System, file: Path) -> bytes:
+    """Return the content of a file, if it is what the file's name stands for."""
+    keys = _keys(system)
+    with suppress(AgentError, EOFError, OSError):
+        content = gzip.decompress(_age(system, "decrypt", keys, file.read_bytes()))
+        if any(hmac.compare_digest(_name(key, content), file.name) for key in keys):
+            return content
+    raise AgentError(
+        f"cannot read {_FOLDER}/{file.name} at the backup target: it is damaged, or has a newer key than this machine",
+        "Use another copy. For a newer key, install the newest update bundle first: sudo nodebake apply BUNDLE",
+    )
+
+
+def _keys(system: System) -> list[bytes]:
+    """Return all keys so far, the newest first."""
+    if keys := (system.read(paths.OBJECTS_KEY) or b"").split():
+        return keys
+    raise AgentError(
+        f"cannot use saved objects: this machine lacks {paths.OBJECTS_KEY}", "Update the cluster with the newest bundle"
+    )
+
+
+def _name(key: bytes, content: bytes) -> str:
+    return f"{hmac.digest(key, content, 'sha256').hex()}{_ENDING}"
+
+
+def _age(system: System, action: str, keys: Sequence[bytes], data: bytes) -> bytes:
+    """Encrypt or decrypt. age encrypts for every key in a file, so it gets a file in memory with only these keys."""
+    with os.fdopen(os.memfd_create("keys"), "wb", buffering=0) as file:
+        file.write(b"\n".join(keys))
+        command = [str(system.path(f"{paths.PROGRAMS}/age")), f"--{action}", "-i", f"/dev/fd/{file.fileno()}"]
+        result = subprocess.run(command, input=data, capture_output=True, pass_fds=[file.fileno()])
+    if result.returncode:
+        raise AgentError(f"cannot {action} saved objects: age has failed with exit code {result.returncode}")
+    return result.stdout
