@@ -42,7 +42,8 @@ class Site:
     def check(self, more: str = "", accept: str = "", notes: Notes | None = None) -> charts.Examination:
         host = Host(self.folder)
         host.file("own.yaml", "\n---\n".join(self.objects))
-        file = host.file("c.yaml", f"{FILE}helmCharts: [{', '.join(self.entries)}]\nextraObjects: [own.yaml]\n{more}\n")
+        extra = "extraObjects: [own.yaml]" if self.objects else ""  # an empty file would get a warning
+        file = host.file("c.yaml", f"{FILE}helmCharts: [{', '.join(self.entries)}]\n{extra}\n{more}\n")
         build = host.create_build(file, accept=accept)
         materials = obtain_materials(build, self.programs)._replace(previous=self.previous, notes=notes or Notes())
         return charts.check(build.cluster, materials, build.host)
