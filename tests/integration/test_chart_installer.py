@@ -999,6 +999,32 @@ def whole_plan(stand: Stand, helm: Helm, folder: Path, *accepted: str) -> Remova
         return removal_plan.create(System(), target, files, None, accepted)
 
 
+def test_the_plan_names_the_objects_that_an_upgrade_deletes(stand: Stand, helm: Helm, tmp_path: Path) -> None:
+    def topic(name, kind="Topic", **metadata):
+        return json.dumps({"apiVersion": "a.test/v1", "kind": kind, "metadata": {"name": name, **metadata}})
+
+    def deletions(*templates):
+        folder = build(stand, chart(stand, "dropped", package(tmp_path / "new.tgz", SECRET, CLAIM, *templates)))
+        return [line for line in whole_plan(stand, helm, folder).lines if line.startswith("deleted by")]
+
+    stand.admin.call("POST", DEFINITIONS, json.loads(definition("topics", "v1")))
+    eventually(lambda: "topics" in str(stand.found("/apis/a.test/v1")), "the kind is served")
+    kept = topic("kept", annotations={"helm.sh/resource-policy": "keep"})
+    settings = json.dumps(resource("v1", "ConfigMap", "settings"))
+    install(helm, "dropped", CLAIM.replace("files", "old"), settings, topic("orders"), topic("stays"), kept)
+    ledger.put(stand.control_plane, replace(ledger.get(stand.admin), releases={"dropped/app": ledger.Outcome("old")}))
+
+    start = "deleted by the upgrade of the Helm release dropped/app"
+    assert deletions(topic("stays")) == [
+        f"{start}: ConfigMap dropped/settings",
+        f"{start}: Topic.a.test orders. Its operator MAY DELETE DATA",
+    ]
+    assert deletions(topic("a", kind="Unknown")) == [
+        f"{start}, unless the chart renders it: Topic.a.test {name}. Its operator MAY DELETE DATA"
+        for name in ("orders", "stays")
+    ]
+
+
 def run_update(stand: Stand, helm: Helm, folder: Path, *accepted: str) -> str:
     """Plan and finish an update. Return the plan."""
     plan = whole_plan(stand, helm, folder, *accepted)

@@ -60,11 +60,13 @@ class ReleasePlan:
     Attributes:
         lines: The text for the operator, except the removals.
         removals: Title -> UID, and the end of the removal's line.
+        upgraded: The releases that Helm upgrades.
     """
 
     def __init__(self, api: Api, inventory: bytes, rollback: Mapping[str, ReleaseRollback] | None) -> None:
         self.lines: list[str] = []
         self.removals: dict[str, tuple[str, str]] = {}
+        self.upgraded: list[StoredRelease] = []
         self._api = api
         self._is_rollback = rollback is not None
         self._ledger = ledger.get(api)
@@ -104,7 +106,8 @@ class ReleasePlan:
             self.lines.append(f"{name}: the hook {hook.title} {hook.state}. An upgrade runs all hooks again")
         owners = ", ".join(kept_data.reasons(self._data, stored.hooks("upgrade")))
         detail = f". It recreates hooks, and MAY DELETE DATA: {owners}" if owners else ""
-        self.lines.append(f"upgraded: {name}. Helm deletes what the chart no longer renders, except data{detail}")
+        self.lines.append(f"upgraded: {name}{detail}")
+        self.upgraded.append(stored)
         self._add_leftovers(stored, stored.untracked(), stored.settled, ", unless the chart renders it")
 
     def _add_rollback(self, name: str, rollback: ReleaseRollback) -> None:

@@ -15,6 +15,7 @@ from nodebake.protocol.types import Json
 from ...controller import data_objects, object_record, object_rollback, prune, stored_consent
 from ...controller.charts import ledger
 from ...controller.charts.helm import Helm
+from ...controller.charts.stored_release import StoredRelease
 from ...controller.checkpoint import Checkpoint, Kind
 from ...controller.data_objects import DataObjects
 from ...controller.inventory import read_artifact
@@ -25,9 +26,9 @@ from ...install import cluster_record
 from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
-from . import changed_namespaces, node_files, object_changes, release_plan
+from . import changed_namespaces, dropped_objects, node_files, object_changes, release_plan
 from .definition_plan import DefinitionPlan
-from .release_plan import ReleasePlan
+from .release_plan import ReleasePlan, Renderer
 from .rollback_plan import RollbackPlan
 
 
@@ -54,6 +55,7 @@ class RemovalPlan:
         self.revision = stored_consent.revision(api)
         self.namespaces: set[str] = set()
         self._api = api
+        self._upgraded: list[StoredRelease] = []
 
     def add_members(self, members: Mapping[str, str], staying: Collection[str]) -> None:
         """Add the etcd members (IP address -> name) whose addresses the update does not have."""
@@ -67,6 +69,12 @@ class RemovalPlan:
         for name, (uid, detail) in releases.removals.items():
             self._announce(name, uid, detail=detail)
         self.add_lines(releases.lines)
+        self._upgraded = releases.upgraded
+
+    def add_dropped_objects(self, renderer: Renderer, wanted: Collection[str]) -> None:
+        """Add the objects that Helm deletes in an upgrade, after add_releases(). See dropped_objects.describe()."""
+        for release in self._upgraded:
+            self.add_lines(dropped_objects.describe(self._api, self._data, release, renderer, wanted))
 
     def add_objects(self, objects: Iterable[Json]) -> None:
         """Add the applied objects that are not among the update's objects."""
@@ -186,6 +194,7 @@ def create(
             helm = Helm(program, f"https://127.0.0.1:{API_PORT}", kubernetes_ca(system), runtime, api, lambda: None)
             renderer = cache(partial(release_plan.render, helm, files))
             plan.add_releases(files[paths.INVENTORY])
+            plan.add_dropped_objects(renderer, desired.objects)
             plan.add_objects(desired.objects.values())
             plan.add_lines(object_changes.describe(api, desired, target))
             plan.add_definitions(DefinitionPlan(api, desired, target, renderer, accepted_losses))
