@@ -264,29 +264,54 @@ def test_an_application_that_would_continue_without_its_claim_stops_the_build(si
         "plain",
         f"{{{{ if {is_old} }}}}\n{mounting('plain', 'plain')}\n{{{{ else }}}}\n{deployment('plain')}\n{{{{ end }}}}",
     )
-    change("removed", only_if(is_old, mounting("cache", "cache")))
+    change("removed", only_if(is_old, mounting("cache, namespace: cache", "cache").replace("app:1", "cache:1")))
     change("same-claim", mounting("web-{{ .Values.name }}", "web"))
     change(
         "moved",
         f"{{{{ if {is_old} }}}}\n{mounting('own', 'moved')}\n{{{{ else }}}}\n{deployment('own')}\n{{{{ end }}}}",
     )
-    site.previous["app/first-name"] = {3: helm.ChartInputs(site.chart("second-name", claim("own")).read_bytes(), "")}
+    site.previous["app/first-name"] = {
+        3: helm.ChartInputs(site.chart("second-name", claim("own-{{ .Release.Name }}")).read_bytes(), "")
+    }
     site.objects = [mounting("new", "new"), mounting("moved, namespace: app", "moved")]
     site.previous["Deployment.apps old"] = {3: yaml.safe_load(mounting("old", "old"))}
 
     stops = {warning.subject: warning for warning in site.check().warnings if warning.kind == "abandoned-claim"}
 
-    assert stops.keys() == {"app/data-db-old-N", "app/plain", "default/old", "app/first-name"}
+    assert stops.keys() == {"app/data-db-old-N", "app/plain", "default/old", "app/own-first-name"}
     assert all(warning.stops for warning in stops.values())
     assert "the new claim app/data-db-new-N would start empty" in stops["app/data-db-old-N"].text
     assert "Deployment.apps app/plain would run without its data" in stops["app/plain"].text
 
 
+def test_a_workload_that_moves_to_another_chart_or_file_needs_its_claim(site: Site) -> None:
+    def database(name, namespace, image):
+        pod = f"volumes: [{{name: a, persistentVolumeClaim: {{claimName: {name} }} }}]"
+        return deployment(f"{name}, namespace: {namespace}", pod=pod).replace("app:1", image)
+
+    def earlier_release(title, template):
+        site.previous[title] = {3: helm.ChartInputs(package(site.folder / "earlier.tgz", template).read_bytes(), "")}
+
+    site.previous["Deployment.apps app/file"] = {3: yaml.safe_load(database("file", "app", "postgres:1"))}
+    site.chart("packaged", database("packaged", "app", "postgresql:2"))
+    earlier_release("default/chart", database("chart", "default", "mysql:1"))
+    site.objects = [database("unpacked", "default", "mariadb:1")]
+    earlier_release("old/first", database("first", "old", "a.test/redis:1"))
+    site.chart("second", database("second", "app", "b.test/redis:2"))
+    earlier_release("gone/gone", database("gone", "gone", "gone:1"))
+
+    stops = {warning.subject for warning in site.check().warnings if warning.kind == "abandoned-claim"}
+
+    assert stops == {"app/file", "default/chart", "old/first"}
+
+
 def test_a_needed_secret_that_has_left_the_objects_stops_the_build(site: Site) -> None:
     site.objects = [deployment("db", container="envFrom: [{secretRef: {name: lost}}, {secretRef: {name: never}}]")]
-    for name in ("lost", "unused"):
+    site.objects += [definition("Store").replace('"mode"', '"secretName"'), custom("Store", "unused", "secretName: a")]
+    for name in ("lost", "unused", "a"):
         site.previous[f"Secret {name}"] = {3: yaml.safe_load(item("Secret", name))}
-    assert [warning.name for warning in site.check().warnings if warning.stops] == ["lost-secret:default/lost"]
+    stops = [warning.name for warning in site.check().warnings if warning.stops]
+    assert stops == ["lost-secret:default/a", "lost-secret:default/lost"]
 
 
 def test_an_upgrade_that_changes_an_immutable_field_is_a_warning(site: Site) -> None:

@@ -5,12 +5,13 @@ The update would succeed: a database initializes an empty volume, becomes ready,
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from nodebake.builder.checks import workload_claims
 from nodebake.builder.checks.helm import Release
-from nodebake.builder.checks.selection import Selection
-from nodebake.builder.formats.helm import ChartInputs, Forms
+from nodebake.builder.checks.selection import Selection, objects_of
+from nodebake.builder.formats.helm import Forms
 from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.warning_kinds import Kind
@@ -20,65 +21,63 @@ from nodebake.protocol.claims import name_of
 _REMEDY = "Restore the earlier name or value, or let the workload mount the existing claim"
 
 
-def warnings(selection: Selection, previous: Forms) -> list[BakeWarning]:
-    """Compare each release, and extraObjects as a whole, with their earlier forms.
+def warnings(selection: Selection, previous: Forms, removed: Sequence[Release]) -> list[BakeWarning]:
+    """Compare all present objects with all earlier ones, because a workload may move between releases and files.
 
     Both forms of a release are rendered without a server, so that `lookup` makes no difference between them.
-    """
-    parts = selection.parts
-    extra_objects = [part.content for part in parts.values() if not isinstance(part, Release)]
-    earlier = [form for forms in previous.values() for form in forms.values() if not isinstance(form, ChartInputs)]
-    changes = [("extraObjects", earlier, extra_objects)]
-    everything = list(extra_objects)
-    for name, part in parts.items():
-        if isinstance(part, Release):
-            forms = [old for old in selection.earlier[name].values() if isinstance(old, Release)]
-            earlier = [item for old in forms for item in old.isolated_objects]
-            changes.append((f"the release {name}", earlier, part.isolated_objects))
-            everything += part.isolated_objects
-    in_use = _mounted(everything)
-    problems = {
-        claim: f"{source}: nothing mounts the claim {claim} any more, {consequence}"
-        for source, old, new in changes
-        for claim, consequence in _abandoned(old, new, in_use)
-    }
-    problems.update(_renamed_releases(selection, previous))
-    return [BakeWarning(Kind.ABANDONED_CLAIM, f"{text}. {_REMEDY}", subject) for subject, text in problems.items()]
-
-
-def _renamed_releases(selection: Selection, previous: Forms) -> Iterator[tuple[str, str]]:
-    """Yield the title and a description of each release whose chart returns under a new name, with new claims."""
-    removed = {
-        form.archive: name
-        for name, forms in previous.items()
-        for form in forms.values()
-        if isinstance(form, ChartInputs) and name not in selection.parts
-    }
-    for name, part in selection.parts.items():
-        if isinstance(part, Release) and name not in previous and (old_name := removed.get(part.inputs.archive)):
-            for claim in (claim for item in part.isolated_objects for claim in workload_claims.created(item)):
-                yield old_name, f"the release {old_name} is now {name}, whose claim {name_of(claim)} would start empty"
-
-
-def _abandoned(old: Sequence[Object], new: Sequence[Object], in_use: set[str]) -> Iterator[tuple[str, str]]:
-    """Yield NAMESPACE/NAME and an explanation for each abandoned claim.
-
-    A claim that leaves together with its workload is not abandoned, unless a new claim appears in its namespace.
 
     Args:
-        old: The earlier objects of one release, or of extraObjects.
-        new: Their present objects.
-        in_use: The claims that any present object mounts.
+        removed: The earlier forms of the releases that the cluster file no longer has.
     """
-    added = sorted(_mounted(new) - _mounted(old))
-    titles = {kinds.stored_title(item) for item in new}
-    for item in old:
-        for claim in sorted(workload_claims.mounted(item) - in_use):
-            if successors := [name for name in added if name.startswith(f"{kinds.namespace(item)}/")]:
-                yield claim, f"and the new claim {successors[0]} would start empty"
-            elif kinds.stored_title(item) in titles:
-                yield claim, f"so {kinds.title(item)} would run without its data"
+    forms = [form for generations in previous.values() for form in generations.values()]
+    earlier = [("extraObjects", form) for form in forms if isinstance(form, dict)]
+    changed = [old for olds in selection.earlier.values() for old in olds.values() if isinstance(old, Release)]
+    earlier += [(f"the release {old.chart.title}", item) for old in (*changed, *removed) for item in objects_of(old)]
+    unchanged = [part for name, part in selection.parts.items() if name in previous and not selection.earlier[name]]
+    known = _claims([*(item for _, item in earlier), *(item for part in unchanged for item in objects_of(part))])
+    present = [item for part in selection.parts.values() for item in objects_of(part)]
+    added = [(claim, item) for item in present for claim in sorted(_claims([item]) - known)]
+    problems: dict[str, str] = {}
+    for source, item, claim in _unused(earlier, present):
+        if consequence := _consequence(item, present, added):
+            problems.setdefault(claim, f"{source}: nothing mounts the claim {claim} any more, {consequence}")
+    return [BakeWarning(Kind.ABANDONED_CLAIM, f"{text}. {_REMEDY}", claim) for claim, text in problems.items()]
 
 
-def _mounted(objects: Iterable[Object]) -> set[str]:
-    return {claim for item in objects for claim in workload_claims.mounted(item)}
+def _unused(earlier: Sequence[tuple[str, Object]], present: Sequence[Object]) -> Iterator[tuple[str, Object, str]]:
+    """Yield source, object and claim where nothing mounts a workload's claim any more, or a claim itself has left."""
+    mounted = {claim for item in present for claim in workload_claims.mounted(item)}
+    existing = _claims(present)
+    for source, item in earlier:
+        remaining = existing if item["kind"] == "PersistentVolumeClaim" else mounted
+        yield from ((source, item, claim) for claim in sorted(_claims([item]) - remaining))
+
+
+def _consequence(old: Object, present: Sequence[Object], added: Sequence[tuple[str, Object]]) -> str:
+    """Return what happens to the application of an earlier object, or "" if it has left together with its claim.
+
+    Args:
+        added: The new claims, each with an object that is or mounts the claim.
+    """
+    title = kinds.stored_title(old)
+    successors = [claim for claim, item in added if kinds.stored_title(item) == title]
+    if not successors and title in map(kinds.stored_title, present):
+        return f"so {kinds.title(old)} would run without its data"
+    successors += [claim for claim, item in added if _programs(item) & _programs(old)]
+    nearby = [claim for claim, item in added if kinds.namespace(item) == kinds.namespace(old)]
+    successors = [claim for claim in successors if claim in nearby] or nearby or successors
+    return f"and the new claim {successors[0]} would start empty" if successors else ""
+
+
+def _claims(objects: Iterable[Object]) -> set[str]:
+    """Return NAMESPACE/NAME of the claims that objects are or mount. A custom resource may use a claim unnoticed."""
+    claims = set()
+    for item in objects:
+        claims |= workload_claims.mounted(item) | set(map(name_of, workload_claims.created(item)))
+    return claims
+
+
+def _programs(item: Object) -> set[str]:
+    """Return the names of a workload's images, without registry, path, tag and digest."""
+    images = kinds.texts_at(kinds.pod_template(item), "spec", "containers", "image")
+    return {re.split("[:@]", image.rpartition("/")[2])[0] for image in images}

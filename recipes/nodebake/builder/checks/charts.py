@@ -25,6 +25,7 @@ from nodebake.builder.checks import (
     names,
     prerequisites,
     refusals,
+    removed_releases,
     unprotected,
     upgrades,
 )
@@ -116,6 +117,7 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
             release.check_values()
         chart_images.render(releases, manifests)
         selection = Selection(manifests, releases, materials.previous, notes)
+        removed = removed_releases.render(server, cluster, selection, materials.previous, redactor, notes)
         outcome = installation.install(server, selection.manifests, releases)
         outcome.upgraded = {release: release.objects_of_upgrade() for release in outcome.rendered}
         is_foreseen = selection.has_foreseen(outcome)
@@ -128,8 +130,9 @@ def check(cluster: Cluster, materials: Materials, host: BuildHost) -> Examinatio
         violation = partial(installation.pod_security_violation, server, cluster)
         examination.warnings.extend(effect.warnings(cluster, rendered, selection.noting(violation, outcome)))
         examination.warnings.extend(unprotected.warnings(cluster, rendered))
-        examination.warnings.extend(abandoned_claims.warnings(selection, materials.previous))
-        examination.warnings.extend(lost_secrets.warnings(examination.warnings, materials.previous))
+        examination.warnings.extend(abandoned_claims.warnings(selection, materials.previous, removed))
+        present = [manifest.content for manifest in (*manifests, *rendered)]
+        examination.warnings.extend(lost_secrets.warnings(examination.warnings, materials.previous, present))
         examination.warnings.extend(upgrades.warnings(server, cluster, selection, outcome, redactor))
         selection.note_passed(outcome)
         if not is_foreseen:

@@ -47,7 +47,7 @@ _PART: Final = re.compile(r"(items\.)?key|port(\.name|\.number)?")  # the fields
 _PROBE_PORT: Final = re.compile(r"Probe\.(httpGet|tcpSocket)\.port$")
 _SIZE: Final = re.compile(r"\.(limits(\.\w+)?|requests)\.(memory|storage|ephemeral-storage)$|\.emptyDir\.sizeLimit$")
 _TINY: Final = re.compile(r"([1-9]\d{0,4}(\.\d+)?)m?")  # Kubernetes itself writes 1.2Gi as 1288490188800m
-# Common custom kinds whose controllers create nothing that other objects name, except what _declared() knows
+# Common custom kinds whose controllers create nothing that other objects name, except what declared() knows
 _PASSIVE: Final = re.compile(
     r"Certificate|(External|Sealed)Secret|Gateway|Middleware|ScaledObject|VirtualService"
     r"|.*(AuthorizationPolicy|Autoscaler|Issuer|Monitor|NetworkPolicy|Route|Rule)"
@@ -96,7 +96,7 @@ class _Site:
         for item in objects:
             namespace = _ANY if kinds.group_kind(item) in cluster_scoped else kinds.namespace(item)
             annotations = [item["metadata"].get("annotations"), *kinds.values_at(item, ("spec", "secretTemplate"))]
-            for kind, name, parts in _declared(item):
+            for kind, name, parts in declared(item):
                 self._objects[kind, _ANY if _COPIED.search(str(annotations)) else namespace][name] = parts
             if _is_custom(item) and not _PASSIVE.fullmatch(item["kind"]):
                 self._custom.append((item, namespace, {str(value) for _, value in leaves(item.get("spec"))}))
@@ -136,7 +136,7 @@ class _Site:
         return not is_expected or _is_mistyped(name, present)
 
 
-def _declared(item: Object) -> Iterator[tuple[str, str, set[str]]]:
+def declared(item: Object) -> Iterator[tuple[str, str, set[str]]]:
     """Yield kind, name, and keys or ports of an object, and of the objects that it is known to create."""
     kind = item["kind"]
     name = item["metadata"]["name"]

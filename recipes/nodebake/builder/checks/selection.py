@@ -53,7 +53,7 @@ class Selection:
     def __init__(self, manifests: Sequence[Manifest], releases: Sequence[Release], forms: Forms, notes: Notes) -> None:
         parts: list[Part] = [*manifests, *releases]
         self.parts = {title(part): part for part in parts}
-        everything = [item for part in parts for item in _objects(part)]
+        everything = [item for part in parts for item in objects_of(part)]
         self.earlier = {name: dict(_earlier(part, forms, everything)) for name, part in self.parts.items()}
         self._notes = notes
         self._surroundings = self._connect({})
@@ -101,7 +101,7 @@ class Selection:
     def _connect(self, real: Mapping[str, Sequence[Manifest]]) -> dict[str, set[str]]:
         """Return title -> titles of the surroundings, including the part itself. `real` adds objects to releases."""
         objects = {
-            name: [*_objects(part), *(manifest.content for manifest in real.get(name, ()))]
+            name: [*objects_of(part), *(manifest.content for manifest in real.get(name, ()))]
             for name, part in self.parts.items()
         }
         definitions = [item for items in objects.values() for item in items if kinds.is_definition(item)]
@@ -114,7 +114,7 @@ class Selection:
         neighbours = {}
         for name, part in self.parts.items():
             olds = self.earlier[name].values()
-            items = [*objects[name], *(item for old in olds for item in _objects(old))]
+            items = [*objects[name], *(item for old in olds for item in objects_of(old))]
             topics = {_RULES, *(topic for item in items for topic in _needs(item))}
             for form in (part, *olds):
                 topics.update(_needs_of_templates(form, defined) if isinstance(form, Release) else ())
@@ -145,7 +145,8 @@ def _reachable(start: str, neighbours: Mapping[str, set[str]]) -> set[str]:
     return reached
 
 
-def _objects(part: Part) -> list[Object]:
+def objects_of(part: Part) -> list[Object]:
+    """Return an object, or those of a release's isolated rendering."""
     return part.isolated_objects if isinstance(part, Release) else [part.content]
 
 
