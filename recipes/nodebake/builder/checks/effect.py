@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from nodebake.builder.addons.storage.objects import STORAGE_CLASS
+from nodebake.builder.addons.storage.objects import STORAGE_CLASS, ends_retention
 from nodebake.builder.checks import named_images
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
@@ -95,6 +95,13 @@ def _problems(cluster: Cluster, manifests: Sequence[Manifest], violation: Callab
                 f"Correct these fields, or use a namespace with the label {_ENFORCE}: privileged",
             )
         yield from _cni_problems(cluster, manifest)
+        if cluster.local_storage and ends_retention(item):
+            yield (
+                manifest,
+                Kind.REPLACED_STORAGE,
+                "takes the place of the add-on localStorage, which keeps a deleted claim's data for seven days",
+                "Upstream's provisioner erases that data at once. Remove its objects from extraObjects",
+            )
         if kind == "NetworkPolicy" and not enforces_policies:
             yield (
                 manifest,

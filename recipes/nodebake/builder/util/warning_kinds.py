@@ -56,7 +56,7 @@ class Kind(StrEnum):
     ABANDONED_CLAIM = (
         "abandoned-claim",
         Group.STOP,
-        "claim, or renamed release",
+        "claim",
         "an application would [continue without the claim's data](helm-charts.md#abandoned-claims), for example "
         "because its StatefulSet has another name",
     )
@@ -64,7 +64,15 @@ class Kind(StrEnum):
         "lost-secret",
         Group.STOP,
         "Secret",
-        "a workload needs a Secret that has left `extraObjects`, perhaps because this clone lacks its file",
+        "a workload or a custom resource needs a Secret that has left `extraObjects`, perhaps because this clone lacks "
+        "its file",
+    )
+    REPLACED_STORAGE = (
+        "replaced-storage",
+        Group.STOP,
+        "object",
+        "`extraObjects` replaces the provisioner of [`addons.localStorage`](add-ons.md#volumes) or its `teardown` "
+        "script, so a deleted claim's data is no longer kept for seven days",
     )
     CHANGING_SECRET = (
         "changing-secret",
@@ -103,8 +111,8 @@ class Kind(StrEnum):
         "secret-manifest-in-git",
         Group.STOP,
         "file name",
-        "git does not ignore a file of `extraObjects` that has the values of a Secret, or a Helm values file that has "
-        "a key ending in `password`",
+        "git does not ignore a manifest, a Helm values file or a file of a chart directory in which [a secret is "
+        "written out](helm-charts.md#secret-values)",
     )
     CLUSTER_KEYS_IN_GIT = (
         "cluster-keys-in-git",

@@ -220,3 +220,16 @@ def test_many_warnings_of_one_kind_are_abbreviated(tmp_path: Path) -> None:
     lines = warned(tmp_path, BALANCED, *policies)
     assert len(lines) == 7
     assert lines[-1].startswith("35 more objects have this kind of problem")
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_objects_that_end_the_retention_of_deleted_claims_stop_the_build(tmp_path: Path, is_enabled: bool) -> None:
+    listed = [
+        make_object("Deployment", "apps/v1", "local-path-provisioner", "local-path-storage"),
+        make_object("ConfigMap", name="local-path-config", namespace="nodebake-storage", data={"teardown": "rm -rf"}),
+    ]
+    file = tmp_path / "extra.yaml"
+    file.write_text("\n---\n".join(map(json.dumps, listed)))
+    cluster = samples.ha(extra_objects=(ManifestFile(file),), local_storage="/var/lib/data" if is_enabled else None)
+    stops = [warning.kind for warning in effect.warnings(cluster) if warning.stops]
+    assert stops == ["replaced-storage"] * 2 * is_enabled

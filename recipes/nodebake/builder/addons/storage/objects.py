@@ -13,6 +13,7 @@ NAME = "local-path-provisioner"
 HOME = "nodebake-storage"
 STORAGE_CLASS = "local-path"
 HELPER = "volume-helper"  # the image that creates the folders of volumes, and sets them aside
+_CONFIG_MAP = "local-path-config"
 
 # A deleted claim's folder is renamed, and agent/volumes/set_aside.py takes over. The script can be repeated.
 _TEARDOWN = """\
@@ -39,6 +40,14 @@ def is_replaced_by(item: Object) -> bool:
     return item["kind"] == "Deployment" and NAME in metadata["name"] and metadata.get("namespace") != HOME
 
 
+def ends_retention(item: Object) -> bool:
+    """Return whether an operator's object replaces the provisioner, or the script that sets deleted claims aside."""
+    metadata = item["metadata"]
+    if (item["kind"], metadata.get("namespace"), metadata["name"]) == ("ConfigMap", HOME, _CONFIG_MAP):
+        return (item.get("data") or {}).get("teardown") != _TEARDOWN
+    return is_replaced_by(item)
+
+
 def objects(inputs: Inputs) -> list[Object]:
     everywhere = [
         rule("", "nodes persistentvolumeclaims", READ),
@@ -56,7 +65,7 @@ def objects(inputs: Inputs) -> list[Object]:
         env=[{"name": "CONFIG_MOUNT_PATH", "value": "/config"}],
         volumeMounts=[{"name": "config", "mountPath": "/config", "readOnly": True}],
     )
-    volumes = [{"name": "config", "configMap": {"name": "local-path-config"}}]
+    volumes = [{"name": "config", "configMap": {"name": _CONFIG_MAP}}]
     storage_class = resource(
         "storage.k8s.io/v1",
         "StorageClass",
@@ -68,7 +77,7 @@ def objects(inputs: Inputs) -> list[Object]:
     return [
         parts.namespace(HOME, "privileged"),  # helper pods mount a host path
         *parts.account(NAME, HOME, everywhere, at_home),
-        resource("v1", "ConfigMap", "local-path-config", namespace=HOME, data=_configuration(inputs)),
+        resource("v1", "ConfigMap", _CONFIG_MAP, namespace=HOME, data=_configuration(inputs)),
         *parts.deployment(HOME, main, 1, volumes=volumes, **parts.on_control_planes(inputs.cluster)),
         parts.as_default(storage_class, defaultVolumeType="local"),  # the kubelet ignores fsGroup for the type hostPath
     ]
