@@ -18,12 +18,13 @@ from unittest.mock import patch
 import pyrage
 import pytest
 
-from nodebake.builder.commands import main
+from nodebake.builder.commands import main, report
 from nodebake.builder.credentials import encryption, site_key, store
 from nodebake.builder.credentials.encryption import ENCRYPTED, PlainFiles
 from nodebake.builder.credentials.store_key import Key
 from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
+from nodebake.builder.util import samples
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import ROOT
 from tests.support import stores
@@ -201,7 +202,26 @@ def test_a_rule_that_keeps_the_store_out_of_git_stops_the_build(site: Site) -> N
     assert warning.stops and warning.name == "store-not-in-git"
     assert "*.secrets/" in site.shell(re.findall("`(.*?)`", warning.text)[0])
     site.shell("echo ha.id >>.gitignore")
-    assert secret_files.warnings(site.open()) == []
+    assert secret_files.warnings(site.open()) == [warning]
+
+
+def test_only_an_unmodified_sample_may_have_a_store_that_git_ignores(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(samples, "RECIPES", site.root)
+    site.shell(f"mkdir clusters; cp {ROOT}/recipes/clusters/single.yaml clusters; echo '*.secrets/' >>.gitignore")
+    file = site.root / "clusters/single.yaml"
+    build = Host(site.root).record(file)
+    assert secret_files.warnings(build) == []
+    advice = report.what_to_save(build)
+    assert "`git clean` deletes this cluster's keys" in advice and "Commit" not in advice
+
+    site.shell(f"sed -i s/192.168.10/192.168.20/ {file}; {COMMIT}")
+    [warning] = secret_files.warnings(Host(site.root).create_build(file))
+    assert warning.name == "store-not-in-git" and "doit new" in warning.text
+
+
+def test_the_digests_of_the_samples_are_current() -> None:
+    names = subprocess.check_output(["git", "ls-files"], cwd=ROOT / "recipes/clusters", text=True).split()
+    assert {name: samples.digest(ROOT / "recipes/clusters" / name) for name in names} == samples.DIGESTS
 
 
 def test_sites_with_the_same_name_have_different_keys(site: Site, keys: Path, tmp_path: Path) -> None:

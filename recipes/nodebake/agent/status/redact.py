@@ -10,25 +10,22 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from nodebake.protocol.secret_patterns import AGE_KEY, ENCODED_KEYS, JWT, NAME_ENDING, PEM, URL_LOGIN
+
 from ..host.system import System
 
 REDACTED = "[removed]"
 
-_PEM = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:-----END [A-Z0-9 ]*PRIVATE KEY-----|\Z)", re.DOTALL)
 # The end of a key whose beginning was cut off.
 _PEM_END = re.compile(r"\A(?:(?!-----BEGIN ).)*?-----END [A-Z0-9 ]*PRIVATE KEY-----", re.DOTALL)
 _BOOTSTRAP_TOKEN = re.compile(r"(?<![a-z0-9])[a-z0-9]{6}\.[a-z0-9]{16}(?![a-z0-9])")
-_AGE_KEY = re.compile(r"AGE-SECRET-KEY-[A-Z0-9-]+", re.IGNORECASE)
 _PASSWORD_HASH = re.compile(r"\$(?:[156]|2[aby]|g?y)\$[\w./$=]{20,}")  # the formats of crypt(5)
-_JWT = re.compile(r"\beyJ[\w-]{10,}\.[\w-]{10,}\.[\w-]*")
 _HEADER = re.compile(r"((?:proxy-)?authorization[\"']?[ \t]*[:=][ \t]*)(\S[^\r\n]*)", re.IGNORECASE)
 _BEARER = re.compile(r"\b(bearer[ \t]+)([\w.~+/=-]+)", re.IGNORECASE)
-_URL = re.compile(r"(\b[a-z][a-z0-9+.-]{0,20}://)([^\s/@:]*:[^\s/@]+)(?=@)", re.IGNORECASE)
-# Values whose name ends like that of a secret: token, bootstrap-token, "token-secret", AUTH_PASS, PrivateKey.
+# Values whose name ends like that of a secret.
 _NAMED = re.compile(
-    r"""((?:client-key-data|(?<!initial-cluster-)token|token-secret|secret|passw(?:or)?d|passphrase|auth[_-]?pass|identitytoken
-        |(?:private|preshared|api|access|secret)[_-]?key|(?<=["'])auth)["']?[ \t]*[:=][ \t]*)
-        ("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[^\s"',;&}\]]+)""",
+    rf"""((?:{NAME_ENDING}|(?<=["'])auth)["']?[ \t]*[:=][ \t]*)
+        ("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[^\s"',;&}}\]]+)""",
     re.IGNORECASE | re.VERBOSE,
 )
 # The same with a space between name and value, as on command lines and in some configuration files.
@@ -62,22 +59,6 @@ _SECRET_FILES = (
 )
 
 
-def _base64_forms(word: bytes) -> tuple[str, ...]:
-    """Return the base64 forms of a word inside a longer text.
-
-    Base64 encodes groups of three bytes, so the form depends on the position in the group at which the word starts.
-    """
-    forms = []
-    for shift in range(3):
-        length = (len(word) + shift) // 3 * 3 - shift
-        text = base64.b64encode(bytes(shift) + word[:length]).decode()
-        forms.append(text[4:] if shift else text)
-    return tuple(forms)
-
-
-_ENCODED_KEYS = (*_base64_forms(b"PRIVATE KEY"), *_base64_forms(b"AGE-SECRET-KEY-"))
-
-
 class Redactor:
     """Replaces secrets in text by REDACTED.
 
@@ -103,18 +84,18 @@ class Redactor:
     def redact(self, text: str) -> str:
         """Return the text without secrets."""
         text = _PEM_END.sub(REDACTED, text)
-        text = _PEM.sub(REDACTED, text)
+        text = PEM.sub(REDACTED, text)
         for value in filter(_DELIMITER.search, self._phrases):  # a pattern would remove only its beginning
             text = text.replace(value, _STAND_IN)
         text = _HEADER.sub(rf"\g<1>{REDACTED}", text)
         text = _BEARER.sub(rf"\g<1>{REDACTED}", text)
-        text = _URL.sub(rf"\g<1>{REDACTED}", text)
+        text = URL_LOGIN.sub(rf"\g<1>{REDACTED}", text)
         text = _NAMED.sub(rf"\g<1>{REDACTED}", text)
         text = _SPACED.sub(rf"\g<1>{REDACTED}", text)
         text = _LOGIN.sub(rf"\g<1>{REDACTED}", text)
-        text = _AGE_KEY.sub(REDACTED, text)
+        text = AGE_KEY.sub(REDACTED, text)
         text = _PASSWORD_HASH.sub(REDACTED, text)
-        text = _JWT.sub(REDACTED, text)
+        text = JWT.sub(REDACTED, text)
         text = _BOOTSTRAP_TOKEN.sub(REDACTED, text)
         for value in (_STAND_IN, *self._phrases):
             text = text.replace(value, REDACTED)
@@ -123,7 +104,7 @@ class Redactor:
 
     def _redact_word(self, word: str) -> str:
         """Return a word without the secrets that it contains, as in PW=secret or /path/secret."""
-        if any(key in word for key in _ENCODED_KEYS):
+        if any(key in word for key in ENCODED_KEYS):
             return REDACTED
         starts = (word[index : index + _WORD_LENGTH] for index in range(len(word) - _WORD_LENGTH + 1))
         candidates = {secret for start in starts for secret in self._words_by_start.get(start, ())}
@@ -134,11 +115,11 @@ class Redactor:
 
 def _find_secrets(text: str) -> Iterable[str]:
     """Yield the secret values in the text of a file."""
-    for block in _PEM.findall(text):
+    for block in PEM.findall(text):
         yield from (line for line in block.splitlines() if not line.startswith("-----"))
     if _WORD.fullmatch(text.strip()):  # a file with nothing but a key, such as the recovery key
         yield text.strip()
-    for key in _AGE_KEY.findall(text):
+    for key in AGE_KEY.findall(text):
         yield key.rpartition("-")[2]
     for _, value in _NAMED.findall(text):
         yield from _secret_parts(value.strip("\"'"))

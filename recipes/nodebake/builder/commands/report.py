@@ -18,7 +18,7 @@ from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import deadlines, operator_deadlines, public_chain
-from nodebake.builder.site import certificate_dates, disk_space, handover, iso_renewal
+from nodebake.builder.site import certificate_dates, disk_space, handover, iso_renewal, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.history import bundle_scope
 from nodebake.builder.sources.debian.versions import security_status
@@ -70,6 +70,12 @@ def what_to_save(build: Build) -> str:
     key = build.new_key_file or (build.key.site_file() if is_first else None)
     if key is None:
         return ""
+    if secret_files.ignores_store(build):
+        return (
+            f"\nThe key of the secret store is {key}\n"
+            f"git ignores {folder}, so `git clean` deletes this cluster's keys, and a clone lacks them.\n"
+            "For a cluster that you want to keep, create a site of your own: doit new NAME"
+        )
     return (
         f"\nThe key of the secret store is {key}\n"
         "It is the one thing to save, for example in a password manager, and it never changes.\n"

@@ -15,9 +15,8 @@ from pathlib import Path
 
 import pyrage
 
-from nodebake.builder.util import atomic
+from nodebake.builder.util import atomic, samples
 from nodebake.builder.util.errors import BakeError, os_errors
-from nodebake.builder.util.installation import RECIPES
 from nodebake.builder.util.locks import locked
 
 _ID_DIGITS = 16
@@ -32,13 +31,18 @@ class SiteKey:
 
     Attributes:
         name: The cluster's name.
-        site: The directory of the cluster file.
+        cluster_file: The file that describes the cluster.
         cluster_id: Returns the ID from the site's files, or None before the first build has written it.
     """
 
     name: str
-    site: Path
+    cluster_file: Path
     cluster_id: Callable[[], str | None]
+
+    @property
+    def site(self) -> Path:
+        """The directory of the cluster file."""
+        return self.cluster_file.parent
 
     def path(self, cluster_id: str | None = None) -> Path:
         """Return the key's file, which need not exist."""
@@ -71,7 +75,7 @@ class SiteKey:
         path = self.path(cluster_id)
         remedy = f"set XDG_DATA_HOME to a private directory that you keep, or {_OWN_KEY}"
         with os_errors("cannot write the site key", where=path, remedy=remedy):
-            if not path.exists() and not self.site.resolve().is_relative_to(RECIPES / "clusters"):  # not for a sample
+            if not path.exists() and not samples.is_unmodified(self.cluster_file):
                 self._check_lasting(path.parent)
             _create_directory(path.parent)
             with locked(path.parent):  # two clones may build at once

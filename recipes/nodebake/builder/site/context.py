@@ -84,7 +84,7 @@ class Build:
 
     @cached_property
     def site_key(self) -> SiteKey:
-        return SiteKey(self.cluster.name, self.cluster.file.parent, lambda: self.ownership.cluster_id())
+        return SiteKey(self.cluster.name, self.cluster.file, lambda: self.ownership.cluster_id())
 
     @cached_property
     def paths(self) -> Paths:

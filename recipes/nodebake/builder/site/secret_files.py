@@ -3,40 +3,39 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import shutil
 import subprocess
 import tempfile
-from contextlib import suppress
 from pathlib import Path
-
-import yaml
 
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials.encryption import ENCRYPTED
-from nodebake.builder.formats.kubeyaml import read_values
-from nodebake.builder.render import kinds, operator_objects
-from nodebake.builder.site import tracked_keys
+from nodebake.builder.site import tracked_keys, written_secrets
 from nodebake.builder.site.context import Build
-from nodebake.builder.util import text_files
+from nodebake.builder.util import samples
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_MAY_HAVE_SECRET = re.compile(r"kind\W+Secret\b")  # parsing all manifests would slow down each build
-_NOT_IGNORED = 1  # exit code of `git check-ignore`
+_IGNORED = 0  # exit codes of `git check-ignore`
+_NOT_IGNORED = 1
 _NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodule
 
 
-def warnings(build: Build) -> list[BakeWarning]:
-    """Return a warning for each secret file that git tracks or does not ignore. Return none without git."""
+def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
+    """Return a warning for each secret file that git tracks or does not ignore. Return none without git.
+
+    Args:
+        may_download: See written_secrets.in_values().
+    """
     # A rehearsal is root, and git runs commands from the repository's configuration.
     if build.scratch or not shutil.which("git"):
         return []
     tracked = _tracked_files(build.cluster.file.resolve().parent)
-    manifests = _secret_manifests(build) | _secret_values(build)
+    in_charts = written_secrets.in_charts(build)
+    in_values = written_secrets.in_values(build, may_download=may_download)
+    manifests = written_secrets.in_manifests(build) | in_values | in_charts
     files = _secret_files(build) | manifests
     # Whoever has acknowledged all password files has not accepted a leak of these.
     own_kinds = dict.fromkeys(manifests, Kind.SECRET_MANIFEST_IN_GIT)
@@ -51,9 +50,11 @@ def warnings(build: Build) -> list[BakeWarning]:
             remedy = "Add the file to .gitignore"
         else:
             continue
+        if path in in_charts:
+            remedy = "Move the secret from the chart to a valuesFile that git ignores"
         text = f"{problem}. {remedy}, and save a copy elsewhere, because a clone will lack it"
         found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
-    return found + _ignored_store(build, tracked) + _refused_repository(build)
+    return found + _ignored_store(build) + _refused_repository(build)
 
 
 def _refused_repository(build: Build) -> list[BakeWarning]:
@@ -67,18 +68,30 @@ def _refused_repository(build: Build) -> list[BakeWarning]:
     return [BakeWarning(Kind.SKIPPED_CHECK, text, "git")]
 
 
-def _ignored_store(build: Build, tracked: set[Path]) -> list[BakeWarning]:
-    """Return a warning if git takes the cluster's ID, but not its encrypted store. A sample has neither in git."""
+def ignores_store(build: Build) -> bool:
+    """Return whether a rule of git keeps the encrypted store out of the site's repository."""
     file = (build.store_dir / ENCRYPTED).resolve()
-    if not build.has_store_in_site or not file.exists() or file in tracked or _would_be_committed(file, build):
+    if not (build.has_store_in_site and file.exists() and shutil.which("git")):
+        return False
+    return _check_ignore(file, build) == _IGNORED
+
+
+def _ignored_store(build: Build) -> list[BakeWarning]:
+    """Return a warning if git ignores the encrypted store, except that of an unmodified sample.
+
+    If git also ignores the cluster file and the ID, the site is not a part of the repository.
+    """
+    if not ignores_store(build) or samples.is_unmodified(build.cluster.file):
         return []
-    if not _would_be_committed(build.ownership.id_path.resolve(), build):
+    if not any(_would_be_committed(path.resolve(), build) for path in (build.cluster.file, build.ownership.id_path)):
         return []
     text = (
         f"git ignores {build.store_dir}, so the repository lacks the cluster's keys. Remove the rule that "
         f"`git check-ignore -v {shlex.quote(str(build.store_dir))}` shows. The store's own .gitignore admits only "
         "encrypted keys"
     )
+    if samples.is_among_samples(build.cluster.file):
+        text += ". This sample was edited: for a new cluster of your own, run `doit new NAME` instead"
     return [BakeWarning(Kind.STORE_NOT_IN_GIT, text)]
 
 
@@ -109,50 +122,6 @@ def _secret_files(build: Build) -> dict[Path, str]:
     return {path: content for path, content in files.items() if path}
 
 
-def _secret_manifests(build: Build) -> dict[Path, str]:
-    """Return path -> description for the files of extraObjects that have a Secret with values."""
-    files = {}
-    for file in build.cluster.extra_objects:
-        with suppress(BakeError):  # the check of the objects reports a file that cannot be read
-            if _MAY_HAVE_SECRET.search(text_files.read(file.path, "the manifest")):
-                for item in operator_objects.load([file]):
-                    values = [*kinds.values_at(item, ["data"]), *kinds.values_at(item, ["stringData"])]
-                    if kinds.group_kind(item) == ("", "Secret") and any(values):
-                        files[file.path] = f"the values of the {kinds.title(item)}"
-    return files
-
-
-def _secret_values(build: Build) -> dict[Path, str]:
-    """Return path -> description for the Helm values files that set a password."""
-    files = {}
-    for path in {path for chart in build.cluster.helm_charts for path in chart.values_files}:
-        with suppress(yaml.YAMLError):  # Helm's parser accepts a little more
-            content = read_values(path)
-            nodes = list(yaml.compose_all(content, Loader=LOADER)) if "password" in content.lower() else []
-            if key := _password_key(nodes):
-                files[path] = f"a value for {key}"
-    return dict(sorted(files.items()))
-
-
-def _password_key(nodes: list[yaml.Node]) -> str:
-    """Return a key that ends in "password" and has a text, or "". An alias is followed only once."""
-    visited = set()
-    while nodes:
-        node = nodes.pop()
-        if id(node) in visited or isinstance(node, yaml.ScalarNode):
-            continue
-        visited.add(id(node))
-        if isinstance(node, yaml.SequenceNode):
-            nodes += node.value
-            continue
-        for key, value in node.value:
-            is_text = value.tag == "tag:yaml.org,2002:str" and value.value
-            if is_text and re.fullmatch(r"[\w-]*password", str(key.value), re.IGNORECASE):
-                return str(key.value)
-            nodes.append(value)
-    return ""
-
-
 def _tracked_files(folder: Path) -> set[Path]:
     """Return the files in the index of the repository that contains a directory. Return none outside a repository."""
     up = os.fsdecode(_git(folder, "rev-parse", "--show-cdup").stdout).strip()
@@ -161,6 +130,11 @@ def _tracked_files(folder: Path) -> set[Path]:
 
 
 def _would_be_committed(file: Path, build: Build) -> bool:
+    return _check_ignore(file, build) == _NOT_IGNORED
+
+
+def _check_ignore(file: Path, build: Build) -> int:
+    """Return the exit code of `git check-ignore`. A tracked file is never ignored."""
     site = build.cluster.file.resolve().parent
     # Beside the file, git could find a supplier's repository, whose configuration names commands to run.
     code = _git(site, "check-ignore", str(file)).returncode
@@ -170,7 +144,7 @@ def _would_be_committed(file: Path, build: Build) -> bool:
         with tempfile.TemporaryDirectory() as repository:
             _git(top, "init", "--bare", repository)
             code = _git(top, f"--git-dir={repository}", "--work-tree=.", "check-ignore", str(file)).returncode
-    return code == _NOT_IGNORED
+    return code
 
 
 def _git(folder: Path, *words: str) -> subprocess.CompletedProcess[bytes]:

@@ -64,7 +64,7 @@ def _warnings(build: Build) -> list[BakeWarning]:
     warnings += build.cluster.warnings
     warnings += advisories.warnings(build.cluster)
     warnings += endorsements.check(build.cluster, build.newest_secrets)
-    warnings += secret_files.warnings(build)
+    warnings += secret_files.warnings(build, may_download=True)
     return warnings + _deadline_warnings(build)
 
 

@@ -141,3 +141,28 @@ def test_a_password_in_helm_values_stops_the_build_before_the_commit(host: Host,
     assert "hunter2" not in str(warnings)
     host.file(".gitignore", "/values.yaml\n")
     assert secret_files.warnings(build) == []
+
+
+def test_secrets_in_a_chart_directory_and_in_a_manifests_env_stop_the_build(host: Host) -> None:
+    subprocess.run(["git", "init", "--quiet", host.root], check=True)
+    (host.root / "db/templates").mkdir(parents=True)
+    host.file("db/Chart.yaml", "{apiVersion: v2, name: db, version: 1.0.0}")
+    host.file("db/values.yaml", "size: 1\npassword: hunter2")
+    host.file("db/templates/login.yaml", "kind: Secret\nmetadata:\n  name: {{ .Release.Name }}\ndata: {a: hunter2}")
+    container = "{name: a, image: a, env: [{name: DB_PASSWORD, value: hunter2}]}"
+    host.file("pod.yaml", f"{{apiVersion: v1, kind: Pod, metadata: {{name: a}}, spec: {{containers: [{container}]}}}}")
+    file = host.file("ha.yaml", FILE + "helmCharts: [{name: db, chart: db}]\nextraObjects: [pod.yaml]\n")
+
+    stops = {warning.subject: warning.text for warning in secret_files.warnings(host.create_build(file))}
+
+    assert stops.keys() == {"login.yaml", "pod.yaml", "values.yaml"} and "hunter2" not in str(stops)
+    assert "a value for password (line 2)" in stops["values.yaml"] and "to a valuesFile" in stops["values.yaml"]
+
+
+@pytest.mark.parametrize(("password", "stops"), [("changeme", False), ("hunter2", True)])
+def test_a_packaged_charts_default_password_is_no_secret(host: Host, password: str, stops: bool) -> None:
+    subprocess.run(["git", "init", "--quiet", host.root], check=True)
+    package(host.root / "db.tgz", files={"values.yaml": "adminPassword: changeme"})
+    host.file("values.yaml", f"adminPassword: {password}")
+    file = host.file("ha.yaml", FILE + "helmCharts: [{name: db, chart: db.tgz, valuesFile: values.yaml}]\n")
+    assert len(secret_files.warnings(host.create_build(file))) == stops
