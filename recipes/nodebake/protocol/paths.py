@@ -69,6 +69,8 @@ JOINED_CLUSTER = "/var/lib/nodebake/cluster"  # on workers: UID of kube-system i
 DECLARED_VOLUMES = "/etc/systemd/system/kubelet.service.d/nodebake-volumes.conf"  # lists those in the cluster file
 VOLUME_RUNTIME = "/run/nodebake-volumes"  # see agent/volumes/directory.py
 KNOWN_VOLUMES = "/var/lib/nodebake/volumes"  # an empty file for each volume that this installation has taken over
+GATEWAYS = "/run/nodebake-gateways"  # see agent/volumes/entrance.py
+RESTIC_CACHES = "/var/cache/nodebake-restic"
 VOLUMES_WATCHED = f"{VOLUME_RUNTIME}/watched-since"  # the monotonic time of the agent's first start in this boot
 LOST_VOLUMES = f"{VOLUME_RUNTIME}/problems"  # one line for each volume that a pod needs, and whose data is gone
 
