@@ -239,6 +239,7 @@ def test_a_valid_site_passes_with_its_settings_and_no_server_is_called(site: Sit
         "rejected:app/later",
         "rejected:Service/app/b",
         "skipped-check:app/schema",
+        "skipped-object:Secret/twice",
     }
     assert '"baseline:latest": host namespaces (hostPID=true). Correct' in warnings["pod-security:Deployment/default/a"]
     assert images_of(result, "owner") == ["migrate:1", "seen:1", "setup:1", "two:1"]
