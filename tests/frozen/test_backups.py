@@ -21,7 +21,7 @@ from nodebake.agent.install import cluster_record
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
 from nodebake.agent.restore import bundles
-from nodebake.agent.volumes import added_images, catalog, repository, restore
+from nodebake.agent.volumes import added_images, catalog, restore
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from tests.frozen.samples import CLUSTER, Sample
@@ -103,12 +103,12 @@ def test_everything_at_the_target_comes_back(
         if sample.version != "0.3.0":  # which uploads nothing else
             with backup_target.attached(plane) as attached:
                 target_owner.require_own(attached, sample.machine("worker-1").text(paths.JOINED_CLUSTER) or "")
-            check_volume(plane)
+            with catalog.opened(plane) as found:
+                check_volume(found)
             check_bundles_and_image(sample, plane)
 
 
-def check_volume(plane: System) -> None:
-    found = catalog.read(plane)
+def check_volume(found: catalog.Catalog) -> None:
     assert not found.problems
     assert [copy.before for copy in found.copies if copy.before] == [2]
     [copy] = found.last_good_copies()
@@ -128,7 +128,8 @@ def check_bundles_and_image(sample: Sample, plane: System) -> None:
         client = content.client(machine)
         bundles.download(plane, client, index)
         bundles.publish(client, index)
-        assert added_images.restore(client, repository.of_keys(plane)[-1]) == [ADDED_IMAGE]
+        with catalog.opened(plane) as found:
+            assert added_images.restore(client, found.repositories[-1]) == [ADDED_IMAGE]
         restored = parse_entries(client.send("GET", "/entries"))
     frozen = Store(plane.path(paths.CONTENT_STORE), limit=0).entries
     for name in (FINISHED, IMAGE + ADDED_IMAGE):

@@ -1,4 +1,4 @@
-"""The payload's rclone and restic, on a folder that stands for a control plane's disk."""
+"""The payload's age, rclone and restic, on a folder that stands for a control plane's disk."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def unpack(folder: Path) -> dict[str, str]:
     archive, *_ = runtime.obtain(overlays.packages(cluster, "control-plane"), arch, cluster, host)
     files = runtime.extract(archive, folder)
     runtime.relocate(files, str(folder), arch)
-    return {name: str(files[f"bin/{name}"]) for name in ("rclone", "restic")}
+    return {name: str(files[f"bin/{name}"]) for name in ("age", "rclone", "restic")}
 
 
 def configure(system: System, target: BackupTarget, programs: Mapping[str, str], *prefix: str) -> None:

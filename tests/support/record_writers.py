@@ -30,7 +30,7 @@ from nodebake.agent.restore.progress import Progress
 from nodebake.agent.status.cluster_objects import Release
 from nodebake.agent.update.command import node_files, volume_plan
 from nodebake.agent.update.machine import activation
-from nodebake.agent.volumes import session, survey
+from nodebake.agent.volumes import survey
 from nodebake.builder.model.files import File
 from nodebake.protocol import paths
 from nodebake.protocol.choices import Choices
@@ -161,7 +161,7 @@ class Writer:
         stored = inventory_configmap.InventoryRecord(listed, True, self._new(dict[str, str]), "1", deployed, self._seed)
         inventory_configmap.put(api, stored)
         self.written["inventory record"] = stored
-        session.note(api, **asdict(self._new(survey.Record, "repository")))
+        survey.note(api, **asdict(self._new(survey.Record, "repository")))
         claim = Mock(manifest=CLAIM, volume={"metadata": {"name": Path(VOLUME).name}})
         survey.record(api, claim, self._new(survey.Result, "result of a copy"))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Sequence
 from itertools import groupby
 
@@ -13,6 +12,7 @@ from nodebake.protocol.tables import table
 
 from ..etcd import backup_target, backups, uploads
 from ..host import generations, identity
+from ..host.log import printable
 from ..host.system import System
 from ..kube.client import ApiError
 from ..restore import bundles
@@ -24,14 +24,14 @@ log = logging.getLogger(__name__)
 
 
 def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
-    """Copy the named claims, or all claims and the added images, and print each outcome."""
+    """Copy the named claims, or all claims, namespaces and added images, and print each outcome."""
     system = _control_plane()
     from ..kube import masters  # these modules need `cryptography`, which only control planes have
-    from ..volumes import save, session, survey
+    from ..volumes import save, survey, turn
 
     if due:
         return _save_due(system)
-    with masters.connect(system, session.USER) as api:
+    with masters.connect(system, turn.USER) as api:
         claims = {claim.name: claim for claim in survey.read(api, True)}
     for name in names:
         if name not in claims:
@@ -40,56 +40,49 @@ def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
     left_out = [claims[name] for name in names or claims if not claims[name].is_covered]
     for claim in left_out:
         print(f"{claim.name}: not copied: {claim.coverage.reason or claim.coverage.method}")
-    outcomes = save.save(system, names or None)
-    for outcome in outcomes:
-        print(outcome.describe())
+    has_failed = bool(names and left_out)
+    for outcome in save.save(system, names or None):
+        print(printable(outcome.describe(), 2000))
+        has_failed |= bool(outcome.problem)
     if not claims:
         print("The cluster has no claim with a volume.")
     if not names:
         _save_images(system)
-    has_failed = any(outcome.problem for outcome in outcomes) or (names and left_out)
     return ExitCode.FAILURE if has_failed else ExitCode.OK
 
 
 def _save_due(system: System) -> ExitCode:
     """Fail only if the API server has not recorded the problem for status. systemd then tries again soon."""
-    from ..volumes import save
+    from ..volumes import save, turn
 
     plan = generations.completed_plan(system)
     try:
         for outcome in save.save_due(system):
-            log.log(logging.WARNING if outcome.problem else logging.INFO, "%s", outcome.describe())
-        _back_up_etcd_after(system, plan)
-        _save_images(system)
+            log.log(logging.WARNING if outcome.problem else logging.INFO, "%s", printable(outcome.describe(), 2000))
+        uploads.complete_pair(system, plan, bundles.upload)
+        _save_images(system, is_scheduled=True)
     except ApiError:
         raise
+    except turn.TakenError as error:
+        log.info("%s", error.problem)
     except AgentError as error:
         log.warning("%s", error)
     return ExitCode.OK
 
 
-def _back_up_etcd_after(system: System, plan: int) -> None:
-    """Back up etcd once after a plan.
-
-    The claims go first: with a newer etcd than its data, a restored site would skip the plan's migrations.
-    If a claim's copy has failed, the plan of a site's restore warns about that.
-    """
-    newest = max(backups.written_here(system), default=None)
-    if 0 < plan <= time.time() and (newest is None or newest.precedes(plan)):
-        log.info("etcd is backed up in %s", backups.create(identity.environment(system)))
-
-
-def _save_images(system: System) -> None:
+def _save_images(system: System, *, is_scheduled: bool = False) -> None:
     """Copy the images from `nodebake images add`, if the cluster has ever had one. Status shows a failure."""
-    from ..volumes import added_images, session
+    from ..volumes import added_images, repair, session, survey
 
     content = local_content_service()
     if added_images.exist(content):
-        with session.writing(system) as (api, destination):
+        with session.writing(system, is_scheduled=is_scheduled) as opened:
+            destination = opened.contents.keys[-1].of_cluster(opened.contents.target)
             try:
+                repair.prepare(opened.contents, destination, is_unfinished=False)
                 added_images.save(content, destination)
             except AgentError as error:
-                session.note(api, problem=f"cannot copy the added container images: {error}")
+                survey.note(opened.api, problem=f"cannot copy the added container images: {error}")
                 raise
 
 
@@ -101,8 +94,8 @@ def list_backups() -> None:
     print("\n".join(lines) or "The backup target has no backup of this cluster's etcd.")
     if identity.identity(system).role != "control-plane":
         return
-    found = catalog.read(system)
-    by_claim = sorted(found.copies, key=lambda copy: copy.name)
+    with catalog.opened(system) as found:
+        by_claim = sorted(found.copies, key=lambda copy: copy.name)
     for name, copies in groupby(by_claim, key=lambda copy: copy.name):
         rows = [
             (copy.id, f"{copy.time:%Y-%m-%d %H:%M} UTC", f"{copy.size / 1e6:.1f} MB", ", ".join(copy.remarks))
@@ -114,13 +107,13 @@ def list_backups() -> None:
 
 
 def check() -> None:
-    """Read the whole repository. If it is intact, also apply the retention."""
+    """Read all copies, repair what is damaged, and apply the retention."""
     system = _control_plane()
-    from ..volumes import session, upkeep
+    from ..volumes import save
 
-    with session.writing(system) as (api, current):
-        upkeep.run(api, current)
-    print(f"The repository {current.name} is intact.")
+    if problems := save.check(system):
+        raise AgentError("\n  ".join(["the check has found problems:", *problems]))
+    print("The backup of the claims is intact.")
 
 
 def start_over(*, yes: bool) -> None:

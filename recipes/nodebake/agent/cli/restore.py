@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 from nodebake.protocol import paths
+from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.types import Json
 
@@ -73,16 +75,17 @@ def _restore_claim(
 
     system = System()
     if output:
-        _write_archive(restore_source.at_target(system, subject, copy_id)[0], output, dry_run=dry_run)
+        with restore_source.at_target(system, None, subject, copy_id) as (copy, _):
+            _write_archive(copy, output, dry_run=dry_run)
         return
     name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
-    with masters.connect(system, "nodebake:restore") as api:
+    with masters.connect(system, "nodebake:restore") as api, ExitStack() as stack:
         claim = get_object(api, volumes.claim_path(name))
         state = volumes.inspect(api, claim) if volumes.is_bound(claim) else None
         source: Source = None if empty else restore_source.on_nodes(system, api, subject, copy_id, state)
         needs_copy = source is not None and system.exists(paths.BACKUP_TARGET)
         if source is None and not empty:
-            source, found = restore_source.at_target(system, subject, copy_id)
+            source, found = stack.enter_context(restore_source.at_target(system, api, subject, copy_id))
             needs_copy = repository.last_good(found.copies, name) not in (None, source)
         if not claim and not other_name and not isinstance(source, Kept):
             remedy = "Create the claim first"
@@ -117,7 +120,7 @@ def _copy_again(system: System, name: str) -> None:
     print("Copying the claim, so that a later restore does not choose the replaced data. You can interrupt this.")
     for outcome in save.save_restored(system, name):
         print(printable(outcome.describe(), 2000))
-        if outcome.problem:
+        if outcome.problem and outcome.name == name:
             log.warning("WARNING: when the application works, run: kubectl nodebake backup volumes %s", name)
 
 
@@ -130,7 +133,8 @@ def _plan(api: Api, name: str, claim: Json, state: VolumeState | None, source: S
     if isinstance(source, Copy):
         lines = [f"new data: the copy {source.describe()}, {source.size / 1e6:.0f} MB"]
         if not source.is_consistent:
-            lines.append("warning: a pod could write during this copy. A database in it may be corrupt")
+            cause = "" if source.kind == Kind.LIVE_FILES else f" ({source.doubt})"
+            lines.append(f"warning: this copy is not consistent{cause}. A database in it may be corrupt")
     if isinstance(source, Copy | Kept) and source.directory:
         lines.append(f"replaces only the directory {printable(source.directory)} in the volume")
     if not claim and not get_object(api, _namespace_path(name)):

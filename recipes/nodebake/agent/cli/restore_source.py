@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -17,6 +18,7 @@ from ..volumes.recall import Kept
 from ..volumes.repository import Copy
 from ..volumes.restore import PAGE, VolumeState
 from ..volumes.set_aside import DELETED
+from ..volumes.survey import Record
 from ..volumes.swap import REPLACED
 
 log = logging.getLogger(__name__)
@@ -58,8 +60,8 @@ def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeSta
         return None
     if system.exists(paths.BACKUP_TARGET):
         try:
-            contents = catalog.read(system)
-            doubts += contents.problems
+            with catalog.opened(system) as contents:
+                doubts += contents.problems
             choices |= {copy.id: f"the copy {copy.describe()}" for copy in _last_of_each_claim(contents, name)}
         except AgentError as error:
             doubts.append(error.problem)
@@ -69,13 +71,21 @@ def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeSta
     raise AgentError(f"only you can choose the data for {name}", "\n  ".join(["Nothing was changed.", *lines]))
 
 
-def at_target(system: System, name: str, copy_id: str) -> tuple[Copy, catalog.Catalog]:
-    """Return the copy of NAMESPACE/CLAIM that a restore uses, and the contents of the backup target."""
+@contextmanager
+def at_target(system: System, api: Api | None, name: str, copy_id: str) -> Iterator[tuple[Copy, catalog.Catalog]]:
+    """Yield the copy of NAMESPACE/CLAIM that a restore uses, and the contents of the backup target.
+
+    Args:
+        system: This control plane.
+        api: A client that can read which other disks the cluster has used, or None.
+        name: NAMESPACE/CLAIM.
+        copy_id: The value of --copy, or "".
+    """
     if not system.exists(paths.BACKUP_TARGET):
         problem = f"this cluster has no backup target, and no node reports data of a deleted claim {name}"
         raise AgentError(problem, _without_data(name))
-    found = catalog.read(system)
-    return _choose_copy(found, name, copy_id), found
+    with catalog.opened(system) as found:
+        yield _choose_copy(found, name, copy_id, Record.read(api).targets if api else {}), found
 
 
 def _named(found: Sequence[Kept], copy_id: str, own: Sequence[str], doubts: Sequence[str]) -> Kept:
@@ -99,16 +109,13 @@ def _without_data(name: str) -> str:
     return f"Read {PAGE}. To continue without the data, run: kubectl nodebake restore {name} --empty"
 
 
-def _choose_copy(found: catalog.Catalog, name: str, copy_id: str) -> Copy:
+def _choose_copy(found: catalog.Catalog, name: str, copy_id: str, targets: Mapping[str, float]) -> Copy:
     for problem in found.problems:
         log.warning("WARNING: %s", problem)
     copies = [copy for copy in found.copies if copy_id in ("", copy.id)]
     if copy := repository.last_good(copies, name):
-        if not copy_id and found.may_hide_better(copy):
-            raise AgentError(
-                f"the newest copy of {name} may be among those that cannot be read",
-                f"Remove the cause. Or, to restore the copy {copy.describe()}, add: --copy {copy.id}",
-            )
+        if not copy_id and (objection := found.objection(copy, targets)):
+            raise objection
         # An application fills a new claim at once, so the newest copy may have only its initial files.
         if earlier := repository.last_good([other for other in copies if other.uid != copy.uid], name):
             print(

@@ -104,14 +104,15 @@ class Target:
                 file.writelines(f"{name}\n" for name in names)
                 self.rclone("delete from", "delete", f"--files-from-raw={file.name}", self.path())
 
-    def find(self, pattern: str) -> list[str]:
-        """Return the names of the files that match a pattern of rclone."""
-        return list(self.sizes(pattern))
+    def find(self, *patterns: str) -> list[str]:
+        """Return the names of the files that match any of these patterns of rclone."""
+        return list(self.sizes(*patterns))
 
-    def sizes(self, pattern: str) -> dict[str, int]:
-        """Return name -> bytes for the files that match a pattern of rclone."""
-        selection = f"--include=/{identity(self.system).cluster}/{pattern}"  # the cluster's directory may be missing
-        listing = self.rclone("list", "lsf", "--recursive", "--files-only", "--format=sp", selection, "target:")
+    def sizes(self, *patterns: str) -> dict[str, int]:
+        """Return name -> bytes for the files that match any of these patterns of rclone."""
+        cluster = identity(self.system).cluster  # its directory may be missing
+        selection = [f"--include=/{cluster}/{pattern}" for pattern in patterns]
+        listing = self.rclone("list", "lsf", "--recursive", "--files-only", "--format=sp", *selection, "target:")
         return {name: int(size) for size, name in re.findall(r"^(\d+);[^/\n]+/(.+)$", listing, re.MULTILINE)}
 
     def restic_variables(self, name: str) -> dict[str, str]:

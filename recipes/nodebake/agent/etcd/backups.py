@@ -37,7 +37,6 @@ log = logging.getLogger(__name__)
 TIMER = "nodebake-backup.timer"
 _SHARE = 0.1  # part of the file system that all backups may use together
 _RESERVE = 1 << 30  # bytes that stay free
-OVERDUE = timedelta(hours=13)  # two runs of the timer
 
 
 def create(environment: Mapping[str, str], *, is_before_update: bool = False) -> Path:

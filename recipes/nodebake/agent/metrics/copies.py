@@ -13,10 +13,17 @@ def samples(system: System) -> list[Sample]:
     if facts is None:
         return []
     record, claims = facts
-    covered = [(claim, {"claim": claim.name}) for claim in claims if claim.is_covered]
+    of_claims = []
+    for claim in claims:
+        if claim.is_covered:
+            labels = {"claim": claim.name}
+            of_claims += [
+                Sample(Gauge.CLAIM_COPY_TIMESTAMP_SECONDS, claim.last_time, labels),
+                Sample(Gauge.CLAIM_COPY_MAX_AGE_SECONDS, copies.max_age(system, claim).total_seconds(), labels),
+                Sample(Gauge.CLAIM_COPY_FAILED, bool(claim.result.problem or claim.result.doubt), labels),
+            ]
     return [
-        *(Sample(Gauge.CLAIM_COPY_TIMESTAMP_SECONDS, claim.last_time, labels) for claim, labels in covered),
-        *(Sample(Gauge.CLAIM_COPY_FAILED, bool(claim.result.problem), labels) for claim, labels in covered),
+        *of_claims,
         Sample(Gauge.UNPROTECTED_CLAIMS, sum(bool(claim.coverage.reason) for claim in claims)),
         Sample(Gauge.REPOSITORY_FAILED, bool(record.problem or record.damage)),
     ]

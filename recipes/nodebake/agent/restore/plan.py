@@ -94,7 +94,7 @@ def describe(
                 " update with --copy."
             )
     if not all(copy.is_consistent for copy in copies or ()):
-        yield "    A pod could write during a copy that is not consistent. A database in it may be corrupt."
+        yield "    A copy that is not consistent waits for your decision, because a database in it may be corrupt."
     yield from _DIFFERENT_TIMES
 
 

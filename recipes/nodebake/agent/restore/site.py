@@ -10,7 +10,8 @@ import os
 import shlex
 import subprocess
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -85,7 +86,8 @@ def restore(system: System, options: Options) -> None:
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
                 os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *options.without])  # noqa: S606
             control_planes.restore_etcd(system, index, progress, options.absent)
-            _restore_applications(system, progress, options)
+            with _opened_catalog(system) as found:
+                _restore_applications(system, found, progress, options)
             system.path(paths.SITE_RESTORE).unlink()
             _confirm_target(system, options)
     finally:
@@ -105,7 +107,8 @@ def _agree(
     ended = [] if is_restored else sorted(control_planes.clusters_to_end(system, available) - abandoned.keys())
     copies = None
     if installed.generation.number >= index.generation:
-        copies = _read_catalog(system).last_good_copies()
+        with _opened_catalog(system) as found:
+            copies = found.last_good_copies()
     print(*plan.describe(index, None if is_restored else backup, copies, ended), sep="\n")
     if options.dry_run:
         return None
@@ -139,9 +142,8 @@ def _install_generation(system: System, index: Index, progress: Progress) -> Non
     control_planes.wait_for_generation(system, index, progress)
 
 
-def _restore_applications(system: System, progress: Progress, options: Options) -> None:
+def _restore_applications(system: System, found: catalog.Catalog, progress: Progress, options: Options) -> None:
     """Restore images, Nodes and volumes. One failure does not stop the others."""
-    found = _read_catalog(system)
     outcomes = {}
     if found.problems:
         print("The copies that cannot be read may be the newest or the only ones of some claims and added images.")
@@ -161,13 +163,15 @@ def _restore_applications(system: System, progress: Progress, options: Options) 
         copies = [copy for copy in found.last_good_copies() if not found.may_hide_better(copy)]
         retired = [copy.name for copy in copies if copy.repository.is_retired]
         is_trusted = not retired or retired_keys.are_trusted(f"the copies of {', '.join(retired)}")
+        targets = survey.Record.read(api).targets
         for copy in copies:
             if copy.node in options.absent:
                 print(f"{copy.name}: left out, because it was on {copy.node}")
             elif copy.repository.is_retired and not is_trusted:
                 print(f"{copy.name}: left out, because its copy has a retired key")
             else:
-                outcomes[copy.name] = _attempt(copy.name, partial(restore_lost, api, copy))
+                objection = found.objection(copy, targets)
+                outcomes[copy.name] = _attempt(copy.name, partial(restore_lost, api, copy, objection))
     if failed := [name for name, has_succeeded in outcomes.items() if not has_succeeded]:
         raise AgentError(
             f"cannot finish the restore: the cluster runs, but lacks {abbreviate(failed)}",
@@ -255,8 +259,9 @@ def _confirm_target(system: System, options: Options) -> None:
     print("The site is restored. To find volumes that had no copy, run: sudo nodebake status")
 
 
-def _read_catalog(system: System) -> catalog.Catalog:
-    found = catalog.read(system)
-    for problem in found.problems:
-        log.warning("WARNING: %s", problem)
-    return found
+@contextmanager
+def _opened_catalog(system: System) -> Iterator[catalog.Catalog]:
+    with catalog.opened(system) as found:
+        for problem in found.problems:
+            log.warning("WARNING: %s", problem)
+        yield found

@@ -235,8 +235,10 @@ def _check_cluster_objects(system: System, status: Status) -> None:
         from . import copies, deleted_objects  # need `cryptography`, which only control planes have
 
         status.warnings += deleted_objects.warnings(system)
-        status.volumes, unprotected = copies.state(system)
-        status.warnings += unprotected
+        volumes = copies.state(system)
+        status.volumes = volumes.line
+        status.warnings += volumes.warnings
+        status.problems += volumes.problems
 
 
 def _check_addons(system: System, status: Status) -> None:

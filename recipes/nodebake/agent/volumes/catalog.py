@@ -1,15 +1,26 @@
-"""List the copies of all repositories at the backup target. Damage in one repository does not hide the others."""
+"""List the copies at the backup target. Damage in one place does not hide the other copies."""
 
 from __future__ import annotations
 
-from collections import defaultdict
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from pathlib import Path
+from datetime import UTC, datetime
+
+from nodebake.protocol.claims import Kind
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
 
 from ..etcd import backup_target
 from ..host.log import printable
 from ..host.system import System
-from .repository import Copy, Repository, RepositoryError, last_good, of_keys
+from .index import Contents, Entry, Moment
+from .repository import VOLUME, Copy, Repository, RepositoryError, digest_in, last_good, tags_of
+from .transfer import Taken
+
+DAMAGED = "damage at the backup target has destroyed parts of this copy"
+UNLISTED = "the target's list of copies had lost this copy, so nothing is known about it"
 
 
 @dataclass
@@ -17,16 +28,19 @@ class Catalog:
     """The readable contents of the backup target.
 
     Attributes:
-        repositories: The repositories that could be opened, the oldest first.
-        copies: Their copies, the oldest first. Those of a retired key count as older, because a thief could forge them.
-        problems: One line for each repository that cannot be read completely.
+        repositories: The cluster's repositories that could be opened, the oldest first. They have the added images.
+        copies: The copies of claims, the oldest first. Those of a retired key count as older, because a thief could
+            forge them.
+        problems: One line for each part that cannot be read.
         doubtful: The repositories whose contents may be older than something that cannot be read.
+        target: Index.id.
     """
 
     repositories: list[Repository] = field(default_factory=list)
     copies: list[Copy] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     doubtful: list[Repository] = field(default_factory=list)
+    target: str = ""
 
     def last_good_copies(self) -> list[Copy]:
         """Return the result of last_good() for each claim, sorted by name."""
@@ -37,32 +51,166 @@ class Catalog:
         """Return whether last_good() might choose another copy if everything could be read."""
         return copy.repository in self.doubtful or (copy.is_empty and bool(self.problems))
 
+    def objection(self, copy: Copy, targets: Mapping[str, float]) -> AgentError | None:
+        """Return why only the operator may choose this result of last_good(), or None.
 
-def read(system: System) -> Catalog:
-    """Return the catalog. Raise AgentError only if the target itself cannot be used."""
-    files = defaultdict(set)
+        Args:
+            copy: The copy.
+            targets: Record.targets.
+        """
+        option = f"to restore the copy {copy.describe()}, add: --copy {copy.id}"
+        if self.may_hide_better(copy):
+            problem = f"the newest copy of {copy.name} may be among those that cannot be read"
+            return AgentError(problem, f"Remove the cause. Or, {option}")
+        elsewhere = max((used for target, used in targets.items() if target != self.target), default=0)
+        if elsewhere > copy.time.timestamp():
+            when = f"{datetime.fromtimestamp(elsewhere, UTC):%Y-%m-%d %H:%M} UTC"
+            problem = f"the newest copy of {copy.name} may be on another backup disk, which was in use until {when}"
+            return AgentError(problem, f"Attach that disk. Or, {option}")
+        if not copy.is_consistent:
+            remedy = f"A database in it may be corrupt. Nevertheless, {option}"
+            if good := last_good([other for other in self.copies if other.is_consistent], copy.name):
+                remedy += f"\n  To restore the older copy {good.describe()}, add: --copy {good.id}"
+            return AgentError(f"the newest copy of {copy.name} is not consistent", remedy)
+        return None
+
+
+@contextmanager
+def opened(system: System) -> Iterator[Catalog]:
+    """Yield the catalog, whose copies can be read until the block ends. See read()."""
     with backup_target.attached(system) as target:
-        found = target.find("restic-*/{config,snapshots/*}")
-    for path in map(Path, found):
-        files[path.parts[0]].add(path.name)
-    catalog = Catalog()
+        yield read(Contents(target))
 
-    def note(problem: str) -> None:
-        catalog.problems.append(problem)
-        catalog.doubtful = list(catalog.repositories)
 
-    for repository in of_keys(system):
-        if names := files.pop(repository.name, None):
-            try:
-                snapshots = repository.snapshots()
-            except RepositoryError as error:
-                note(error.problem)
-                continue
-            catalog.repositories.append(repository)
-            catalog.copies += repository.copies_among(snapshots)
-            # restic skips a damaged snapshot, and succeeds. Files with other names are unfinished uploads.
-            if skipped := {name for name in names if len(name) == 64} - {snapshot["id"] for snapshot in snapshots}:
-                note(f"cannot read the snapshot {printable(min(skipped)[:8])} in the repository {repository.name}")
-    for name in sorted(files):  # a machine has all earlier keys, so these repositories are the newest
-        note(f"cannot read the repository {printable(name)}: this machine lacks its key, and needs a newer bundle")
+def read(contents: Contents) -> Catalog:
+    """Return the catalog. Raise AgentError only if the target itself cannot be used."""
+    catalog = Catalog(target=contents.index.id)
+    copies = listed_copies(contents)
+    unread_ids: set[str] = set()
+    for name in unlisted(contents):
+        try:
+            copies += [copy_of(contents, moment, *moment.entries) for moment in recovered(contents, name)]
+        except RepositoryError as error:
+            catalog.problems.append(error.problem)
+    for key in contents.keys:
+        repository = key.of_cluster(contents.target)
+        if repository.name in contents.files:
+            earlier, skipped = _read_earlier(catalog, contents, repository)
+            copies += earlier
+            unread_ids |= skipped
+            if skipped:
+                catalog.doubtful = list(catalog.repositories)
+
+    def position(snapshot: str) -> float:
+        return contents.index.earlier.get(snapshot, math.inf) + 0.5
+
+    def order(copy: Copy) -> tuple[int, float, int, datetime]:
+        rank = [key.digest for key in contents.keys].index(digest_in(copy.repository.name))
+        return rank, copy.run if copy.repository.is_of_claim else position(copy.snapshot), copy.run, copy.time
+
+    catalog.copies = sorted(copies, key=order)
+    last_unread = max(map(position, unread_ids), default=0)
+    last_copies = {copy.repository: copy for copy in catalog.copies if copy.repository.is_of_claim}
+    catalog.doubtful += [repository for repository, copy in last_copies.items() if copy.run < last_unread]
+    # A machine has all earlier keys, so these copies are the newest.
+    lacking = "cannot read the copies of the backup key {}: this machine lacks that key, and needs a newer bundle"
+    if newest := [*contents.problems, *map(lacking.format, contents.unknown_keys)]:
+        catalog.problems += newest
+        catalog.doubtful = [*catalog.repositories, *last_copies]
     return catalog
+
+
+def listed_copies(contents: Contents, namespace: str | None = None) -> list[Copy]:
+    """Return the copies in the index whose snapshots exist, the oldest first. This does not ask the target."""
+    entries = [pair for pair in contents.index.entries() if namespace in (None, pair[0].namespace)]
+    snapshots = {name: contents.snapshots(name) for name in {entry.repository for _, entry in entries}}
+    present = [(moment, entry) for moment, entry in entries if entry.taken.snapshot in snapshots[entry.repository]]
+    return [copy_of(contents, moment, entry) for moment, entry in present]
+
+
+def copy_of(contents: Contents, moment: Moment, entry: Entry) -> Copy:
+    """Return the copy that an entry of the index describes."""
+    return Copy(
+        snapshot=entry.taken.snapshot,
+        name=entry.claim,
+        time=datetime.fromtimestamp(entry.time, UTC),
+        size=entry.taken.size,
+        kind=entry.taken.kind,
+        directory=entry.taken.directory,
+        is_empty=entry.taken.is_empty,
+        before=moment.before,
+        uid=entry.uid,
+        node=entry.node,
+        repository=repository_named(contents, entry.repository),
+        run=moment.run,
+        doubt=entry.taken.doubt,
+        fingerprint=entry.taken.fingerprint,
+    )
+
+
+def repository_named(contents: Contents, name: str) -> Repository:
+    """Return the repository of a claim. This machine has its key."""
+    [key] = [key for key in contents.keys if key.digest == digest_in(name)]
+    return key.of_claim(contents.target, name.partition("/")[2])
+
+
+def unlisted(contents: Contents) -> list[str]:
+    """Return the names of the claims' repositories that have snapshots, although the index has none of them."""
+    listed = {entry.repository for _, entry in contents.index.entries()}
+    readable = [name for name in contents.files if "/" in name and digest_in(name) not in contents.unknown_keys]
+    return sorted(name for name in readable if name not in listed and contents.snapshots(name))
+
+
+def recovered(contents: Contents, name: str) -> list[Moment]:
+    """Return a moment for each snapshot of an unlisted repository. Its node has written all these facts."""
+    moments = []
+    for snapshot in sorted(repository_named(contents, name).snapshots(), key=_time_of):
+        tags = tags_of(snapshot)
+        claim = printable(tags.get("claim", ""), 400)
+        kind = Kind.LIVE_FILES if snapshot["paths"] == [VOLUME] else Kind.APPLICATION
+        taken = Taken(snapshot["id"], kind, _size_of(snapshot), False, tags.get("directory", ""), "", "", UNLISTED)
+        seconds = _time_of(snapshot).timestamp()
+        entry = Entry(claim, name.partition("/")[2], printable(tags.get("node", "")), name, seconds, taken)
+        moments.append(Moment(contents.next_run(), claim.partition("/")[0], seconds, entries=[entry]))
+    return moments
+
+
+def _read_earlier(catalog: Catalog, contents: Contents, repository: Repository) -> tuple[list[Copy], set[str]]:
+    """Return the copies that version 0.4.0 has written to a repository, and the IDs of the unreadable snapshots."""
+    try:
+        snapshots = repository.snapshots()
+    except RepositoryError as error:
+        catalog.problems.append(error.problem)
+        return [], contents.snapshots(repository.name)
+    catalog.repositories.append(repository)
+    # restic skips a damaged snapshot, and succeeds.
+    if skipped := contents.snapshots(repository.name) - {snapshot["id"] for snapshot in snapshots}:
+        catalog.problems.append(f"cannot read the snapshot {min(skipped)[:8]} in the repository {repository.name}")
+    return [_earlier_copy(repository, snapshot) for snapshot in snapshots if "claim" in tags_of(snapshot)], skipped
+
+
+def _earlier_copy(repository: Repository, snapshot: Json) -> Copy:
+    tags = tags_of(snapshot)
+    return Copy(
+        snapshot=snapshot["id"],
+        name=tags["claim"],
+        time=_time_of(snapshot),
+        size=_size_of(snapshot),
+        kind=next((kind for kind in Kind if kind == tags.get("kind")), Kind.LIVE_FILES),
+        directory=tags.get("directory", ""),
+        is_empty="empty" in tags,
+        before=int(tags["before"]) if tags.get("before", "").isdecimal() else None,
+        uid=tags.get("uid", ""),
+        node=tags.get("node", ""),
+        repository=repository,
+        run=int(tags["run"]) if tags.get("run", "").isdecimal() else 0,
+        doubt=DAMAGED if "original" in snapshot else "",  # `restic repair snapshots` has rewritten it
+    )
+
+
+def _time_of(snapshot: Json) -> datetime:
+    return datetime.fromisoformat(snapshot["time"]).astimezone(UTC)
+
+
+def _size_of(snapshot: Json) -> int:
+    return int(snapshot.get("summary", {}).get("total_bytes_processed", 0))

@@ -19,7 +19,7 @@ from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host.files import write_atomic
 from ..host.system import System
-from . import headroom, set_aside, tree
+from . import headroom, set_aside, still
 from .directory import Directory
 from .set_aside import Entry
 
@@ -65,7 +65,7 @@ class Expiry:
         node: The name of its Node.
         awaited: Returns the directories of the lost volumes that pods wait for. After a restore of etcd, a deleted
             claim can be back, and its data must then stay.
-        digests: Returns a claim's UID -> the result of tree.digest() for its verified copy.
+        digests: Returns a claim's UID -> the result of still.fingerprint() for its verified copy.
     """
 
     def __init__(
@@ -135,7 +135,12 @@ class Expiry:
     def _free_if_copied(self, entry: Entry, digest: str) -> bool:
         if entry.volume in self._awaited() or self._own_digests.get(entry.key, digest) != digest:
             return False
-        self._own_digests[entry.key] = tree.digest_of(Directory(self._system, entry.volume).work / entry.name)
+        try:
+            data = Directory(self._system, entry.volume).work / entry.name
+            self._own_digests[entry.key] = still.fingerprint(data)
+        except (AgentError, OSError) as error:
+            log.warning("cannot compare %s with its copy: %s", entry.key, error)
+            return False
         reason = "its disk runs short, and the backup target has the same data"
         return self._own_digests[entry.key] == digest and self._free(entry, reason)
 

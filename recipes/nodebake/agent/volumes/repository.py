@@ -1,8 +1,12 @@
 """Write and read the restic repositories at the backup target (https://restic.readthedocs.io, version 0.18).
 
-Each backup key has its own repository, CLUSTER/restic-DIGEST, whose password is that key. A new password would not be
-enough after a theft, because a password only wraps the repository's master key. A copy of a claim is a snapshot with
-one tar archive. Reading takes no lock, so it works on a full or read-only target. To write, use session.writing().
+Each claim has a repository, CLUSTER/claims-DIGEST/UID, whose password is derived from the backup key. So a node can
+read only the copies of its own claims. The cluster's repository, CLUSTER/restic-DIGEST, has the added images and the
+copies of version 0.4.0. Its password is the backup key.
+
+DIGEST names that key, and a new key gets new repositories. A new password would not be enough after a theft, because a
+password only wraps a repository's master key. Reading takes no lock, so it works on a full or read-only target.
+To write, use session.writing().
 """
 
 from __future__ import annotations
@@ -14,21 +18,21 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from enum import StrEnum
-from pathlib import Path
+from datetime import datetime
 from typing import IO
 from urllib.parse import quote, unquote
 
 from nodebake.protocol import paths
+from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
-from ..etcd import backup_target
+from ..etcd.backup_target import Target
 from ..host.system import System
 from .program import Program
 
 REMEDY = f"Read {paths.RUNBOOK}/back-up-volumes.md"
+VOLUME = "/volume"  # the place of a claim's files in a snapshot
 # restic repeats a failed request for 15 minutes, with growing pauses. A pause of 10 s means a lasting fault.
 _LASTING_FAULT = re.compile(rb"retrying after (\d\d[\d.]*s|\d+m\d)")
 # restic stores a snapshot only if this program succeeds. The second pipe confirms that the first one had all data.
@@ -39,45 +43,74 @@ class RepositoryError(AgentError):
     """restic has failed. The reason is in the target or the repository, and not in the data."""
 
 
-class Kind(StrEnum):
-    """The sources of a copy."""
+@dataclass(frozen=True)
+class Key:
+    """A backup key. `doit rekey backup-key` retires it."""
 
-    APPLICATION = "application"
-    IDLE_FILES = "idle-files"  # no pod could write to them
-    LIVE_FILES = "live-files"
+    text: str = field(repr=False)
+    is_retired: bool = False
+
+    @property
+    def digest(self) -> str:
+        """The key's name at the target."""
+        return _sha256(self.text)[:8]
+
+    def of_cluster(self, target: Target) -> Repository:
+        """Return the cluster's repository."""
+        return Repository(target, f"restic-{self.digest}", self.text, self.is_retired)
+
+    def of_claim(self, target: Target, uid: str) -> Repository:
+        """Return the repository of the claim with this UID."""
+        return Repository(target, f"claims-{self.digest}/{uid}", _sha256(self.text + uid), self.is_retired)
 
 
 @dataclass(frozen=True)
 class Repository:
-    """The repository of one backup key, which need not exist."""
+    """A repository, which need not exist.
 
-    system: System
-    key: str = field(repr=False)
+    Attributes:
+        target: The backup target.
+        name: The directory below that of the cluster.
+        password: The password.
+        is_retired: Its backup key is retired.
+    """
+
+    target: Target = field(compare=False)
+    name: str
+    password: str = field(repr=False)
     is_retired: bool = False
 
     @property
-    def name(self) -> str:
-        """The directory below that of the cluster."""
-        return f"restic-{hashlib.sha256(self.key.encode()).hexdigest()[:8]}"
+    def is_of_claim(self) -> bool:
+        """False for the cluster's repository."""
+        return "/" in self.name
 
-    def run(self, *arguments: str) -> str:
-        """Run a command of restic and return its output, or raise RepositoryError."""
-        with self._running(arguments) as restic:
+    def run(self, *arguments: str, directory: str = "/") -> str:
+        """Run a command of restic in a working directory, and return its output. Raise RepositoryError."""
+        with self._running(arguments, directory=directory) as restic:
             return restic.output.read().decode(errors="replace")
 
     def snapshots(self, *ids: str) -> list[Json]:
         """Return the snapshots with these IDs, or all, as restic describes them."""
         return list(json.loads(self.run("snapshots", "--no-lock", "--json", *ids)))
 
-    def copies(self, *ids: str) -> list[Copy]:
-        """Return the copies of claims with these IDs, or all, the oldest first."""
-        return self.copies_among(self.snapshots(*ids))
+    def check(self, subset: str) -> list[str] | None:
+        """Check the structure, and a part of the data such as "3/28".
 
-    def copies_among(self, snapshots: Iterable[Json]) -> list[Copy]:
-        """Return the copies of claims in a result of snapshots(), the oldest first."""
-        tagged = ((snapshot, _tags(snapshot)) for snapshot in snapshots)
-        found = [_copy(self, snapshot, tags) for snapshot, tags in tagged if "claim" in tags]
-        return sorted(found, key=lambda copy: (copy.run, copy.time))
+        Returns:
+            None if all is intact, and otherwise the IDs of the broken packs. Other damage leaves that list empty.
+        """
+        summary: Json = {}
+        try:
+            with self._running(["check", "--no-lock", "--json", f"--read-data-subset={subset}"]) as restic:
+                for line in restic.output:
+                    with suppress(ValueError):
+                        summary = json.loads(line)
+        except RepositoryError:
+            if not summary.get("num_errors"):
+                raise
+            return list(summary.get("broken_packs") or ())
+        return None
 
     @contextmanager
     def dump(self, snapshot: str, path: str) -> Iterator[IO[bytes]]:
@@ -118,14 +151,14 @@ class Repository:
         return str(re.findall(r"snapshot (\w+) saved", summary)[-1])
 
     @contextmanager
-    def _running(self, arguments: Sequence[str], descriptors: Sequence[int] = ()) -> Iterator[Program]:
-        command = [str(self.system.path(f"{paths.PROGRAMS}/restic")), "--no-cache", *arguments]
-        with (
-            backup_target.attached(self.system) as target,
-            closing(
-                Program(command, self._environment(target), descriptors=descriptors, fatal=_LASTING_FAULT)
-            ) as restic,
-        ):
+    def _running(
+        self, arguments: Sequence[str], descriptors: Sequence[int] = (), directory: str = "/"
+    ) -> Iterator[Program]:
+        program = str(self.target.system.path(f"{paths.PROGRAMS}/restic"))
+        command = ["env", f"--chdir={directory}", program, "--no-cache", *arguments]
+        variables = self._environment()
+        restic = Program(command, variables, descriptors=descriptors, fatal=_LASTING_FAULT, must_progress=True)
+        with closing(restic):
             yield restic
             self._check(arguments[0], restic)
 
@@ -134,10 +167,10 @@ class Repository:
             reason = restic.last_errors() or f"exit code {code}"
             raise RepositoryError(f"cannot use the repository {self.name}: restic {command} failed: {reason}", REMEDY)
 
-    def _environment(self, target: backup_target.Target) -> dict[str, str]:
+    def _environment(self) -> dict[str, str]:
         """Return all variables of restic. Those of root's shell could set a proxy, or another repository."""
-        variables = {"PATH": "/usr/bin:/bin", "HOME": "/", "TZ": "UTC", "RESTIC_PASSWORD": self.key}
-        return variables | target.restic_variables(self.name)
+        variables = {"PATH": "/usr/bin:/bin", "HOME": "/", "TZ": "UTC", "RESTIC_PASSWORD": self.password}
+        return variables | self.target.restic_variables(self.name)
 
 
 @dataclass(frozen=True)
@@ -145,21 +178,23 @@ class Copy:
     """A copy of a claim.
 
     Attributes:
-        id: The short ID of restic's snapshot.
+        snapshot: The ID of restic's snapshot. The copies of an unchanged claim share it.
         name: NAMESPACE/CLAIM.
         time: The beginning of the copy.
-        size: Bytes of the tar archive.
-        kind: The source of the archive.
-        directory: The place of the archive's contents, relative to the top of the volume. "" is the top.
-        is_empty: The archive has only directories.
+        size: Bytes on the volume's disk without holes, or the bytes of an archive.
+        kind: The source of the data.
+        directory: The place of the data, relative to the top of the volume. "" is the top.
+        is_empty: The copy has only directories.
         before: The number of the generation whose update made the copy, or None.
         uid: The UID of the claim, which changes if the claim is created again.
         node: The node of a local volume, or "".
         repository: The repository that has the copy.
-        run: Counts the runs that have written to the repository. It orders the copies, because a clock can be wrong.
+        run: Counts the runs that have written to the target. It orders the copies, because a clock can be wrong.
+        doubt: Why the copy is not consistent, if that is known, or "".
+        fingerprint: The result of still.fingerprint() for the volume, or "".
     """
 
-    id: str
+    snapshot: str
     name: str
     time: datetime
     size: int
@@ -171,11 +206,23 @@ class Copy:
     node: str
     repository: Repository
     run: int = 0
+    doubt: str = ""
+    fingerprint: str = ""
+
+    @property
+    def id(self) -> str:
+        """The short ID, which the operator types."""
+        return self.snapshot[:8]
+
+    @property
+    def is_archive(self) -> bool:
+        """True if the snapshot has one tar archive, and not the claim's files."""
+        return self.kind == Kind.APPLICATION or not self.repository.is_of_claim
 
     @property
     def is_consistent(self) -> bool:
-        """False if a pod could change the files during the copy."""
-        return self.kind != Kind.LIVE_FILES
+        """False if the files may be from different times, or incomplete."""
+        return self.kind != Kind.LIVE_FILES and not self.doubt
 
     @property
     def remarks(self) -> list[str]:
@@ -193,17 +240,16 @@ class Copy:
         return ", ".join([f"{self.id} of {self.time:%Y-%m-%d %H:%M} UTC", *self.remarks])
 
 
-def of_keys(system: System) -> list[Repository]:
-    """Return a repository for each of this machine's backup keys, the oldest first. The last is the current one."""
+def keys(system: System) -> list[Key]:
+    """Return this machine's backup keys, the oldest first. The last is the current one."""
     retired = (system.text(paths.RETIRED_BACKUP_KEYS) or "").split()
-    current = Repository(system, system.path(paths.ETCD_BACKUP_KEY).read_text().strip())
-    return [*(Repository(system, key, is_retired=True) for key in reversed(retired)), current]
+    current = Key(system.path(paths.ETCD_BACKUP_KEY).read_text().strip())
+    return [*(Key(text, is_retired=True) for text in reversed(retired)), current]
 
 
-def names_at_target(system: System) -> set[str]:
-    """Return the names of the cluster's repositories. Unlike restic, rclone fails quickly if the target is missing."""
-    with backup_target.attached(system) as target:
-        return {Path(name).parent.name for name in target.find("restic-*/config")}
+def digest_in(name: str) -> str:
+    """Return Key.digest for the name of a repository."""
+    return name.partition("-")[2][:8]
 
 
 def last_good(candidates: Sequence[Copy], name: str) -> Copy | None:
@@ -218,30 +264,20 @@ def file_name(claim: str) -> str:
 
 
 def read(copy: Copy) -> AbstractContextManager[IO[bytes]]:
-    """Return a context with a pipe that has a copy's archive. See Repository.dump()."""
-    return copy.repository.dump(copy.id, file_name(copy.name))
+    """Return a context with a pipe that has a copy as a tar archive. See Repository.dump()."""
+    if copy.is_archive:
+        return copy.repository.dump(copy.snapshot, file_name(copy.name))
+    return copy.repository.dump(f"{copy.snapshot}:{VOLUME}", "/")
 
 
-def _tags(snapshot: Json) -> dict[str, str]:
+def tags_of(snapshot: Json) -> dict[str, str]:
+    """Return name -> value for the tags of a result of Repository.snapshots()."""
     pairs = (tag.partition("=") for tag in snapshot.get("tags") or ())
     return {name: unquote(value) for name, _, value in pairs}
 
 
-def _copy(repository: Repository, snapshot: Json, tags: Mapping[str, str]) -> Copy:
-    return Copy(
-        id=snapshot["short_id"],
-        name=tags["claim"],
-        time=datetime.fromisoformat(snapshot["time"]).astimezone(UTC),
-        size=snapshot.get("summary", {}).get("total_bytes_processed", 0),
-        kind=next((kind for kind in Kind if kind == tags.get("kind")), Kind.LIVE_FILES),
-        directory=tags.get("directory", ""),
-        is_empty="empty" in tags,
-        before=int(tags["before"]) if tags.get("before", "").isdecimal() else None,
-        uid=tags.get("uid", ""),
-        node=tags.get("node", ""),
-        repository=repository,
-        run=int(tags["run"]) if tags.get("run", "").isdecimal() else 0,
-    )
+def _sha256(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 @contextmanager

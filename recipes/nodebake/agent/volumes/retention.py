@@ -1,41 +1,95 @@
-"""Decide which copies of claims are kept. All functions are pure.
+"""Decide which copies of claims, and which saved objects, are kept. All functions are pure.
 
-The rules count copies, and give them no age. So a site that was without power for months loses none.
+Everything stays for 48 hours. The other rules count copies, and give them no age. So a site that was without power
+for months still has its last copies.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
+from .index import Moment
 from .repository import Copy
 
+_RECENT = timedelta(hours=48)
 _KEPT_PER_TIER = 8
 _TIERS = ("%Y-%m-%d", "%G-%V")  # days and weeks
 _KEPT_CLAIMS = 4  # of the same name
 
 
-def expired(copies: Sequence[Copy], way_back: int) -> list[Copy]:
-    """Return the copies to delete.
+def expired(copies: Sequence[Copy], way_back: int, now: datetime) -> list[Copy]:
+    """Return the copies that no claim needs.
 
     Args:
-        copies: All copies of a repository, the oldest first.
+        copies: The copies, the oldest first.
         way_back: The number of the generation to which a rollback returns, or 0 if there is none.
+        now: The present time.
     """
-    # Empty copies have their own series, so they never displace a copy with data.
-    series: dict[tuple[str, bool], list[Copy]] = defaultdict(list)
+    # Empty and inconsistent copies have series of their own, so they never displace a good copy.
+    series: dict[tuple[str, bool, bool], list[Copy]] = defaultdict(list)
     for copy in copies:
-        series[copy.name, copy.is_empty].append(copy)
-    kept = {copy.id for members in series.values() for copy in _retained(members)}
-    return [copy for copy in copies if copy.id not in kept and (copy.before or 0) <= way_back]
+        if not copy.repository.is_retired:
+            series[copy.name, copy.is_empty, copy.is_consistent].append(copy)
+    dispensable: set[Copy] = set()
+    for (name, is_empty, _), members in series.items():
+        kept = {members[position] for position in _retained([copy.time for copy in members], now)}
+        # An application fills a new claim with initial files, so its copies are not empty.
+        last_of_each_claim = {copy.uid: copy for copy in members}
+        kept.update(list(last_of_each_claim.values())[-_KEPT_CLAIMS:])
+        dispensable.update(set(members) - kept, _superseded(members, series.get((name, is_empty, True), []), now))
+    return [copy for copy in copies if copy in dispensable and (copy.before or 0) <= way_back]
 
 
-def _retained(series: Sequence[Copy]) -> Iterator[Copy]:
-    yield from series[-_KEPT_PER_TIER:]
+def remaining(moments: Sequence[Moment], copies: Sequence[Copy], way_back: int, now: datetime) -> list[Moment]:
+    """Return what stays of one namespace's moments.
+
+    A namespace keeps whole moments by the same rules as a claim. Any other moment keeps its objects for as long as it
+    has a copy that its claim needs.
+
+    Args:
+        moments: The moments, the oldest first.
+        copies: Their copies whose snapshots exist.
+        way_back: See expired().
+        now: The present time.
+    """
+    whole = {moment.run for moment in moments if (moment.before or 0) > way_back}
+    whole |= {moment.run for moment in moments if _time_of(moment) > now - _RECENT}
+    last_whole = max((moment.run for moment in moments if moment.is_whole), default=0)
+    # Incomplete moments are all that a namespace has for as long as one of its claims cannot be copied.
+    for series in ([m for m in moments if m.is_whole], [m for m in moments if m.run > last_whole and m.objects]):
+        whole |= {series[position].run for position in _retained(list(map(_time_of, series)), now)}
+    needed = {(copy.run, copy.name) for copy in set(copies) - set(expired(copies, way_back, now))}
+    kept = []
+    for moment in moments:
+        entries = [entry for entry in moment.entries if (moment.run, entry.claim) in needed]
+        if moment.run in whole or (entries and entries == moment.entries):
+            kept.append(moment)
+        elif entries:
+            kept.append(replace(moment, entries=entries, is_whole=False))
+    return kept
+
+
+def _retained(times: Sequence[datetime], now: datetime) -> Iterator[int]:
+    """Yield the positions in a series that stay."""
+    positions = range(len(times))
+    yield from (position for position in positions if times[position] > now - _RECENT)
+    yield from positions[-_KEPT_PER_TIER:]
     for period in _TIERS:
-        last_of_each = {copy.time.strftime(period): copy for copy in series}
+        last_of_each = {times[position].strftime(period): position for position in positions}
         yield from list(last_of_each.values())[-_KEPT_PER_TIER:]
-    yield from [copy for copy in series if copy.is_consistent][-1:]
-    # An application fills a new claim with initial files, so its copies are not empty.
-    last_of_each_claim = {copy.uid: copy for copy in series}
-    yield from list(last_of_each_claim.values())[-_KEPT_CLAIMS:]
+
+
+def _superseded(members: Sequence[Copy], consistent: Sequence[Copy], now: datetime) -> Iterator[Copy]:
+    """Yield the inconsistent copies of the claims that have had consistent ones for longer than any tier reaches."""
+    horizon = now - timedelta(weeks=_KEPT_PER_TIER)
+    newest = {copy.uid: copy.time for copy in consistent}
+    for copy in members:
+        if not copy.is_consistent and copy.time < horizon < newest.get(copy.uid, horizon):
+            yield copy
+
+
+def _time_of(moment: Moment) -> datetime:
+    return datetime.fromtimestamp(moment.time, UTC)

@@ -1,84 +1,73 @@
-"""Copy claims to the backup target, and record each result for status."""
+"""Run the jobs of several namespaces side by side, so that no tenant can stop the copies of the others."""
 
 from __future__ import annotations
 
 import logging
+import queue
+import threading
 import time
-from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import cache, partial
 
-from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
 
-from ..host import generations
+from ..host.identity import identity
 from ..host.system import System
 from ..kube import masters
-from ..kube.client import Api
-from . import node, proofs, session, survey, transfer, upkeep
-from .directory import LocalVolume
-from .repository import Copy, Kind, Repository, RepositoryError
-from .survey import Claim, Record, Result
-from .transfer import Limits
+from . import catalog, proofs, schedule, session, survey, turn, upkeep
+from .collector import Collector
+from .moment import ObjectsOutcome, Outcome, Saver
+from .objects import Objects
+from .schedule import Job
+from .session import Session
+from .survey import Claim, Record
 
 log = logging.getLogger(__name__)
 
-_INTERVAL_S = 6 * 3600
-_RETRY_S = 3600
-_PROVISIONER = "pv.kubernetes.io/provisioned-by"
-_NAMESPACE_SHARE = 3  # times the limit of one claim, after which a namespace's other claims are left out
+_SLOTS = 2
+_LONG_S = 120  # a job that has run for longer no longer takes a slot
+_MAX_JOBS = 8
+_SURVEY_S = 120  # while long jobs run, the other namespaces become due again
+_POLL_S = 0.05
+_NOTING = threading.Lock()  # all jobs change one field of the record
+
+AnyOutcome = Outcome | ObjectsOutcome
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """The result for one claim.
-
-    Attributes:
-        name: NAMESPACE/CLAIM.
-        copy: The new copy, or None.
-        problem: Why there is no new copy, or why it may be unusable. "" after a success.
-        last_good: The description of the last good copy, or "". It is known even if the target is missing.
-    """
-
-    name: str
-    copy: Copy | None
-    problem: str = ""
-    last_good: str = ""
-
-    def describe(self) -> str:
-        """Return one line for the operator."""
-        if self.copy:
-            return f"{self.name}: copy {self.copy.describe()}{f', but {self.problem}' if self.problem else ''}"
-        fallback = f"The last good copy is {self.last_good}" if self.last_good else "No earlier copy is known"
-        return f"cannot copy {self.name}: {self.problem}. {fallback}"
-
-
-def save(system: System, names: Collection[str] | None = None, *, before: int | None = None) -> list[Outcome]:
-    """Copy the claims that the backup covers, and return an outcome for each.
+def save(system: System, names: Collection[str] | None = None, *, before: int | None = None) -> Iterator[AnyOutcome]:
+    """Copy the claims that the backup covers, save their namespaces' objects, and yield an outcome for each.
 
     Args:
         system: This control plane, which has a backup target.
-        names: NAMESPACE/CLAIM of the claims to copy, or None for all.
+        names: NAMESPACE/CLAIM of the claims to copy, or None for all claims and all namespaces.
         before: The number of the generation that an update is about to install.
 
     Raises:
         ApiError, OSError: The claims cannot be listed.
+        AgentError: The target cannot be used, and there is no claim whose outcome could say so.
     """
-    with masters.connect(system, session.USER) as api:
-        chosen = [claim for claim in _covered(api) if names is None or claim.name in names]
-    if not chosen:
-        return []
-    outcomes: list[Outcome] = []
+    with masters.connect(system, turn.USER) as api:
+        missing = {claim.name: claim for claim in survey.read(api, True) if _is_chosen(claim, names)}
+    if names is not None and not missing:
+        return
+    problem = "another control plane has taken over the backup target"
     try:
-        with session.writing(system) as (api, destination):
-            for outcome in _save_each(api, destination, chosen, before):
-                outcomes.append(outcome)
+        with session.writing(system) as opened:
+            for outcome in _run(opened, schedule.requested(opened, names, before)):
+                missing.pop(outcome.name, None)
+                yield outcome
+            if not opened.should_end.is_set():
+                problem = "the backup no longer covers the claim"
     except (AgentError, OSError) as error:
-        outcomes += [Outcome(claim.name, None, str(error), claim.result.last_good) for claim in chosen[len(outcomes) :]]
-    return outcomes
+        if not missing:
+            raise
+        problem = str(error)
+    yield from (Outcome(name, None, problem, claim.result.last_good) for name, claim in missing.items())
 
 
-def save_restored(system: System, name: str) -> list[Outcome]:
+def save_restored(system: System, name: str) -> Iterator[AnyOutcome]:
     """Copy a claim like save(). If this process is killed, or the target is missing, the next scheduled run does so."""
     make_due(system, name)
     return save(system, [name])
@@ -86,99 +75,139 @@ def save_restored(system: System, name: str) -> list[Outcome]:
 
 def make_due(system: System, name: str) -> None:
     """Let the next scheduled run copy the claim NAMESPACE/CLAIM."""
-    with masters.connect(system, session.USER) as api:
-        for claim in _covered(api):
-            if claim.name == name:
+    with masters.connect(system, turn.USER) as api:
+        for claim in survey.read(api, True):
+            if _is_chosen(claim, [name]):
                 survey.record(api, claim, replace(claim.result, attempted=0))
 
 
-def save_due(system: System) -> Iterator[Outcome]:
-    """Copy the claims whose time has come, and look after the repository once a day. The timer runs this."""
-    with session.writing(system) as (api, destination):
-        plan = generations.completed_plan(system)
-        due = [claim for claim in _covered(api) if _is_due(claim.result, plan)]
-        due.sort(key=lambda claim: claim.result.attempted)
+def save_due(system: System) -> Iterator[AnyOutcome]:
+    """Save the namespaces whose time has come, and look after the repositories. The timer runs this.
+
+    Raises:
+        TakenError: Another process works at the target, or this run has given way to one.
+    """
+    with session.writing(system, is_scheduled=True) as opened:
+        yield from _run(opened, schedule.due(opened), partial(schedule.due, opened))
+        if not opened.should_end.is_set():
+            if upkeep.is_check_due(opened.contents, upkeep.CLUSTER):
+                _look_after_cluster(opened, is_thorough=False)
+            proofs.renew(opened.api, catalog.listed_copies(opened.contents), opened.contents.index.damaged)
+    if opened.should_end.is_set():
+        raise turn.TakenError("the run has given way to a command, and continues later")
+
+
+def check(system: System) -> list[str]:
+    """Read all copies, repair the repositories, and delete what has expired. Return the problems that remain."""
+    with session.writing(system) as opened:
+        contents = opened.contents
+        jobs = [replace(schedule.upkeep_only(job), is_thorough=True) for job in schedule.everything(opened)]
+        before = set(catalog.listed_copies(contents))
+        list(_run(opened, jobs))
+        _look_after_cluster(opened, is_thorough=True)
+        if contents.index.damaged:
+            names = {copy.name for copy in before if copy.repository.name in contents.index.damaged}
+            for outcome in _run(opened, schedule.requested(opened, names, None)):
+                log.info("%s", outcome.describe())
+            namespaces = {name.partition("/")[0] for name in names}
+            list(_run(opened, [job for job in jobs if job.namespace in namespaces]))
+            _look_after_cluster(opened, is_thorough=True)
+        lost = [copy for copy in catalog.listed_copies(contents) if copy.doubt == catalog.DAMAGED]
+        problems = [f"{copy.name}: copy {copy.describe()}: {copy.doubt}" for copy in lost if copy not in before]
+        return list(filter(None, [Record.read(opened.api).problem, session.damage(contents), *problems]))
+
+
+def _is_chosen(claim: Claim, names: Collection[str] | None) -> bool:
+    return claim.is_covered and (names is None or claim.name in names)
+
+
+def _look_after_cluster(opened: Session, *, is_thorough: bool) -> None:
+    uids = {claim.uid for claim in survey.read(opened.api, True)}
+    try:
+        upkeep.of_cluster(opened.contents, uids, is_thorough=is_thorough)
+    except AgentError as error:
+        _report(opened.system, error)
+
+
+def _report(system: System, error: Exception) -> None:
+    """Let status show why the upkeep has failed. The next run tries again."""
+    log.warning("%s", error)
+    with masters.connect(system, turn.USER) as api:
+        survey.note(api, problem=f"{identity(system).node} {error}")
+
+
+@dataclass(frozen=True)
+class _Running:
+    future: Future[None]
+    began: float
+
+    @property
+    def is_long(self) -> bool:
+        return time.monotonic() - self.began > _LONG_S
+
+
+def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = list) -> Iterator[AnyOutcome]:
+    """Yield the outcomes of the jobs, and of those that become due meanwhile."""
+    outcomes: queue.SimpleQueue[AnyOutcome] = queue.SimpleQueue()
+    waiting = list(jobs)
+    running: dict[str, _Running] = {}
+    long_namespaces: set[str] = set()  # they run only once, so that the run ends
+    surveyed_at = time.monotonic()
+    with masters.connect(opened.system, turn.USER) as api, ThreadPoolExecutor(_MAX_JOBS) as pool:
+        collector = cache(partial(Collector, api))
+        collecting = threading.Lock()
+
+        def collect(namespace: str) -> Objects:
+            with collecting:
+                return collector().collect(namespace)
+
         try:
-            yield from _save_each(api, destination, due, None)
-        finally:
-            upkeep.run_if_due(api, destination)  # this may also free a full target
-        proofs.renew(api, destination)
+            while running or waiting or not outcomes.empty():
+                if opened.should_end.is_set():
+                    waiting.clear()
+                elif running and not waiting and time.monotonic() - surveyed_at > _SURVEY_S:
+                    waiting = [job for job in due() if job.namespace not in {*running, *long_namespaces}]
+                    surveyed_at = time.monotonic()
+                    collector.cache_clear()
+                while waiting and _has_slot(running.values()):
+                    job = waiting.pop(0)
+                    future = pool.submit(_work, opened, job, collect, outcomes.put)
+                    running[job.namespace] = _Running(future, time.monotonic())
+                for namespace in [name for name, started in running.items() if started.future.done()]:
+                    if running[namespace].is_long:
+                        long_namespaces.add(namespace)
+                    running.pop(namespace).future.result()
+                try:
+                    outcome = outcomes.get(timeout=_POLL_S)
+                except queue.Empty:
+                    continue
+                yield outcome
+        except BaseException:
+            opened.should_end.set()  # the pool waits for its threads
+            raise
 
 
-def _covered(api: Api) -> list[Claim]:
-    return [claim for claim in survey.read(api, True) if claim.is_covered]
+def _has_slot(running: Collection[_Running]) -> bool:
+    return len(running) < _MAX_JOBS and sum(not started.is_long for started in running) < _SLOTS
 
 
-def _is_due(result: Result, plan: int) -> bool:
-    """An update outdates all copies: it may have migrated the data, or retired the key of their repository."""
-    if result.plan < plan and not result.problem:
-        return True
-    return abs(time.time() - result.attempted) > (_RETRY_S if result.problem else _INTERVAL_S)
-
-
-def _save_each(api: Api, destination: Repository, chosen: Sequence[Claim], before: int | None) -> Iterator[Outcome]:
-    """Yield an outcome for each claim, or raise RepositoryError if the other claims would fail in the same way."""
-    if not chosen:
-        return
-    tags = {"run": str(max((copy.run for copy in destination.copies()), default=0) + 1)}
-    if before is not None:
-        tags["before"] = str(before)
-    damage = Record.read(api).damage
-    spent_s: Counter[str] = Counter()
-    for claim in chosen:
-        namespace = claim.manifest["metadata"]["namespace"]
-        started = time.monotonic()
-        plan = generations.completed_plan(destination.system)
-        try:
-            limits = Limits.of(api.call("GET", f"/api/v1/namespaces/{namespace}"))
-            if spent_s[namespace] > _NAMESPACE_SHARE * limits.seconds:
-                raise AgentError("the other claims of its namespace have used up the time")
-            claim = survey.refreshed(api, claim)  # the other claims, or the wait for the turn, may have taken hours
-            # If this process is killed, the claim stays due, but the next run copies the other claims first.
-            attempted = max(claim.result.attempted, time.time() - _INTERVAL_S)
-            survey.record(api, claim, replace(claim.result, attempted=attempted))
-            snapshot = _copy(api, destination, claim, limits, tags)
-        except (AgentError, OSError) as error:
-            survey.record(api, claim, replace(claim.result, attempted=time.time(), problem=str(error)))
-            if isinstance(error, RepositoryError):
-                raise
-            yield Outcome(claim.name, None, str(error), claim.result.last_good)
-        else:
-            [copy] = destination.copies(snapshot)
-            last_good = claim.result.last_good if copy.is_empty and claim.result.last_good else copy.describe()
-            result = Result(time.time(), "", copy.time.timestamp(), copy.is_consistent, last_good, plan)
-            survey.record(api, claim, result)
-            yield Outcome(claim.name, copy, damage, claim.result.last_good)  # a new copy shares the data of older ones
-        spent_s[namespace] += round(time.monotonic() - started)
-
-
-def _copy(api: Api, destination: Repository, claim: Claim, limits: Limits, run_tags: dict[str, str]) -> str:
-    """Copy a claim, and return the ID of its snapshot."""
-    command = claim.coverage.command
-    volume = LocalVolume.of(claim.volume)
-    tags = {"claim": claim.name, "uid": claim.manifest["metadata"]["uid"], "node": volume.node if volume else ""}
-    tags |= run_tags
-    writers = claims.writers(claim.manifest, claim.pods)
-
-    def confirm() -> None:
-        if tags["kind"] == Kind.IDLE_FILES:
-            present = claims.writers(claim.manifest, survey.refreshed(api, claim).pods)
-            if {pod["metadata"]["uid"] for pod in present} - {pod["metadata"]["uid"] for pod in writers}:
-                raise AgentError("a pod has begun to use the claim during the copy")
-
-    log.info("copying %s", claim.name)
-    if command:
-        # A pod may run on a volume of the cluster file that an empty cluster has filled before etcd was restored.
-        is_declared = _PROVISIONER not in claims.annotations_of(claim.volume)
-        if volume and is_declared and node.run(api, volume, "inspect")["is_lost"]:
-            raise AgentError("the volume's data is gone", f"To restore it: sudo nodebake restore {claim.name}")
-        tags |= {"kind": Kind.APPLICATION, "directory": command.directory}
-        place = [f"--namespace={claim.manifest['metadata']['namespace']}", f"--container={command.container}"]
-        words = [*node.KUBECTL, "exec", *place, f"pod/{command.pod}", "--", *command.words]
-        return transfer.store(destination, words, tags, limits, confirm)
-    if volume is None:
-        raise AgentError(claim.coverage.reason)
-    tags["kind"] = Kind.LIVE_FILES if any(map(claims.is_active, writers)) else Kind.IDLE_FILES
-    options = ["--idle"] if tags["kind"] == Kind.IDLE_FILES else []
-    with node.command(api, volume, "pack", *options) as packing:
-        return transfer.store(destination, packing, tags, limits, confirm)
+def _work(opened: Session, job: Job, collect: Callable[[str], Objects], report: Callable[[AnyOutcome], None]) -> None:
+    with masters.connect(opened.system, turn.USER) as api:
+        if job.chosen or job.saves_objects:
+            problem = job.mistake
+            for outcome in Saver(opened, api, job).run(collect):
+                report(outcome)
+                if isinstance(outcome, ObjectsOutcome):
+                    problem = outcome.problem or problem
+            with _NOTING:
+                earlier = Record.read(api).unsaved
+                unsaved = {name: text for name, text in {**earlier, job.namespace: problem[:500]}.items() if text}
+                if unsaved != earlier:
+                    survey.note(api, unsaved=unsaved)
+        is_due = job.is_thorough or (job.has_upkeep and upkeep.is_due(opened.contents, job.namespace))
+        if is_due and not opened.should_end.is_set():
+            unfinished = {claim.uid: survey.refreshed(api, claim).result.unfinished_since for claim in job.covered}
+            try:
+                upkeep.of_namespace(opened.contents, job.namespace, unfinished, is_thorough=job.is_thorough)
+            except AgentError as error:
+                _report(opened.system, error)

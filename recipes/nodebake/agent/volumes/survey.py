@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
@@ -25,27 +26,33 @@ RESULT = "nodebake.local/backup-result"  # on the PersistentVolume, where no ten
 
 @dataclass(frozen=True)
 class Record:
-    """The cluster's facts about its repository. Times are seconds since 1970, or 0.
+    """The cluster's facts about its backup target. Times are seconds since 1970, or 0.
 
     Attributes:
-        repositories: Name -> ID, for each repository that the cluster has written to.
+        repositories: Name -> ID, for each repository that version 0.4.0 has written to.
         holder: The machine that has taken the last turn to write.
         renewed: The time at which the holder was last at work.
-        writer: The last machine that could open the repository.
-        written: The time at which that machine last used the repository.
-        problem: Why the repository cannot be used, or "".
-        checked: The time of the last check.
-        damage: The finding of that check, or "".
+        wanted: The time at which a command last asked a scheduled run for the turn.
+        writer: The last machine that could open the target.
+        written: The time at which that machine last used the target.
+        problem: Why the target cannot be used, or "".
+        damage: The findings of the last checks at the attached target, or "".
+        targets: Index.id -> the time of the last use, for the last targets. The attached one comes last.
+        begun_again: The time at which the attached target was found empty, although the cluster had used another one.
+        unsaved: Namespace -> why its objects are not saved as it wishes.
     """
 
     repositories: dict[str, str] = field(default_factory=dict)
     holder: str = ""
     renewed: float = 0
+    wanted: float = 0
     writer: str = ""
     written: float = 0
     problem: str = ""
-    checked: float = 0
     damage: str = ""
+    targets: dict[str, float] = field(default_factory=dict)
+    begun_again: float = 0
+    unsaved: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, config_map: Json) -> Record:
@@ -69,6 +76,10 @@ class Result:
         is_consistent: Whether that copy is consistent.
         last_good: The description of the last good copy, or "".
         plan: ClusterTarget.completed_plan at the beginning of the last copy.
+        target: The Index.id of the target that all these facts are about, or "" if version 0.4.0 has written them.
+        doubt: Why the last copy is not consistent, with the remedies, or "".
+        unfinished_since: The beginning of the attempts whose data the next attempt can use, or 0.
+        interval_s: The seconds between the copies of the claim's namespace, or 0 if they are unknown.
     """
 
     attempted: float = 0
@@ -77,6 +88,10 @@ class Result:
     is_consistent: bool = True
     last_good: str = ""
     plan: int = 0
+    target: str = ""
+    doubt: str = ""
+    unfinished_since: float = 0
+    interval_s: float = 0
 
 
 _RECORD = Reader(
@@ -98,6 +113,16 @@ class Claim:
     coverage: Coverage
 
     @property
+    def uid(self) -> str:
+        """The UID, which changes if the claim is created again."""
+        return str(self.manifest["metadata"]["uid"])
+
+    @property
+    def namespace(self) -> str:
+        """The name of the namespace."""
+        return self.name.partition("/")[0]
+
+    @property
     def is_covered(self) -> bool:
         """True if the backup copies the claim."""
         return self.coverage.method in (Method.COMMAND, Method.FILES)
@@ -112,7 +137,7 @@ class Claim:
             results = _RESULTS.parse(claims.annotations_of(self.volume).get(RESULT, "{}"))
         except UnreadableRecord as error:
             return Result(problem=str(error))
-        return results.get(self.manifest["metadata"]["uid"], Result())
+        return results.get(self.uid, Result())
 
     @property
     def last_time(self) -> float:
@@ -146,6 +171,16 @@ def record(api: Api, claim: Claim, result: Result) -> None:
     path = f"{VOLUMES}/{claim.volume['metadata']['name']}"
     with suppress(ApiError):  # the volume may have been deleted. Otherwise status reports an overdue copy
         api.call("PATCH", path, {"metadata": {"annotations": {RESULT: text}}}, kind=MERGE)
+
+
+def note(api: Api, **fields: object) -> None:
+    """Change fields of the cluster's record."""
+    api.call("PATCH", RECORD, {"data": encoded(fields)}, kind=MERGE)
+
+
+def encoded(fields: Mapping[str, object]) -> dict[str, str]:
+    """Return fields of the cluster's record as the data of its ConfigMap."""
+    return {name: json.dumps(value) for name, value in fields.items()}
 
 
 def _pods_by_claim(api: Api, namespace: str) -> dict[str, list[Json]]:

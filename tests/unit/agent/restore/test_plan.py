@@ -16,8 +16,9 @@ from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host.system import System
 from nodebake.agent.restore import control_planes, plan, typed_target
 from nodebake.agent.restore.bundles import Index
-from nodebake.agent.volumes.repository import Copy, Kind
+from nodebake.agent.volumes.repository import Copy
 from nodebake.protocol import paths
+from nodebake.protocol.claims import Kind
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.record import ClusterRecord, Finished

@@ -46,11 +46,13 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
     monkeypatch.setattr(site, "_end_restored_rollout", lambda system: "")
     monkeypatch.setattr(site, "_RETRY_S", 0)
     steps.catalog = catalog.Catalog([steps.repository], [steps.copy])
-    monkeypatch.setattr(catalog, "read", lambda system: steps.catalog)
+    monkeypatch.setattr(catalog, "opened", lambda system: nullcontext(steps.catalog))
+    monkeypatch.setattr(survey.Record, "read", lambda api: survey.Record())
     steps.masters.connect.return_value = nullcontext()
     steps.added_images.restore.return_value = []
     steps.repository.is_retired = False
     steps.copy.configure_mock(name="shop/data", is_empty=False, repository=steps.repository)
+    steps.copy.time.timestamp.return_value = 1
     return steps
 
 
@@ -79,7 +81,7 @@ def test_a_damaged_bundle_stops_only_a_machine_that_needs_it(
 def test_workers_are_admitted_only_after_a_restore_of_etcd(steps: Mock, tmp_path: Path, is_restored: bool) -> None:
     system = System(tmp_path)
     generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=is_restored)))
-    site._restore_applications(system, Progress("backup"), OPTIONS)
+    site._restore_applications(system, steps.catalog, Progress("backup"), OPTIONS)
     assert steps.nodes.bring_back.called == is_restored
 
 
@@ -96,14 +98,14 @@ def test_the_hooks_wait_for_the_pods_of_restored_claims(
     steps.claims.side_effect = [[claim("shop/data", ready), claim("shop/lost", "False")] for ready in ("False", "True")]
     system = System(tmp_path)
     generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=True)))
-    site._restore_applications(system, Progress("backup"), OPTIONS)
+    site._restore_applications(system, steps.catalog, Progress("backup"), OPTIONS)
     assert steps.claims.call_count == checks
 
 
 def test_volumes_return_even_if_the_new_backup_of_etcd_fails(steps: Mock, tmp_path: Path) -> None:
     steps.backups.create.side_effect = EtcdError("no space")
     with pytest.raises(AgentError, match="lacks a new backup of etcd"):
-        site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
+        site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
     assert steps.restore_lost.called
 
 
@@ -115,7 +117,7 @@ def test_a_copy_that_may_not_be_the_newest_needs_an_answer(
     steps.catalog.doubtful = [steps.repository] if is_doubtful else []
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     with nullcontext() if answer else pytest.raises(AgentError, match="lacks the copies that cannot be read"):
-        site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
+        site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
     assert steps.added_images.restore.called == steps.restore_lost.called == (bool(answer) or not is_doubtful)
 
 
@@ -123,7 +125,7 @@ def test_the_remedies_keep_the_options(steps: Mock, tmp_path: Path, monkeypatch:
     options = site.Options("/mnt/old disk", "c1/etcd.age", ["w1", "w2"], dry_run=False, yes=True)
     steps.backups.create.side_effect = EtcdError("no space")
     with pytest.raises(AgentError) as caught:
-        site._restore_applications(System(tmp_path), Progress("backup"), options)
+        site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), options)
     again = parser.build().parse_args(shlex.split(caught.value.remedy.partition("again: sudo nodebake")[2]))
     assert (again.target, again.copy_id, again.absent) == (options.target, options.backup, options.absent)
 
@@ -138,7 +140,7 @@ def test_the_remedies_keep_the_options(steps: Mock, tmp_path: Path, monkeypatch:
 def test_a_volume_that_is_not_local_does_not_keep_the_restore_from_finishing(steps: Mock) -> None:
     claim: Json = {"spec": {"volumeName": "share"}, "status": {"phase": "Bound"}}
     api = Mock(call=lambda method, path, accept: claim if "claims" in path else {"spec": {}})
-    assert "its volume is not local" in restore.restore_lost(api, steps.copy)
+    assert "its volume is not local" in restore.restore_lost(api, steps.copy, None)
 
 
 @pytest.mark.parametrize("answer", ["", "y"])
@@ -147,7 +149,7 @@ def test_images_and_volumes_with_a_retired_key_need_an_answer(
 ) -> None:
     steps.repository.is_retired = True
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n" * 2))
-    site._restore_applications(System(tmp_path), Progress("backup"), OPTIONS)
+    site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
     assert steps.added_images.restore.called == steps.restore_lost.called == (answer == "y")
 
 

@@ -14,7 +14,7 @@ import pytest
 from nodebake import kubectl_plugin
 from nodebake.agent.update.command import control, image_plan, offer, volume_plan
 from nodebake.agent.update.command import main as command
-from nodebake.agent.volumes.save import Outcome
+from nodebake.agent.volumes.moment import Outcome
 from nodebake.agent.volumes.survey import Claim
 from nodebake.protocol import facts, paths
 from nodebake.protocol.claims import Coverage, Method
@@ -101,7 +101,7 @@ def test_new_content_under_a_tag_counts_as_a_change(
     monkeypatch.setattr(image_plan, "create", lambda *_: image_plan.ImagePlan({}, [], frozenset({"blog"})))
     site.update(SECOND)
     assert target.saved == [("blog/files", 2)]
-    assert "as files, which are not consistent while a pod can write them: blog/files" in capsys.readouterr().out
+    assert "with a short pause if its files keep changing: blog/files" in capsys.readouterr().out
 
 
 def test_uncovered_claims_are_named_and_stop_nothing(site: Site, target: Target, capsys: Output) -> None:
@@ -120,7 +120,7 @@ def test_a_failed_copy_needs_more_than_yes(
 ) -> None:
     target.problem = "the target is full"
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}continue\n" if answer else ""))
-    with pytest.raises(UpdateError, match="no new copy of shop/db-0"):
+    with pytest.raises(UpdateError, match="no new, consistent copy of shop/db-0"):
         site.update(SECOND)
     assert "the target is full. The last good copy is 0 of yesterday" in capsys.readouterr().out
     assert site.target.build.number == 1 and not site.cluster.rollout.is_active and not site.records
@@ -239,7 +239,7 @@ def test_a_revocation_does_not_wait_for_a_copy(
 
 def test_a_key_rotation_needs_more_than_yes_only_if_it_skips_a_copy(site: Site, target: Target, capsys: Output) -> None:
     site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
-    with pytest.raises(UpdateError, match="no new copy of shop/db-0"):
+    with pytest.raises(UpdateError, match="no new, consistent copy of shop/db-0"):
         site.update(SECOND)
     assert "does not wait for copies" in capsys.readouterr().out
     site.objects.namespaces = set()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from nodebake.agent.cli import restore as command
 from nodebake.agent.kube import masters
-from nodebake.agent.volumes import catalog, save, survey
+from nodebake.agent.volumes import catalog, survey
 from nodebake.agent.volumes.repository import Copy
 from nodebake.agent.volumes.survey import Result
 
@@ -22,11 +23,11 @@ def test_a_claim_that_was_copied_during_its_restore_is_due_again(monkeypatch: py
         monkeypatch.setattr(command, name, MagicMock())
     monkeypatch.setattr(command.restore_source, "on_nodes", lambda *_: None)
     monkeypatch.setattr(masters, "connect", MagicMock())
-    monkeypatch.setattr(catalog, "read", lambda _: catalog.Catalog(copies=[copy]))
+    monkeypatch.setattr(catalog, "opened", lambda _: nullcontext(catalog.Catalog(copies=[copy])))
+    monkeypatch.setattr(survey.Record, "read", lambda _: survey.Record())
     monkeypatch.setattr(survey, "read", lambda *_: [claim])
     monkeypatch.setattr(survey, "record", lambda _, claim, result: setattr(claim, "result", result))
-    assert not save._is_due(claim.result, 7)
 
     command.restore("shop/db", "", (), copy.id, "", None, empty=False, dry_run=False, yes=True)
 
-    assert save._is_due(claim.result, 7)
+    assert claim.result == Result(attempted=0, plan=7)

@@ -19,7 +19,7 @@ from nodebake.agent.cli import free as command
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.retire import folders
-from nodebake.agent.volumes import expiry, headroom, listing, on_node, set_aside, swap, tree
+from nodebake.agent.volumes import expiry, headroom, listing, on_node, set_aside, still, swap
 from nodebake.agent.volumes.directory import Directory
 from nodebake.builder.addons.storage import objects
 from nodebake.protocol import paths
@@ -69,7 +69,7 @@ class Node:
         return Directory(self.system, volume).work
 
     def copy(self, volume: str) -> None:
-        self.digests[set_aside.Entry(volume, "").uid] = tree.digest_of(self.system.path(volume))
+        self.digests[set_aside.Entry(volume, "").uid] = still.fingerprint(self.system.path(volume))
 
     def leave_free(self, mebibytes: int) -> None:
         disk = os.statvfs(self.system.root)

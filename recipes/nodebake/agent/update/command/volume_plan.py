@@ -24,6 +24,7 @@ from ...host.log import printable, short_reason
 from ...host.system import System
 from ...kube import masters
 from ...volumes import restore, save, survey
+from ...volumes.moment import Outcome
 from . import control
 
 _CONTINUE = "continue"
@@ -69,7 +70,7 @@ class VolumePlan:
             self._claims = survey.read(api, bool(system.exists(paths.BACKUP_TARGET)))
         self._affected = [claim for claim in self._claims if claim.name.partition("/")[0] in namespaces]
         self._chosen = [claim for claim in self._affected if claim.is_covered]
-        self._outcomes: dict[str, save.Outcome] = {}
+        self._outcomes: dict[str, Outcome] = {}
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
@@ -91,14 +92,15 @@ class VolumePlan:
             if claim.coverage.method == Method.COMMAND:
                 yield f"copied first, with its application's command: {claim.name}"
             else:
-                yield f"copied first, as files, which are not consistent while a pod can write them: {claim.name}"
+                yield f"copied first, with a short pause if its files keep changing: {claim.name}"
 
     def copy(self, target: ClusterTarget) -> None:
         """Take the copies, and print the outcomes."""
         if self._is_urgent or not self._chosen:
             return
         for outcome in save.save(self._system, self._names, before=target.build.number):
-            self._outcomes[outcome.name] = outcome
+            if isinstance(outcome, Outcome):  # objects have undo records of their own
+                self._outcomes[outcome.name] = outcome
             print(printable(outcome.describe(), 2000))
 
     def conclude(self, current: ClusterTarget, target: ClusterTarget) -> None:
@@ -109,7 +111,7 @@ class VolumePlan:
         """
         failed = [name for name, outcome in self._outcomes.items() if outcome.problem]
         if missing := self._names if self._is_urgent else failed:
-            _ask_to_continue(f"there is no new copy of {', '.join(missing)}")
+            _ask_to_continue(f"there is no new, consistent copy of {', '.join(missing)}")
         if target.way_back is None:
             return
         try:
