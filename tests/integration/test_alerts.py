@@ -31,7 +31,7 @@ CASES = [
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"-{12 * HOUR}+0x20", f"-{13 * HOUR}+0x20"),
     ("NodebakeBackupOverdue", "nodebake_last_backup_timestamp_seconds", f"{HOUR}+0x20", f"{DAY}+0x20"),
     ("NodebakeBackupNotUploaded", UPLOADED, f"-{12 * HOUR}+0x20", f"-{14 * HOUR}+0x20"),
-    ("NodebakeClaimCopyOverdue", COPIED, f"-{12 * HOUR}+0x20", f"-{14 * HOUR}+0x20"),
+    ("NodebakeClaimCopyOverdue", COPIED, f"-{HOUR}+0x20", f"-{3 * HOUR}+0x20"),
     ("NodebakeClaimCopyFailed", 'nodebake_claim_copy_failed{claim="a/b"}', "0+0x10 1+0x10", "1+0x20"),
     ("NodebakeClaimsUnprotected", "nodebake_unprotected_claims", "0+0x20", "2+0x20"),
     ("NodebakeRepositoryFailed", "nodebake_repository_failed", "0+0x10 1+0x10", "1+0x20"),
@@ -40,6 +40,8 @@ CASES = [
     ("NodebakeCertificateExpiring", EXPIRY + '{renewal="manual"}', f"{91 * DAY}+0x20", f"{90 * DAY}+0x20"),
 ]
 HARMLESS = {
+    "nodebake_backup_max_age_seconds": f"{13 * HOUR}+0x20",
+    'nodebake_claim_copy_max_age_seconds{claim="a/b"}': f"{2 * HOUR}+0x20",
     "nodebake_etcd_quota_bytes": "100+0x20",
     'nodebake_rollout_state{state="updating"}': "1+0x20",
     EXPIRY + '{renewal="automatic"}': f"{40 * DAY}+0x20",

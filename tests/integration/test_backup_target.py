@@ -4,31 +4,38 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.etcd import backup_target, backups, database, retention, target_owner, uploads
+from nodebake.agent.etcd import backup_target, backups, database, retention, target_owner, uploads, watchdog
 from nodebake.agent.etcd.retention import Backup
+from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.generation import Generation
+from nodebake.protocol.record import ClusterRecord
+from nodebake.protocol.target import Build, ClusterTarget
 from tests.lab.outside import Host
-from tests.support import backup_programs, s3
+from tests.support import backup_programs, s3, s3_proxy
 
-pytestmark = [pytest.mark.long, pytest.mark.needs("root", "ip", "nft")]
+pytestmark = [pytest.mark.long, pytest.mark.needs("root", "ip", "nft", "curl")]
 
 
 class Machine:
-    """The disk of a control plane. Its backups are a minute apart, so retention keeps the first and the last eight."""
+    """The disk of a control plane. Its backups are six hours apart, so the second is the first to expire."""
 
     def __init__(self, root: Path, target: BackupTarget, *rclone: str) -> None:
         self.system = System(root)
@@ -42,7 +49,7 @@ class Machine:
 
     def back_up(self, count: int, cluster_id: int = 0xA, installation: str = "first") -> Path:
         for _ in range(count):
-            self.clock += timedelta(minutes=1)
+            self.clock += timedelta(hours=6)
             backup = retention.next_backup(self.local(), self.clock, cluster_id, is_before_update=False)
             file = self.system.path(paths.ETCD_BACKUPS) / backup.name
             write_atomic(file, os.urandom(10_000))
@@ -74,12 +81,36 @@ class Machine:
             uploads.upload(self.system)
         _, [warning] = uploads.state(self.system, self.clock)
         assert caught.value.problem in warning and s3.PASSWORD not in warning
-        assert uploads.last_time(self.system) == last_time
+        if time := uploads.last_time(self.system):
+            assert time <= last_time
 
 
 @pytest.fixture(scope="module")
-def rclone(module_path: Path) -> str:
-    return backup_programs.unpack(module_path)["rclone"]
+def programs(module_path: Path) -> dict[str, str]:
+    return backup_programs.unpack(module_path)
+
+
+@pytest.fixture
+def rclone(programs: dict[str, str]) -> str:
+    return programs["rclone"]
+
+
+@pytest.fixture
+def mount(tmp_path: Path) -> Iterator[Path]:
+    """A mount point, and beside it the two disks `a` and `b`, which attach() binds to it."""
+    for disk in "ab":
+        subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=1m", "tmpfs", tmp_path / disk], check=True)
+    (tmp_path / "mount").mkdir()
+    yield tmp_path / "mount"
+    for folder in filter(Path.is_mount, tmp_path.iterdir()):
+        subprocess.run(["umount", folder], check=True)
+
+
+def attach(mount: Path, disk: str | None) -> None:
+    if mount.is_mount():
+        subprocess.run(["umount", "--lazy", mount], check=True)
+    if disk:
+        subprocess.run(["mount", "--bind", mount.with_name(disk), mount], check=True)
 
 
 @pytest.fixture
@@ -121,7 +152,7 @@ def test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster(
 
     machine.upload()
     earlier_copies = machine.copies()
-    assert earlier_copies == machine.local() and len(first_copies - earlier_copies) == 2
+    assert earlier_copies == machine.local() and len(first_copies - earlier_copies) == 1
 
     content = newest.read_bytes()
     shutil.rmtree(newest.parent)
@@ -173,31 +204,159 @@ def test_an_interrupted_start_over_keeps_the_earlier_backups_together(
     machine.upload()
 
 
-def test_a_path_must_be_mounted_and_a_full_disk_deletes_nothing(rclone: str, tmp_path: Path) -> None:
-    mount = tmp_path / "mount"
-    mount.mkdir()
+def test_a_path_must_be_mounted_and_a_full_disk_deletes_nothing(rclone: str, mount: Path, tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine", BackupTarget(str(mount)), rclone)
-    newest = machine.back_up(9)
+    newest = machine.back_up(10)
     machine.fail_to_upload("is not mounted")
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", mount], check=True)
-    try:
+    attach(mount, "a")
+    machine.upload()
+    copy = mount / "ha/control-1" / newest.name
+    content = newest.read_bytes()
+    for damaged in (copy, newest):
+        damaged.write_bytes(content[:100])
         machine.upload()
-        copy = mount / "ha/control-1" / newest.name
-        content = newest.read_bytes()
-        for damaged in (copy, newest):
-            damaged.write_bytes(content[:100])
-            machine.upload()
-            assert copy.read_bytes() == content
+        assert copy.read_bytes() == content
 
-        first_copies = machine.copies()
-        neighbour = shutil.copytree(copy.parent, mount / "ha/control-2")
-        (mount / "filler").write_bytes(bytes(shutil.disk_usage(mount).free))
-        machine.back_up(1)
-        machine.fail_to_upload("remaining disk space")
-        assert all(copy.with_name(backup.name).exists() for backup in first_copies)
-        (mount / "filler").unlink()
+    first_copies = machine.copies()
+    neighbour = shutil.copytree(copy.parent, mount / "ha/control-2")
+    (mount / "filler").write_bytes(bytes(shutil.disk_usage(mount).free))
+    machine.back_up(1)
+    machine.fail_to_upload("remaining disk space")
+    assert all(copy.with_name(backup.name).exists() for backup in first_copies)
+    (mount / "filler").unlink()
+    machine.upload()
+    assert {retention.parse_name(file.name) for file in copy.parent.iterdir()} == machine.local()
+    assert {retention.parse_name(file.name) for file in neighbour.iterdir()} == first_copies
+
+
+@pytest.mark.parametrize("next_disk", [None, "b"])
+def test_work_stays_on_its_disk_after_an_unmount(
+    next_disk: str | None, programs: dict[str, str], mount: Path, tmp_path: Path
+) -> None:
+    machine = Machine(tmp_path / "machine", BackupTarget(str(mount)), programs["rclone"])
+    attach(mount, "a")
+    with backup_target.attached(machine.system) as target:
+        attach(mount, next_disk)
+        target.write("folder/file", "text")
+        variables = target.restic_variables("direct") | {"RESTIC_PASSWORD": "word"}
+        subprocess.run([programs["restic"], "--no-cache", "init"], env=variables, check=True)
+        assert target.space().total == 1 << 20
+    assert not list(mount.iterdir())
+    assert {path.name for path in (tmp_path / "a/ha").iterdir()} == {"folder", "direct"}
+    with pytest.raises(AgentError):
+        target.write("late", "text")
+
+
+def test_each_of_two_disks_gets_all_backups(rclone: str, mount: Path, tmp_path: Path) -> None:
+    machine = Machine(tmp_path / "machine", BackupTarget(str(mount)), rclone)
+    for disk in "aba":
+        attach(mount, disk)
+        if machine.local():
+            line, [warning] = uploads.state(machine.system, machine.clock)
+            assert line == "nothing uploaded since this disk was attached" and "disk lacks" in warning
+        machine.back_up(2)
         machine.upload()
-        assert {retention.parse_name(file.name) for file in copy.parent.iterdir()} == machine.local()
-        assert {retention.parse_name(file.name) for file in neighbour.iterdir()} == first_copies
-    finally:
-        subprocess.run(["umount", mount], check=True)
+        assert machine.copies() == machine.local()
+
+    attach(mount, "b")
+    (mount / "ha/installation").write_text("another\n")
+    before = machine.copies()
+    with pytest.raises(AgentError, match="earlier installation"):
+        uploads.upload(machine.system)
+    assert machine.copies() == before and uploads.last_time(machine.system) == max(before).time
+
+
+def test_a_target_that_hangs_blocks_no_later_upload(
+    rclone: str, mount: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(tmp_path / "machine", BackupTarget(str(mount)), rclone)
+    attach(mount, "a")
+    machine.back_up(1)
+    monkeypatch.setattr(watchdog, "_STALL_S", 4)
+    os.mkfifo(tmp_path / "silent")
+    machine.configure(BackupTarget(str(mount)), "sh", "-c", f'exec "$@" < {tmp_path}/silent', "sh", rclone)
+    machine.fail_to_upload("no progress for 4 s")
+    machine.configure(BackupTarget(str(mount)), rclone)
+    machine.upload()
+
+    (tmp_path / "large").write_bytes(bytes(900_000))
+    machine.rclone("copyto", "--bwlimit=150k", "--buffer-size=0", str(tmp_path / "large"), "target:slow")
+
+
+def test_after_an_update_the_timer_lets_the_claims_go_first(
+    rclone: str, mount: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def confirm_plan() -> int:
+        sequence = int(machine.clock.timestamp()) + 1
+        target = replace(ClusterTarget.first(Build(Generation(2))), sequence=sequence)
+        generations.remember(machine.system, ClusterRecord(target=target))
+        return sequence
+
+    machine = Machine(tmp_path / "machine", BackupTarget(str(mount)), rclone)
+    monkeypatch.setattr(uploads, "datetime", Mock(now=lambda _: machine.clock))
+    monkeypatch.setattr(backups, "create", lambda _: machine.back_up(1))
+    attach(mount, "a")
+    machine.back_up(1)
+    machine.upload()
+    before = machine.local()
+    plan = confirm_plan()
+    machine.back_up(1)
+    assert uploads.upload(machine.system, may_wait=True) == max(before) and machine.copies() == before
+
+    for _ in range(2):
+        uploads.complete_pair(machine.system, plan, Mock())
+        assert len(machine.copies()) == 3
+    machine.back_up(1)
+    assert uploads.upload(machine.system, may_wait=True) == max(machine.local())
+
+    confirm_plan()  # whose claims never arrive
+    machine.back_up(3)
+    assert uploads.upload(machine.system, may_wait=True) == max(machine.local())
+
+
+def test_a_bucket_with_sse_kms_takes_intact_uploads_and_refuses_damaged_ones(
+    programs: dict[str, str], network: Host, server: s3.Server, tmp_path: Path
+) -> None:
+    def restic(*arguments: str) -> None:
+        with backup_target.attached(machine.system) as target:
+            serve = shlex.join(target.command("serve", "restic", "--stdio", target.path("claim")))
+        program = tmp_path / "serve"
+        write_atomic(program, f"#!/bin/sh\nexec {serve}\n", mode=0o755)
+        command = [programs["restic"], "--no-cache", "--repo=rclone:", f"--option=rclone.program={program}"]
+        subprocess.run([*command, "--insecure-no-password", *arguments], check=True)
+
+    damage = tmp_path / "damage"
+    (tmp_path / "password").write_text(s3.PASSWORD)
+    bucket = BackupTarget(None, "http://127.0.0.1:8000/backups/site", "us-east-1", s3.USER, tmp_path / "password")
+    machine = Machine(tmp_path / "machine", bucket, *network.command(programs["rclone"]))
+    command = network.command(sys.executable, "-P", s3_proxy.__file__, server.url, server.ca, "8000", damage)
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as proxy:
+        try:
+            assert proxy.stdout.readline()
+            newest = machine.back_up(2)
+            machine.upload()
+            copy = uploads.download(machine.system, f"control-1/{newest.name}", tmp_path)
+            assert copy.read_bytes() == newest.read_bytes()
+            (tmp_path / "data").write_bytes(os.urandom(12_000_000))
+            restic("init")
+            restic("backup", str(tmp_path / "data"))
+            restic("check", "--read-data")
+
+            damage.touch()
+            machine.back_up(1)
+            machine.fail_to_upload("BadDigest")
+            assert max(machine.local()) not in machine.copies()
+            with backup_target.attached(machine.system) as target:
+                serve = target.command("serve", "restic", "--addr=127.0.0.1:8001", target.path("claim"))
+                with subprocess.Popen(serve) as rest:
+                    options = ("--retry-connrefused", "--retry", "3", "--noproxy", "*", "--data", "abc")
+                    post = network.command("curl", "-f", *options, "http://127.0.0.1:8001/keys/new")
+                    answer = subprocess.run(post, capture_output=True, text=True)
+                    rest.kill()
+                assert "error: 500" in answer.stderr and not target.find("claim/keys/new")
+            damage.unlink()
+
+            name = machine.set_aside(machine.clock)
+            assert newest.name in machine.rclone("lsf", f"target:{name}/control-1")
+        finally:
+            proxy.kill()

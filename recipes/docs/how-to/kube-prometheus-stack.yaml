@@ -90,24 +90,26 @@ additionalPrometheusRulesMap:
               summary: "A rollout is paused and waiting for an administrator."
               runbook_url: file:///opt/nodebake/runbook/the-update-went-wrong.md
           - alert: NodebakeBackupOverdue
-            expr: abs(nodebake:backup_age:seconds) > 13 * 3600 # a date in the future would hide failures
+            expr: abs(nodebake:backup_age:seconds) > nodebake_backup_max_age_seconds # a future date would hide failures
             labels: {severity: critical}
             annotations:
-              summary: "{{ $labels.instance }} has written no etcd backup for 13 hours."
+              summary: "{{ $labels.instance }} has written no etcd backup for more than two intervals."
               runbook_url: file:///opt/nodebake/runbook/back-up-etcd.md
           - alert: NodebakeBackupNotUploaded
-            expr: abs(time() - nodebake_uploaded_backup_timestamp_seconds) > 13 * 3600
+            expr: abs(time() - nodebake_uploaded_backup_timestamp_seconds) > nodebake_backup_max_age_seconds
             for: 15m
             labels: {severity: critical}
             annotations:
-              summary: "The backup target has no backup of {{ $labels.instance }} from the last 13 hours."
+              summary: "The backup target has no backup of {{ $labels.instance }} from the last two intervals."
               runbook_url: file:///opt/nodebake/runbook/set-up-a-backup-target.md
           - alert: NodebakeClaimCopyOverdue
-            expr: abs(time() - max by (claim) (nodebake_claim_copy_timestamp_seconds)) > 13 * 3600
+            expr: >-
+              abs(time() - max by (claim) (nodebake_claim_copy_timestamp_seconds))
+              > max by (claim) (nodebake_claim_copy_max_age_seconds)
             for: 15m
             labels: {severity: critical}
             annotations:
-              summary: "The claim {{ $labels.claim }} has no copy from the last 13 hours."
+              summary: "The claim {{ $labels.claim }} has no copy from the last two intervals."
               runbook_url: file:///opt/nodebake/runbook/back-up-volumes.md
           - alert: NodebakeClaimCopyFailed
             expr: max by (claim) (nodebake_claim_copy_failed) == 1

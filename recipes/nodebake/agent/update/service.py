@@ -24,6 +24,7 @@ from ..metrics.snapshot import Snapshot
 from ..status.console import Console
 from ..status.monitor import HealthMonitor
 from ..volumes import clone_space, proofs
+from ..volumes.after_plan import AfterPlan
 from ..volumes.expiry import Expiry
 from ..volumes.listing import Publisher
 from ..volumes.watch import Watcher
@@ -59,6 +60,7 @@ def main() -> None:
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":
         rollout_loops["coordinate cluster updates"] = _LazyCoordinator(system, machine.node).reconcile
+        loops["start the backups after an update"] = AfterPlan(system).reconcile
     elif machine.role == "etcd":
         loops["compare this machine with the cluster's generation"] = partial(check_etcd_machine, system)
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]

@@ -63,9 +63,9 @@ class _Resource(NamedTuple):
 class _Collection:
     """The work on one namespace. `room` is what remains of _MEMORY."""
 
+    room: int
     items: list[Json] = field(default_factory=list)
     gaps: list[str] = field(default_factory=list)
-    room: int = _MEMORY
 
     def add(self, item: Json) -> None:
         if _depth(item) > _DEPTH:
@@ -105,7 +105,7 @@ class Collector:
             ApiError: The namespace does not exist, or the API server serves no requests.
             OSError: The API server does not answer.
         """
-        collection = _Collection()
+        collection = _Collection(_MEMORY)
         collection.add(self._api.call("GET", f"{_NAMESPACES}/{namespace}"))
         resources, stale = self._discovery
         collection.gaps += [f"the objects of {name} are missing: that API does not answer" for name in stale]
