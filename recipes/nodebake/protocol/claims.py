@@ -69,11 +69,19 @@ class Command:
 
 @dataclass(frozen=True)
 class Coverage:
-    """The method for a claim, the reason if any of its data is not copied, and the command of Method.COMMAND."""
+    """The way in which a claim is copied.
+
+    Attributes:
+        method: The method.
+        reason: Why some or all of its data is not copied, or "".
+        command: The command of Method.COMMAND.
+        ignored: A sentence about an unusable backup command of one of its pods, or "".
+    """
 
     method: Method
     reason: str = ""
     command: Command | None = None
+    ignored: str = ""
 
 
 def name_of(claim: Json) -> str:
@@ -119,12 +127,28 @@ def coverage(claim: Json, pods: Iterable[Json], *, is_local: bool, has_target: b
         return Coverage(Method.NONE, "the cluster has no backup target")
     # The command of a pod that is still starting fails. That is better than a newer copy that is not consistent.
     running_first = sorted(filter(is_active, pods), key=lambda pod: _phase(pod) != "Running")
+    ignored = ""
     for pod in running_first:
-        if command := _command(claim, pod):
+        try:
+            command = _commands(pod).get(claim["metadata"]["name"])
+        except ValueError as error:
+            ignored = ignored or f"the backup command of the pod {pod['metadata'].get('name', '')} is ignored: {error}"
+            continue
+        if command:
             return Coverage(Method.COMMAND, _left_out(claim, running_first, command.directory), command)
     if not is_local:
-        return Coverage(Method.NONE, "the volume is not a local file system, and no pod has a backup command")
-    return Coverage(Method.FILES)
+        reason = "the volume is not a local file system, and no pod has a backup command"
+        return Coverage(Method.NONE, reason, ignored=ignored)
+    return Coverage(Method.FILES, ignored=ignored)
+
+
+def command_fault(pod: Json) -> str:
+    """Return why a pod's backup command cannot be used, or "" if the command is usable or the pod has none."""
+    try:
+        _commands(pod)
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def writers(claim: Json, pods: Iterable[Json]) -> list[Json]:
@@ -165,29 +189,50 @@ def _left_out(claim: Json, pods: Iterable[Json], directory: str) -> str:
     return ""
 
 
-def _command(claim: Json, pod: Json) -> Command | None:
-    """Return the pod's command, if it is valid and its path is in the claim."""
-    command = str(annotations_of(pod).get(COMMAND, ""))
-    path = PurePosixPath(str(annotations_of(pod).get(PATH, "")))
-    if len(command) > _MAX_COMMAND or len(str(path)) > _MAX_PATH:
-        return None
-    try:
-        words = shlex.split(command)
-    except ValueError:
-        return None
-    if not words or "\0" in "".join(words):
-        return None
-    volumes = _volumes(claim, pod)
+def _commands(pod: Json) -> dict[str, Command]:
+    """Return the name of a claim -> the pod's command for that claim. Raise ValueError if the command is unusable."""
+    annotations = annotations_of(pod)
+    if PATH in annotations and COMMAND not in annotations:
+        raise ValueError(f"the pod has the annotation {PATH}, but not {COMMAND}")
+    if not annotations.get(COMMAND):
+        return {}
+    words = _words(str(annotations[COMMAND]))
+    text = str(annotations.get(PATH, ""))
+    if not text.startswith("/") or len(text) > _MAX_PATH:
+        raise ValueError(f"the annotation {PATH} is missing, or is not an absolute path")
+    path = PurePosixPath(text)
+    sources = {volume["name"]: volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes") or ()}
     ancestors = {path, *path.parents}
+    commands: dict[str, Command] = {}
+    fault = f"no container mounts a claim at {PATH}, or above it"
     for container in pod["spec"].get("containers") or ():
         all_mounts = container.get("volumeMounts") or ()
         mounts = [mount for mount in all_mounts if PurePosixPath(mount["mountPath"]) in ancestors]
         mount = max(mounts, key=lambda mount: len(mount["mountPath"]), default=None)
-        if mount is None or mount["name"] not in volumes or mount.get("subPathExpr"):
+        if mount is None or not (source := sources.get(mount["name"])) or source["claimName"] in commands:
             continue
         below_mount = path.parts[len(PurePosixPath(mount["mountPath"]).parts) :]
         parts = (*PurePosixPath(mount.get("subPath") or "").parts, *below_mount)
         directory = "/".join(parts)
-        if ".." not in parts and directory.isprintable() and len(directory) <= _MAX_DIRECTORY:
-            return Command(pod["metadata"].get("name", ""), container["name"], tuple(words), directory)
-    return None
+        if mount.get("subPathExpr"):
+            fault = f"the claim at {PATH} is mounted with subPathExpr instead of subPath"
+        elif ".." in parts or not directory.isprintable() or len(directory) > _MAX_DIRECTORY:
+            fault = f"{PATH} has '..', a control character, or more than {_MAX_DIRECTORY} characters in the claim"
+        else:
+            name = pod["metadata"].get("name", "")
+            commands[source["claimName"]] = Command(name, container["name"], words, directory)
+    if not commands:
+        raise ValueError(fault)
+    return commands
+
+
+def _words(command: str) -> tuple[str, ...]:
+    if len(command) > _MAX_COMMAND:
+        raise ValueError(f"the command has more than {_MAX_COMMAND} characters")
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        raise ValueError("the command has an unclosed quote, or ends with a backslash") from None
+    if not words or "\0" in command:
+        raise ValueError("the command is blank, or has a null character")
+    return tuple(words)

@@ -40,16 +40,22 @@ def test_the_path_selects_the_container_and_the_directory(path: str, sub_path: s
 @pytest.mark.parametrize(
     "invalid",
     [
-        *(pod(command=command) for command in ("", "'", "a\0b", "x" * 4097)),
+        *(pod(command=command) for command in (" ", "'", "a\0b", "x" * 4097)),
         *(pod(path=path) for path in ("", "data", "/database", "/data/../etc", "/data/cache/x", "/data/\n")),
         pod(path=f"/data/{'x' * 256}"),
         pod(subPathExpr="$(NAME)"),
-        pod(phase="Succeeded"),
     ],
 )
-def test_an_unusable_command_is_ignored(invalid: Json) -> None:
+def test_an_unusable_command_is_named(invalid: Json) -> None:
     assert cover(invalid).method == Method.FILES
     assert cover(invalid, is_local=False).method == Method.NONE
+    assert (
+        cover(invalid).ignored == f"the backup command of the pod running is ignored: {claims.command_fault(invalid)}"
+    )
+
+
+def test_an_empty_command_and_that_of_an_ended_pod_do_not_count() -> None:
+    assert cover(pod(command=""), pod(phase="Succeeded")) == claims.Coverage(Method.FILES)
 
 
 def test_a_starting_pod_keeps_its_command_unless_another_runs() -> None:

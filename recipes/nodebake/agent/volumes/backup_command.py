@@ -12,6 +12,7 @@ import re
 import select
 import signal
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -63,6 +64,7 @@ def output(container_id: str, words: Sequence[str], system: System | None = None
                 if _has_ended(runc.output):  # the command's reason is then the better one
                     _check(runc, pid_file)
                 else:
+                    _wait_for_start(runc.output, pid_file)
                     _kill(pid_file)
                 raise
             _check(runc, pid_file)
@@ -75,6 +77,13 @@ def _has_ended(pipe: IO[bytes]) -> bool:
     poll = select.poll()
     poll.register(pipe, select.POLLHUP)
     return bool(poll.poll(0))
+
+
+def _wait_for_start(pipe: IO[bytes], pid_file: Path) -> None:
+    """Wait until runc has recorded the command's PID, which may be after the command's first output."""
+    deadline = time.monotonic() + _END_S
+    while not pid_file.exists() and not _has_ended(pipe) and time.monotonic() < deadline:
+        time.sleep(0.01)
 
 
 def _check(runc: Program, pid_file: Path) -> None:

@@ -16,6 +16,7 @@ from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.checks import (
     abandoned_claims,
+    backup_commands,
     chart_images,
     chart_values,
     definitions,
@@ -181,6 +182,8 @@ def _examine(
     everything = [*applied, *rendered]
     errors = [*outcome.errors, *_shared_objects(applied, rendered)]
     errors += definitions.template_conflicts([*own, *applied], list(chain(rendered, *outcome.upgraded.values())))
+    if not outcome.errors and not outcome.refusals:  # the check relies on valid objects
+        errors += backup_commands.errors(everything)
     images = {}
     warnings = []
 

@@ -25,9 +25,14 @@ def mounted(item: Object) -> set[str]:
 
 
 def running_pod(item: Object) -> Object | None:
-    """Return the pod template of a workload that keeps running, with the volumes that a StatefulSet adds."""
+    """Return the pod template of a workload that keeps running. See pod()."""
+    return None if item["kind"] in ("CronJob", "Job") else pod(item)
+
+
+def pod(item: Object) -> Object | None:
+    """Return the pod template of a workload, with the volumes that a StatefulSet adds."""
     template = kinds.pod_template(item)
-    if not template.get("spec") or item["kind"] in ("CronJob", "Job"):
+    if not template.get("spec"):
         return None
     volumes = [
         {"name": name, "persistentVolumeClaim": {"claimName": _claim_name(item, name)}} for name in _templates(item)
