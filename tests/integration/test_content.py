@@ -235,7 +235,7 @@ def test_damaged_archives_are_refused(planes: list[Layout], archive: Path) -> No
     content = archive.read_bytes()
     for damaged in (b"", content[: 1 << 20], content[: 1 << 20] + bytes(8) + content[(1 << 20) + 8 :]):
         archive.write_bytes(damaged)
-        with pytest.raises(AgentError, match=r"is damaged or not an archive|does not match its digest"):
+        with pytest.raises(AgentError, match=r"an empty file|is damaged or not an archive|does not match its digest"):
             images.add(client(planes[0]), archive)
 
 

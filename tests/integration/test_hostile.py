@@ -43,7 +43,7 @@ from nodebake.builder.sources.unpack import unpack
 from nodebake.builder.util.errors import BakeError, reported_for
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from nodebake.protocol import untrusted
+from nodebake.protocol import image_files, untrusted
 from nodebake.protocol.manifest import Manifest, ManifestKind
 from nodebake.protocol.media import check_archive
 from tests.support import manifests, samples
@@ -305,6 +305,7 @@ def test_any_documents_from_a_registry(document: Any, config: Any, work_dir: Pat
 def test_image_archives_beyond_the_limits_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(untrusted, "LEAST", 1 << 20)
     monkeypatch.setattr(untrusted, "MOST", 1000)
+    monkeypatch.setattr(image_files, "_MAX_PARSED_BYTES", 16 << 20)
     valid = oci("q.invalid/a:1")
 
     def rejection(members: dict[str, bytes], *, compressed: bool = False) -> str:
@@ -319,10 +320,12 @@ def test_image_archives_beyond_the_limits_are_rejected(tmp_path: Path, monkeypat
     assert "archive bomb" in rejection({**valid, "zeros": bytes(20 << 20)}, compressed=True)
     assert "more than 1000 members" in rejection({**valid, **{f"f{number}": b"" for number in range(1000)}})
     index = json.loads(valid["index.json"])
-    assert "more than 2000 JSON documents" in rejection(
+    assert "too many JSON documents" in rejection(
         {**valid, "index.json": json.dumps({"manifests": index["manifests"] * 3000}).encode()}
     )
-    assert "larger than 4194304 bytes" in rejection({**valid, "index.json": b" " * (untrusted.LARGEST_DOCUMENT + 1)})
+    assert "index.json is not JSON, or too large" in rejection(
+        {**valid, "index.json": b" " * (untrusted.LARGEST_DOCUMENT + 1)}
+    )
 
 
 def test_unsafe_image_names_are_rejected(tmp_path: Path) -> None:

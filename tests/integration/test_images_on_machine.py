@@ -25,6 +25,7 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.builder.artifacts import served_images
 from nodebake.builder.clusterfile.image_folders import files_in
+from nodebake.builder.lab import plain_archive
 from nodebake.builder.model.cluster import ImageFolder, Registry
 from nodebake.builder.model.files import Image
 from nodebake.builder.render import overlays, registries
@@ -94,7 +95,7 @@ def image(
     cache = Cache(folder / "downloads")
     with cache.temporary_folder() as extracted:
         (extracted / "image.tar").write_bytes(data)
-        archived = read_archive(extracted / "image.tar", extracted)[0]
+        archived = read_archive(extracted / "image.tar", ["amd64", "arm64"], extracted).images[0]
         result = assemble.with_compressed_layers(assemble.from_archive(archived, extracted, cache), cache)
     return replace(result, name=name, reference=names[0])
 
@@ -604,6 +605,24 @@ def test_containerd_pulls_baked_images_from_a_control_plane(real: Machine, plane
     assert real.run()[0] == 0
     with soon() as wait:
         wait(lambda: cri(real).get(saved.reference) is True and layout.reference in cri(real))
+
+
+def test_an_export_of_ctr_is_read_and_imported_again(real: Machine, parts: Parts, tmp_path: Path) -> None:
+    """The kubelet's namespace also lists each image under its ID."""
+    assert real.run()[0] == 0
+    with soon() as wait:
+        wait(lambda: "sha256:" in ask(real, "ctr", "images", "ls", "-q"))
+    names = ask(real, "ctr", "images", "ls", "-q").split()
+    ask(real, "ctr", "images", "export", str(tmp_path / "all.tar"), *names)
+    exported, omissions = read_archive(tmp_path / "all.tar", ["amd64"])
+    assert {(image.name, image.digest) for image in exported} == {
+        (image.reference, image.manifest.sha256) for image in parts.images
+    }
+    assert omissions == []
+    ask(real, "ctr", "images", "rm", "--sync", *names)
+    plain_archive.convert(tmp_path / "all.tar", tmp_path / "plain.tar")
+    ask(real, "ctr", "images", "import", "--local", "--no-unpack", str(tmp_path / "plain.tar"))
+    assert REFERENCE in ask(real, "ctr", "images", "ls", "-q").split()
 
 
 def test_containerd_has_the_names_in_the_list_of_images(real: Machine, parts: Parts) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import bz2
 import gzip
 import hashlib
 import json
+import lzma
 import os
 import shutil
 import subprocess
@@ -30,7 +32,7 @@ from nodebake.protocol.image_archive import read_archive
 from tests.lab.workload import write_image
 from tests.support import samples
 from tests.support.content import add_generation, certificate, client, serving, switch_to
-from tests.support.image_archives import docker, oci, tar_of
+from tests.support.image_archives import directory_of, docker, merged, oci, tar_of
 from tests.support.layout import Layout, on_loopback
 
 NODE = "system:node:worker-1"
@@ -40,7 +42,7 @@ GPU_NODE = "system:node:gpu-1"
 def bake(plane: Layout, archive: Path, arch: str = "amd64") -> list[Image]:
     folder = plane.root.parent
     host = BuildHost(build=folder / "build", progress=Lines(), choices=StateFile(folder / "choices.json"))
-    listed = baked._operators_archive(archive, "arm64" if arch == "arm64" else "amd64", plane.cluster, host)
+    listed, _ = baked._operators_archive(archive, "arm64" if arch == "arm64" else "amd64", plane.cluster, host)
     return [image for image in listed.values() if image]
 
 
@@ -118,7 +120,7 @@ def test_only_the_nodes_of_its_pools_get_a_limited_image(plane: Layout) -> None:
 
 
 def test_a_compressed_layer_keeps_its_digest_and_can_be_resumed(plane: Layout) -> None:
-    [original] = read_archive(plane.root.parent / "app.tar")
+    [original] = read_archive(plane.root.parent / "app.tar", ["amd64"]).images
     node = client(plane, NODE)
     layer = node.call("GET", f"/v2/app/manifests/sha256:{original.digest}")["layers"][0]["digest"]
     assert not plane.path(f"{paths.BLOBS}/{layer.removeprefix('sha256:')}").exists()
@@ -186,7 +188,15 @@ def test_a_working_tag_is_not_replaced_by_another_architecture(plane: Layout, tm
     assert root.send("GET", "/v2/works/manifests/1") == manifest
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstandard.compress])
+def test_a_control_plane_names_what_it_does_not_add(plane: Layout, tmp_path: Path, caplog) -> None:
+    members = merged(oci("surplus:1"), oci("latest"), oci("foreign:1", "s390x"))
+    assert added.add(client(plane), tar_of(tmp_path / "a.tar", members)) == ["docker.io/library/surplus:1"]
+    assert "a.tar: the image docker.io/library/foreign:1 is for s390x" in caplog.text
+    with pytest.raises(AgentError, match=r"it is a directory.* tar -C"):
+        added.add(client(plane), directory_of(tmp_path / "layout", members))
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress, zstandard.compress])
 def test_the_same_archives_are_baked_and_added(plane: Layout, tmp_path: Path, compress: type[bytes]) -> None:
     archive = tar_of(tmp_path / "archive", docker(["many:1", "many:2", "many:3"]))
     plain = archive.read_bytes()

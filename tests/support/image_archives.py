@@ -38,7 +38,21 @@ def docker(tags: list[str], arch: str = "amd64") -> dict[str, bytes]:
     return {"c.json": config, "l/layer.tar": b"layer", "manifest.json": json.dumps(manifest).encode()}
 
 
-def oci(name: str, arch: str = "amd64", *, nested: bool = False) -> dict[str, bytes]:
+def merged(*layouts: dict[str, bytes]) -> dict[str, bytes]:
+    """Return one image layout with the entries of several."""
+    entries = [entry for layout in layouts for entry in json.loads(layout["index.json"])["manifests"]]
+    members = {name: data for layout in layouts for name, data in layout.items()}
+    return {**members, "index.json": json.dumps({"manifests": entries}).encode()}
+
+
+def directory_of(path: Path, members: dict[str, bytes]) -> Path:
+    for name, data in members.items():
+        (path / name).parent.mkdir(parents=True, exist_ok=True)
+        (path / name).write_bytes(data)
+    return path
+
+
+def oci(name: str, arch: str = "amd64", *, nested: bool = False, layer: bytes = b"layer") -> dict[str, bytes]:
     """Return the files of an archive that skopeo writes.
 
     nested: add an index that also lists an image outside the archive, as buildx does
@@ -51,7 +65,7 @@ def oci(name: str, arch: str = "amd64", *, nested: bool = False) -> dict[str, by
         return {"mediaType": media_type, "digest": f"sha256:{digest}", "size": len(data)}
 
     config = blob("config", json.dumps(config_of(arch)).encode())
-    top = blob(MANIFEST, json.dumps({"config": config, "layers": [blob(LAYER, b"layer")]}).encode())
+    top = blob(MANIFEST, json.dumps({"config": config, "layers": [blob(LAYER, layer)]}).encode())
     if nested:
         absent = {"mediaType": MANIFEST, "digest": "sha256:" + "0" * 64, "size": 1}
         top = blob(INDEX, json.dumps({"manifests": [absent, top]}).encode())

@@ -30,6 +30,7 @@ PACKAGES = {  # program -> Debian package
     "docker-credential-pass": "golang-docker-credential-helpers",
     "docker-registry": "docker-registry",
     "pass": "pass",
+    "podman": "podman",
     "tinyproxy": "tinyproxy-bin",
     "fsck.vfat": "dosfstools",
     "ip": "iproute2",

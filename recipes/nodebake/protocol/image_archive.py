@@ -1,8 +1,8 @@
 """Read archives of container images. The build host and `nodebake images add` accept the same archives.
 
-An archive is a tar file, which may be compressed with gzip or zstd. It has an OCI image layout (OCI image specification
-1.1), or the format of `docker save` before Docker 25. The archive is read once from start to end, because each step
-back in a compressed file would uncompress the file again.
+An archive is a tar file, which may be compressed, or a directory. It has an OCI image layout (OCI image specification
+1.1), the format of `docker save` before Docker 25, or that of skopeo's dir:. Each format yields entries, and one set of
+rules turns the entries into named images.
 
 No Python library is suitable: oras (0.2.43) reads image layouts only from directories, not from archives.
 """
@@ -11,39 +11,31 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
-import posixpath
-import re
-import tarfile
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain
-from pathlib import Path, PurePosixPath
-from typing import IO, Any, NamedTuple, cast
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import IO, NamedTuple
 
-from . import image_names, untrusted
+from . import image_files, image_names
+from .image_files import INDEX, MANIFEST, File, ImageFiles, MissingFile, Span
 from .types import Json
 from .untrusted import InvalidArchive
 
 OCI = "application/vnd.oci.image"  # prefix of the media types of container images
 SAVE_AGAIN = "docker save NAME:TAG -o FILE, or skopeo copy SOURCE oci-archive:FILE:REGISTRY/NAME:TAG"
 
-_MAX_DOCUMENTS = 2000  # visits per archive; nested indices could cause billions
-_MAX_DOCUMENT_BYTES = 64 << 20  # of all documents together, which stay in memory
-_MAX_DEPTH = 3  # of nested indices, and of links to links
+_MAX_DEPTH = 3  # of nested indices
 _LAYER_TYPES = (f"{OCI}.layer.", "application/vnd.docker.image.rootfs.", "application/vnd.erofs.layer.")
-_COMPRESSION_SUFFIXES = {b"\x1f\x8b": "+gzip", b"\x28\xb5": "+zstd"}  # first bytes of a layer -> end of its media type
+_LAYER_SUFFIXES = {"": "", "gzip": "+gzip", "zstd": "+zstd"}  # compression of a layer -> end of its media type
+_COMPRESSED_LAYERS = (b"\x1f\x8b", b"\x28\xb5")  # the first bytes of gzip and zstd
+_IMAGE_CONFIGS = (f"{OCI}.config.v1+json", "application/vnd.docker.container.image.v1+json")
+_SAVE_UNCHANGED = (
+    "Save the image unchanged: skopeo copy --all --preserve-digests docker://NAME@DIGEST oci-archive:FILE:NAME@DIGEST"
+)
 _EXPANSION = 3  # an estimate of how much a compressed layer grows
 
 
-class FalseDigest(InvalidArchive):
-    """An image's name has a digest that the archive's content does not prove."""
-
-
-class Span(NamedTuple):
-    """The place of a blob in the uncompressed archive, in bytes."""
-
-    offset: int
-    size: int
+class Unnamed(InvalidArchive):
+    """An archive has an image, but no name for it."""
 
 
 class ArchivedImage(NamedTuple):
@@ -67,34 +59,64 @@ class ArchivedImage(NamedTuple):
         return hashlib.sha256(self.manifest).hexdigest()
 
 
-def read_archive(path: Path, extract_to: Path | None = None) -> list[ArchivedImage]:
-    """Check an archive, and return its named images, one for each name.
+class Omission(NamedTuple):
+    """An entry or name of an archive that pods cannot use.
 
-    If the archive has both formats, the image layout is read, as containerd does.
+    Attributes:
+        name: The name that pods lack, or "" if the entry has none or shares it with an image.
+        reason: A sentence that names the entry.
+        remedy: The correction, if it is not SAVE_AGAIN.
+    """
+
+    name: str
+    reason: str
+    remedy: str = ""
+
+
+class Archive(NamedTuple):
+    """The usable images of an archive, one for each name, and everything else that it lists."""
+
+    images: list[ArchivedImage]
+    omissions: list[Omission]
+
+
+class _Entry(NamedTuple):
+    """An image or artifact, with a name as the archive spells it. `image` has no name yet."""
+
+    text: str
+    image: ArchivedImage
+    defect: str = ""  # the reason why `image` is empty
+
+
+def read_archive(path: Path, machines: Collection[str], extract_to: Path | None = None, name: str = "") -> Archive:
+    """Check an archive or an image directory, and return its images. The caller must report the omissions.
 
     Args:
+        machines: The architectures of the machines.
         extract_to: A directory that gets a copy of each file in the archive, named by its SHA-256 (hex).
+        name: Replaces the names of the archive's only image.
 
     Raises:
-        InvalidArchive: The archive is damaged or unsafe, a part of an image is missing, no image has a name, or pods
-            could not use an image by its name.
-        FalseDigest: The digest in a name is not that of the image.
+        InvalidArchive: The archive is damaged or unsafe, a part of an image is missing, or no image is usable.
         OSError: The file cannot be read.
     """
-    images: dict[str, ArchivedImage] = {}
-    with untrusted.opened(path) as tar:
-        contents = _Contents(tar, extract_to)
-        for image in contents.images():
-            check_name(image.name)
-            if not image.platforms:
-                raise InvalidArchive(f"it contains {image.name} for no architecture, or as an OCI artifact")
-            if not contents.proves_digest(image):
-                raise FalseDigest(f"the image with the name {image.name} has the digest sha256:{image.digest}")
-            if images.setdefault(image.name, image).manifest != image.manifest:
-                raise InvalidArchive(f"two different images have the name {image.name}")
-    if not images:
-        raise InvalidArchive("it has no image with a name")
-    return list(images.values())
+    with image_files.opened(path, extract_to) as files:
+        entries = _entries(files, machines)
+        archive = _named_images(files, _renamed(entries, name) if name else entries, machines)
+    if archive.images:
+        return archive
+    if not entries:
+        raise InvalidArchive("it contains no image")
+    has_names = name or any(image_names.archived_names(entry.text) for entry in entries)
+    kind = Unnamed if not has_names and any(entry.image.platforms for entry in entries) else InvalidArchive
+    raise kind(summary(archive.omissions), archive.omissions[0].remedy)
+
+
+def summary(omissions: Sequence[Omission], most: int = 5) -> str:
+    """Return the first reasons as one text."""
+    reasons = list(dict.fromkeys(omission.reason for omission in omissions))
+    more = f"; and {len(reasons) - most} more" if len(reasons) > most else ""
+    return "; ".join(reasons[:most]) + more
 
 
 def architecture_of(config: Json) -> str:
@@ -144,7 +166,7 @@ def check_architectures(name: str, architectures: Collection[str], machines: Col
 
 def unpacked_size(head: bytes, size: int) -> int:
     """Return about how many bytes a layer's files take, from the layer's first two bytes and its size."""
-    return size * _EXPANSION if head in _COMPRESSION_SUFFIXES else size
+    return size * _EXPANSION if head in _COMPRESSED_LAYERS else size
 
 
 def parts_at(file: IO[bytes], span: Span, part_bytes: int = 1 << 20) -> Iterator[bytes]:
@@ -165,171 +187,163 @@ def check_name(name: str) -> None:
         raise InvalidArchive(f"{name!r} is not a valid image name")
 
 
-def _check_path(member: tarfile.TarInfo) -> None:
-    """Raise InvalidArchive for a member that could be written outside the destination, and for special files."""
-    paths = [PurePosixPath(member.name)]
-    if member.issym() or member.islnk():
-        paths.append(_link_destination(member))
-    elif not (member.isfile() or member.isdir()):
-        raise InvalidArchive(f"{member.name} is neither a file nor a directory")
-    for path in paths:
-        if path.is_absolute() or posixpath.normpath(path).partition("/")[0] == "..":
-            raise InvalidArchive(f"the path or link {member.name} points outside the archive")
+def _renamed(entries: Sequence[_Entry], name: str) -> list[_Entry]:
+    images = {entry.image.digest: entry.image for entry in entries if entry.image.platforms}
+    if len(images) > 1:
+        raise InvalidArchive(f"it contains {len(images)} images, so they cannot all be named {name}", "Remove name")
+    artifacts = [entry for entry in entries if not entry.image.platforms]
+    return [*(_Entry(name, image) for image in images.values()), *artifacts]
 
 
-def _link_destination(member: tarfile.TarInfo) -> PurePosixPath:
-    return PurePosixPath(member.name).parent / member.linkname if member.issym() else PurePosixPath(member.linkname)
-
-
-def _blob_path(digest: str) -> str:
-    return f"blobs/{digest.replace(':', '/')}"
-
-
-class _File(NamedTuple):
-    digest: str  # SHA-256 (hex)
-    span: Span
-    head: bytes  # the whole content if the file may be a JSON document, otherwise the first two bytes
-
-    def descriptor(self, media_type: str) -> Json:
-        return {"mediaType": media_type, "digest": f"sha256:{self.digest}", "size": self.span.size}
-
-
-class _Contents:
-    """The digests and places of all files in an archive, and its JSON documents."""
-
-    def __init__(self, tar: tarfile.TarFile, extract_to: Path | None) -> None:
-        self._extract_to = extract_to
-        self._files: dict[str, _File] = {}
-        self._links: dict[str, str] = {}
-        self._kept_bytes = 0
-        self._visits = 0
-        for member in untrusted.members(tar):
-            _check_path(member)
-            name = posixpath.normpath(member.name)
-            if self._has(name):
-                raise InvalidArchive(f"it contains {name} twice")
-            if member.isfile():
-                self._add(name, member, cast(IO[bytes], tar.extractfile(member)))
-            elif not member.isdir():  # `docker save` writes a layer only once, and links to it
-                self._links[name] = posixpath.normpath(_link_destination(member))
-        while tar.fileobj.read(1 << 20):  # gzip and zstd have their checksums at the end
-            pass
-
-    def images(self) -> Iterator[ArchivedImage]:
-        if self._has("index.json") and self._has("oci-layout"):
-            for entry in self._document("index.json")["manifests"]:
-                if name := image_names.annotated_name(entry.get("annotations", {})):
-                    yield self._from_layout(name, entry)
-        elif self._has("manifest.json"):
-            for entry in self._document("manifest.json"):
-                yield from self._from_docker(entry)
+def _named_images(files: ImageFiles, entries: Sequence[_Entry], machines: Collection[str]) -> Archive:
+    """Apply the rules for names. An unusable name or entry does not affect the others."""
+    images: dict[str, ArchivedImage] = {}
+    omissions = []
+    named_digests = {entry.image.digest for entry in entries if image_names.archived_names(entry.text)}
+    for text, image, defect in entries:
+        names = image_names.archived_names(text)
+        if defect:
+            omissions.append(Omission("", f"an entry without a name is incomplete: {defect}"))
+        elif not image.platforms:  # Hauler gives a signature the name of its image
+            label = text or f"sha256:{image.digest[:12]}"
+            omissions.append(
+                Omission("", f"an entry for {label} is not a container image, but may be a signature or chart")
+            )
+        elif not names and image.digest not in named_digests:
+            label = f"only the tag or ID {text!r}" if text else "no name"
+            omissions.append(Omission("", f"the image sha256:{image.digest[:12]} has {label}"))
+        elif names and (omission := _unusable(files, image._replace(name=names[0]), machines)):
+            omissions += [omission._replace(name=name) for name in names]
         else:
-            raise InvalidArchive("it has neither index.json nor manifest.json")
-
-    def proves_digest(self, image: ArchivedImage) -> bool:
-        """Return whether a node that pulled the digest in an image's name, if it has one, would get that image.
-
-        containerd imports any name, and reports the name's digest as the image's.
-        """
-        digest = image.name.partition("@sha256:")[2]
-        if digest in ("", image.digest):
-            return True
-        index = self._document(_blob_path(f"sha256:{digest}")) if digest in image.blobs else {}
-        if "manifests" not in index or "layers" in index:  # clients disagree about a document with both fields
-            return False
-        return all(manifest_for(index, arch) == f"sha256:{image.digest}" for arch in image.platforms)
-
-    def _add(self, name: str, member: tarfile.TarInfo, content: IO[bytes]) -> None:
-        head = content.read(untrusted.LARGEST_DOCUMENT)
-        digest = self._digest_of(chain([head], iter(lambda: content.read(1 << 20), b"")))
-        if not re.match(rb"\s*[{\[]", head):
-            head = head[:2]
-        self._kept_bytes += len(head)
-        if self._kept_bytes > _MAX_DOCUMENT_BYTES:
-            raise InvalidArchive(f"its JSON documents exceed {_MAX_DOCUMENT_BYTES >> 20} MiB")
-        self._files[name] = _File(digest, Span(member.offset_data, member.size), head)
-
-    def _digest_of(self, parts: Iterable[bytes]) -> str:
-        """Hash a file, and extract it in the same pass, so that the copy has exactly the checked bytes."""
-        sha256 = hashlib.sha256()
-        copy = self._extract_to / "incomplete" if self._extract_to else Path(os.devnull)
-        with copy.open("wb") as out:
-            for part in parts:
-                sha256.update(part)
-                out.write(part)
-        if self._extract_to:
-            copy.replace(self._extract_to / sha256.hexdigest())
-        return sha256.hexdigest()
-
-    def _has(self, name: str) -> bool:
-        return name in self._files or name in self._links
-
-    def _file(self, name: str) -> _File:
-        destination = posixpath.normpath(name)
-        for _ in range(_MAX_DEPTH):
-            destination = self._links.get(destination, destination)
-        if destination not in self._files:
-            raise InvalidArchive(f"{name} is missing")
-        file = self._files[destination]
-        if name.startswith("blobs/") and name != _blob_path(f"sha256:{file.digest}"):
-            raise InvalidArchive(f"the content of {name} does not match its digest")
-        return file
-
-    def _document(self, name: str) -> Any:
-        self._visits += 1
-        if self._visits > _MAX_DOCUMENTS:
-            raise InvalidArchive(f"it contains more than {_MAX_DOCUMENTS} JSON documents")
-        file = self._file(name)
-        if len(file.head) != file.span.size:
-            raise InvalidArchive(f"{name} is not JSON, or larger than {untrusted.LARGEST_DOCUMENT} bytes")
-        return untrusted.document(file.head)
-
-    def _from_layout(self, name: str, entry: Json) -> ArchivedImage:
-        platforms: dict[str, Json] = {}
-        files = list(self._walk(entry, platforms, depth=0))
-        # An image that was pulled for one architecture is named after the index that lists all architectures.
-        named_index = _blob_path(name.partition("@")[2])
-        if self._has(named_index):
-            files.append(self._file(named_index))
-        return ArchivedImage(name, files[0].head, platforms, _spans(files))
-
-    def _walk(self, entry: Json, platforms: dict[str, Json], depth: int) -> Iterator[_File]:
-        """Yield a manifest or an index, and then all files that it refers to. Add its architectures to `platforms`."""
-        path = _blob_path(entry["digest"])
-        document = self._document(path)
-        yield self._file(path)
-        if "manifests" in document:
-            if depth >= _MAX_DEPTH:
-                raise InvalidArchive("its indices are nested too deeply")
-            for child in document["manifests"]:
-                if self._has(_blob_path(child["digest"])):  # `docker save` omits other platforms
-                    yield from self._walk(child, platforms, depth + 1)
-            return
-        yield from (self._file(_blob_path(part["digest"])) for part in (document["config"], *document["layers"]))
-        if "attestation-manifest" not in json.dumps(entry.get("annotations", {})):
-            config = self._document(_blob_path(document["config"]["digest"]))
-            if is_container_image(document, config):
-                platforms.setdefault(architecture_of(config), self._file(path).descriptor(media_type_of(document)))
-
-    def _from_docker(self, entry: Json) -> Iterator[ArchivedImage]:
-        config = self._file(entry["Config"])
-        layers = [self._file(path) for path in entry["Layers"]]
-        media_type = f"{OCI}.manifest.v1+json"
-        document = {
-            "schemaVersion": 2,
-            "mediaType": media_type,
-            "config": config.descriptor(f"{OCI}.config.v1+json"),
-            "layers": [
-                layer.descriptor(f"{OCI}.layer.v1.tar{_COMPRESSION_SUFFIXES.get(layer.head, '')}") for layer in layers
-            ],
-        }
-        manifest = json.dumps(document).encode()
-        digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
-        architecture = architecture_of(self._document(entry["Config"]))
-        platforms = {architecture: {"mediaType": media_type, "digest": digest, "size": len(manifest)}}
-        for name in entry["RepoTags"] or ():
-            yield ArchivedImage(image_names.containerd_name(name), manifest, platforms, _spans([config, *layers]))
+            for name in names:
+                named = _with_name(files, image, name)
+                if images.setdefault(name, named).manifest != image.manifest:
+                    raise InvalidArchive(f"two different images have the name {name}")
+    return Archive(list(images.values()), list(dict.fromkeys(omissions)))
 
 
-def _spans(files: Iterable[_File]) -> dict[str, Span]:
+def _unusable(files: ImageFiles, image: ArchivedImage, machines: Collection[str]) -> Omission | None:
+    try:
+        check_name(image.name)
+        check_architectures(image.name, image.platforms, machines)
+    except InvalidArchive as error:
+        return Omission(image.name, error.problem)
+    if not _proves_digest(files, image):
+        reason = f"the image with the name {image.name} has the digest sha256:{image.digest}"
+        return Omission(image.name, reason, _SAVE_UNCHANGED)
+    return None
+
+
+def _proves_digest(files: ImageFiles, image: ArchivedImage) -> bool:
+    """Return whether a node that pulled the digest in an image's name, if it has one, would get that image.
+
+    containerd imports any name, and reports the name's digest as the image's.
+    """
+    digest = image.name.partition("@")[2]
+    if digest in ("", f"sha256:{image.digest}"):
+        return True
+    index = files.document(files.blob(digest)) if files.has_blob(digest) else {}
+    if "manifests" not in index or "layers" in index:  # clients disagree about a document with both fields
+        return False
+    return all(manifest_for(index, arch) == f"sha256:{image.digest}" for arch in image.platforms)
+
+
+def _with_name(files: ImageFiles, image: ArchivedImage, name: str) -> ArchivedImage:
+    """Name an image. If it was pulled for one architecture, it may be named after the index that lists all."""
+    digest = name.partition("@")[2]
+    index = [files.blob(digest)] if digest and files.has_blob(digest) else []
+    return image._replace(name=name, blobs={**image.blobs, **_spans(index)})
+
+
+def _entries(files: ImageFiles, machines: Collection[str]) -> list[_Entry]:
+    """Return an entry for each name. If there are two formats, prefer the image layout, which keeps the digests."""
+    # `hauler store save --containerd` leaves out the file oci-layout.
+    descriptors = files.document(files.file(INDEX))["manifests"] if files.has(INDEX) else None
+    entries = [_from_descriptor(files, descriptor, machines) for descriptor in descriptors or ()]
+    if not files.has(MANIFEST) or any(image_names.archived_names(entry.text) for entry in entries):
+        return entries
+    top = files.file(MANIFEST)
+    document = files.document(top)
+    if isinstance(document, dict):  # skopeo's dir:
+        return [_Entry("", _from_manifest(files, top, machines))]
+    if files.is_directory:  # no digest protects its layers, so a link could add any file of the build host
+        if entries:
+            return entries
+        raise InvalidArchive("it is an unpacked archive of docker save", "Pack it again: tar -C DIRECTORY -cf FILE .")
+    return [_Entry(text, _from_docker(files, item)) for item in document for text in item.get("RepoTags") or [""]]
+
+
+def _from_descriptor(files: ImageFiles, descriptor: Json, machines: Collection[str]) -> _Entry:
+    annotations = descriptor.get("annotations") or {}
+    text = annotations.get(image_names.NAME) or annotations.get(image_names.REF_NAME, "")
+    try:
+        return _Entry(text, _from_manifest(files, files.blob(descriptor["digest"]), machines))
+    except MissingFile as error:
+        if image_names.archived_names(text):
+            raise
+        return _Entry(text, ArchivedImage("", b"", {}, {}), error.problem)
+
+
+def _from_manifest(files: ImageFiles, top: File, machines: Collection[str]) -> ArchivedImage:
+    platforms: dict[str, Json] = {}
+    parts = _walk(files, top, platforms, machines, depth=0)
+    return ArchivedImage("", files.content(top), platforms, _spans(parts))
+
+
+def _walk(
+    files: ImageFiles, top: File, platforms: dict[str, Json], machines: Collection[str], depth: int
+) -> list[File]:
+    """Return a manifest or an index, and then all files that it refers to. Add its architectures to `platforms`."""
+    document = files.document(top)
+    if "manifests" not in document:
+        parts = [files.blob(part["digest"]) for part in (document["config"], *document["layers"])]
+        if (architecture := _architecture(files, document)) is not None:
+            platforms.setdefault(architecture, top.descriptor(media_type_of(document)))
+        return [top, *parts]
+    if depth >= _MAX_DEPTH:
+        raise InvalidArchive("its indices are nested too deeply")
+    parts = [top]
+    for child in document["manifests"]:
+        if not files.has_blob(child["digest"]):  # `docker save` omits other platforms
+            continue
+        is_attestation = "attestation-manifest" in json.dumps(child.get("annotations", {}))
+        try:
+            parts += _walk(files, files.blob(child["digest"]), {} if is_attestation else platforms, machines, depth + 1)
+        except MissingFile:  # ctr may have only the manifests of other platforms, and Windows has foreign layers
+            if "platform" not in child or architecture_of(child["platform"]) in machines:
+                raise
+    return parts
+
+
+def _architecture(files: ImageFiles, manifest: Json) -> str | None:
+    """Return the architecture of a container image, or None for an artifact, whose configuration may not be JSON."""
+    descriptor = manifest["config"]
+    has_image_layers = any(layer["mediaType"].startswith(_LAYER_TYPES) for layer in manifest["layers"])
+    if descriptor.get("mediaType") not in _IMAGE_CONFIGS and not has_image_layers:
+        return None
+    file = files.blob(descriptor["digest"])
+    config = files.document(file) if file.span.size else {}
+    return architecture_of(config) if is_container_image(manifest, config) else None
+
+
+def _from_docker(files: ImageFiles, item: Json) -> ArchivedImage:
+    """Return an image in Docker's old format, with a generated manifest."""
+    config = files.file(item["Config"])
+    layers = [files.file(path) for path in item["Layers"]]
+    if others := {layer.compression for layer in layers} - _LAYER_SUFFIXES.keys():
+        raise InvalidArchive(f"a layer is compressed with {min(others)}, which containerd cannot unpack")
+    media_type = f"{OCI}.manifest.v1+json"
+    document = {
+        "schemaVersion": 2,
+        "mediaType": media_type,
+        "config": config.descriptor(f"{OCI}.config.v1+json"),
+        "layers": [layer.descriptor(f"{OCI}.layer.v1.tar{_LAYER_SUFFIXES[layer.compression]}") for layer in layers],
+    }
+    manifest = json.dumps(document).encode()
+    digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
+    descriptor = {"mediaType": media_type, "digest": digest, "size": len(manifest)}
+    return ArchivedImage("", manifest, {architecture_of(files.document(config)): descriptor}, _spans([config, *layers]))
+
+
+def _spans(files: Iterable[File]) -> dict[str, Span]:
     return {file.digest: file.span for file in files}

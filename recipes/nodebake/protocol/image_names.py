@@ -9,7 +9,7 @@ docker-image-py (0.2.0) could replace only parse(). It lacks ParseDockerRef, whi
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable
 from typing import NamedTuple
 
 DOCKER_HUB = "docker.io"  # default registry of a reference
@@ -79,6 +79,20 @@ def containerd_names(reference: str) -> list[str]:
     return names
 
 
-def annotated_name(annotations: Mapping[str, str]) -> str:
-    """Return the name that containerd gives an image from an OCI archive: the value of an annotation, or ""."""
-    return annotations.get(NAME) or annotations.get(REF_NAME, "")
+def archived_names(text: str) -> list[str]:
+    """Return containerd's names for a name in an image archive of any format. They may be invalid.
+
+    A name means the same as in a pod. But tools also write a mere tag ("1.0") or an image's ID ("sha256:...") in the
+    place of a name, and those give no name.
+    """
+    if re.fullmatch("[^/:@]*|sha256:[0-9a-f]{64}", text):
+        return []
+    return containerd_names(text)
+
+
+def near_misses(name: str, others: Iterable[str]) -> list[str]:
+    """Return the other names that differ only in their registry or path, or else those that differ in their tag too."""
+    wanted = parse(name)
+    base = wanted.repository.rpartition("/")[2]
+    similar = sorted({other for other in others if parse(other).repository.rpartition("/")[2] == base} - {name})
+    return [other for other in similar if parse(other)[2:] == wanted[2:]] or similar

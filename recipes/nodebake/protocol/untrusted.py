@@ -7,10 +7,13 @@ refuses them.
 
 from __future__ import annotations
 
+import bz2
 import gzip
 import io
 import json
+import lzma
 import os
+import re
 import tarfile
 import zlib
 from collections.abc import Iterator
@@ -28,7 +31,14 @@ MOST = 100_000  # members in an archive
 LARGEST_HEADER = 1 << 16  # bytes of a long name or an extended header
 LARGEST_DOCUMENT = 4 << 20  # bytes; the manifest size that the OCI distribution specification expects to be supported
 
-_ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")  # RFC 8878: a frame, or the skippable frame that pzstd begins with
+_COMPRESSIONS = {  # all that `docker load` reads
+    "gzip": rb"\x1f\x8b",
+    "bzip2": rb"BZh[1-9]1AY&SY",
+    "xz": rb"\xfd7zXZ\x00",
+    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # RFC 8878: a frame, or a skippable frame as from pzstd
+}
+_MAGIC_BYTES = 10
+_ZSTD_WINDOW = 1 << 29  # bytes; for `zstd --long`
 _IN_MEMORY = (tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK, tarfile.XHDTYPE, tarfile.XGLTYPE, b"X")
 
 
@@ -38,17 +48,23 @@ class InvalidArchive(AgentError):
 
 @contextmanager
 def inflated(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file for reading, and uncompress it if it is gzip or zstd. Seek only forwards in the file.
+    """Open a file for reading, and uncompress it if it is compressed. Seek only forwards in the file.
 
     Raises:
         InvalidArchive: The `with` block has found a defect of the file.
     """
+    with archive_errors(), path.open("rb") as file:
+        limit = LEAST + RATIO * os.fstat(file.fileno()).st_size
+        with _uncompressed(file) as plain:
+            yield cast(IO[bytes], _Bounded(plain, limit))
+
+
+@contextmanager
+def archive_errors() -> Iterator[None]:
+    """Turn the errors that damaged data or a document of the wrong shape causes into InvalidArchive."""
     try:
-        with path.open("rb") as file:
-            limit = LEAST + RATIO * os.fstat(file.fileno()).st_size
-            with _uncompressed(file) as plain:
-                yield cast(IO[bytes], _Bounded(plain, limit))
-    except (tarfile.TarError, EOFError, zlib.error, gzip.BadGzipFile) as error:
+        yield
+    except (tarfile.TarError, EOFError, zlib.error, gzip.BadGzipFile, lzma.LZMAError) as error:
         raise InvalidArchive(f"it is damaged or not an archive ({error})") from error
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise InvalidArchive(f"its structure is invalid ({error})") from error
@@ -56,7 +72,7 @@ def inflated(path: Path) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def opened(archive: Path) -> Iterator[tarfile.TarFile]:
-    """Open a tar, tar.gz or tar.zst file.
+    """Open a tar file, which may be compressed.
 
     Raises:
         InvalidArchive: The file is not an archive, or the `with` block has found a defect of the file.
@@ -89,18 +105,34 @@ def document(data: bytes) -> Any:
         raise ValueError("nested too deeply") from None
 
 
+def compression_of(head: bytes) -> str:
+    """Return "gzip", "bzip2", "xz" or "zstd" for the first bytes of a compressed file, and otherwise ""."""
+    return next((name for name, magic in _COMPRESSIONS.items() if re.match(magic, head)), "")
+
+
 @contextmanager
 def _uncompressed(file: IO[bytes]) -> Iterator[IO[bytes]]:
-    magic = file.read(4)
+    compression = compression_of(file.read(_MAGIC_BYTES))
     file.seek(0)
-    if magic.startswith(b"\x1f\x8b"):
+    if compression == "gzip":
         with gzip.open(file) as plain:
             yield cast(IO[bytes], plain)
-    elif magic in _ZSTD:
+    elif compression == "xz":
+        with lzma.open(file) as plain:
+            yield cast(IO[bytes], plain)
+    elif compression == "bzip2":
+        try:
+            with bz2.open(file) as plain:
+                yield cast(IO[bytes], plain)
+        except OSError as error:
+            if error.args != ("Invalid data stream",):  # the module has no exception of its own
+                raise
+            raise tarfile.ReadError(error) from error
+    elif compression == "zstd":
         import zstandard  # of all machines, only control planes have it
 
         try:
-            yield zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True)
+            yield zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW).stream_reader(file, read_across_frames=True)
         except zstandard.ZstdError as error:
             raise tarfile.ReadError(error) from error
     else:

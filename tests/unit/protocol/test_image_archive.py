@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.protocol.image_archive import FalseDigest, is_container_image, read_archive
+from nodebake.protocol.image_archive import is_container_image, read_archive
 from nodebake.protocol.types import Json
+from nodebake.protocol.untrusted import InvalidArchive
 from tests.support.image_archives import LAYER, config_of, docker, oci, tar_of
 
 OWN = json.loads(oci("a")["index.json"])["manifests"][0]["digest"]
@@ -30,7 +31,7 @@ def named_after(**document: object) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("files", [oci(f"{BANK}@{OWN}"), named_after(manifests=[entry(OTHER, "arm64"), entry(OWN)])])
 def test_a_name_may_have_the_digest_of_the_manifest_or_its_index(files: dict[str, bytes], tmp_path: Path) -> None:
-    [image] = read_archive(tar_of(tmp_path / "a.tar", files))
+    [image] = read_archive(tar_of(tmp_path / "a.tar", files), ["amd64"]).images
     assert f"sha256:{image.digest}" == OWN
 
 
@@ -47,8 +48,8 @@ FORGERIES = {
 
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_a_false_digest_is_refused(forgery: str, tmp_path: Path) -> None:
-    with pytest.raises(FalseDigest, match=BANK):
-        read_archive(tar_of(tmp_path / "a.tar", FORGERIES[forgery]))
+    with pytest.raises(InvalidArchive, match=f"{BANK}.* has the digest .*--preserve-digests"):
+        read_archive(tar_of(tmp_path / "a.tar", FORGERIES[forgery]), ["amd64"])
 
 
 @pytest.mark.parametrize(

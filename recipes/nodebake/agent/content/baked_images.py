@@ -8,8 +8,8 @@ from pathlib import Path
 from threading import Lock
 
 from nodebake.protocol import image_catalog, paths
-from nodebake.protocol.image_archive import Span
 from nodebake.protocol.image_catalog import Catalog
+from nodebake.protocol.image_files import Span
 
 from .membership import Membership, is_withheld
 from .node_users import NodeUsers

@@ -9,7 +9,8 @@ from urllib.parse import quote
 
 from nodebake.protocol import image_names, paths
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.image_archive import SAVE_AGAIN, Span, check_architectures, parts_at, read_archive
+from nodebake.protocol.image_archive import SAVE_AGAIN, Archive, parts_at, read_archive
+from nodebake.protocol.image_files import Span
 from nodebake.protocol.types import Json
 from nodebake.protocol.untrusted import InvalidArchive, inflated
 
@@ -81,31 +82,40 @@ def remove(client: Client, name: str) -> None:
 
 
 def add(client: Client, file: Path) -> list[str]:
-    """Add all images with a tag from an archive of Docker, Podman, skopeo or ctr, and return their names.
+    """Add all images with a tag from an archive, and return their names. Warn of everything else in the archive.
 
     The whole archive is checked before anything is uploaded.
 
     Raises:
-        AgentError: The archive is damaged, has no image with a tag, or has an image that no node can run. Or the
-            content service rejects an image.
+        AgentError: The archive is damaged, or has no image with a tag that a node can run. Or the content service
+            rejects an image.
         OSError: The archive cannot be read.
     """
     machines = client.call("GET", "/architectures")
     try:
-        images = [image for image in read_archive(file) if "@" not in image.name]
+        if file.is_dir():
+            raise InvalidArchive("it is a directory", f"Pack an image layout first: tar -C {file} -cf FILE .")
+        archive = read_archive(file, machines)
+        images = [image for image in archive.images if "@" not in image.name]
         if not images:
             raise InvalidArchive("it has no image with a tag")
-        for image in images:
-            check_architectures(image.name, image.platforms, machines)
         _upload(client, file, {digest: span for image in images for digest, span in image.blobs.items()})
     except InvalidArchive as error:
         raise AgentError(
-            f"cannot add container images from {file}: {error}",
-            f"On the machine that has the image, write a new archive: {SAVE_AGAIN}",
+            f"cannot add container images from {file}: {error.problem}",
+            error.remedy or f"On the machine that has the image, write a new archive: {SAVE_AGAIN}",
         ) from None
     for image in images:
         client.send("PUT", _manifest_path(image.name), image.manifest)
+    for reason in _omitted(archive):
+        log.warning("not added from %s: %s", file, reason)
     return [image.name for image in images]
+
+
+def _omitted(archive: Archive) -> list[str]:
+    tagged = {image.digest for image in archive.images if "@" not in image.name}
+    untagged = [f"{image.name} has no tag" for image in archive.images if image.digest not in tagged]
+    return [*dict.fromkeys(omission.reason for omission in archive.omissions), *untagged]
 
 
 def _upload(client: Client, file: Path, blobs: Mapping[str, Span]) -> None:

@@ -15,7 +15,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from cheroot.server import HTTPRequest
 
-from nodebake.protocol.image_archive import Span, parts_at
+from nodebake.protocol.image_archive import parts_at
+from nodebake.protocol.image_files import Span
 
 from ..host import https
 from .store import RequestError, Store

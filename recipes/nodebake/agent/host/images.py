@@ -18,8 +18,9 @@ from pathlib import Path
 
 from nodebake.protocol import archive, image_catalog, image_names, paths
 from nodebake.protocol.errors import AgentError, UpdateError
-from nodebake.protocol.image_archive import Span, media_type_of, parts_at
+from nodebake.protocol.image_archive import media_type_of, parts_at
 from nodebake.protocol.image_catalog import Catalog
+from nodebake.protocol.image_files import Span
 
 from .files import check_space_for_update, write_atomic
 from .log import NOTICE

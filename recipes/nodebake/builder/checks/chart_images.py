@@ -15,10 +15,9 @@ from nodebake.builder.checks.helm import Release
 from nodebake.builder.formats.kubeyaml import Manifest
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import NamedImage
+from nodebake.builder.sources import archive_images
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol.image_archive import read_archive
 from nodebake.protocol.image_names import containerd_names
-from nodebake.protocol.untrusted import InvalidArchive
 
 
 def render(releases: Sequence[Release], applied: Sequence[Manifest]) -> None:
@@ -67,7 +66,7 @@ def _listed(cluster: Cluster) -> Iterator[str]:
         if folder := dict(cluster.image_folders).get(source):
             yield folder.name
         elif Path(source).is_absolute():
-            with suppress(InvalidArchive, OSError):  # the step that packs the archive reports that
-                yield from (image.name for image in read_archive(Path(source)))
+            with suppress(BakeError):  # the step that packs the archive reports that
+                yield from (image.name for image in archive_images.read(Path(source), cluster).images)
         else:
             yield from containerd_names(source)

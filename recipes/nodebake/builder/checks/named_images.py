@@ -11,6 +11,7 @@ from typing import Any
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import Image, NamedImage
 from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.sources.images import similar_names_remedy
 from nodebake.builder.sources.oci.pull import USE_AN_IMAGE
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError, BakeErrors, Location
@@ -52,7 +53,7 @@ def check(
     """
     provided = provided_by(images)
     artifacts = provided_by([image for image in images if image.is_artifact])
-    remedy = "Add it to images, or to ignoreImages of this entry of extraObjects"
+    targets = "images, or to ignoreImages of this entry of extraObjects"
     errors: dict[str, BakeError] = {}
     warnings: dict[str, BakeWarning] = {}
     for chart in cluster.helm_charts:
@@ -66,6 +67,8 @@ def check(
                 errors.setdefault(name, _not_an_image(image, manifest.where))
             if exemption or name in provided:
                 continue
+            similar = similar_names_remedy(name, provided)
+            remedy = f"{similar}. Or add it to {targets}" if similar else f"Add it to {targets}"
             if is_guess:
                 text = f"{manifest.where}: {name} may be an image that the machines lack ({place}). {remedy}"
                 warnings.setdefault(name, BakeWarning(Kind.POSSIBLE_IMAGE, text, name))

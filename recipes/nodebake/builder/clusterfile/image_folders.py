@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from nodebake.builder.clusterfile import image_paths
 from nodebake.builder.clusterfile.fields import Malformed
 from nodebake.builder.util import links
 
@@ -23,7 +24,7 @@ def files_in(folder: Path, cluster_file: Path) -> list[Path]:
         Malformed: The directory cannot be read, has no files, or has entries that must not be packed.
     """
     if not os.path.isdir(folder):  # noqa: PTH112 - takes any text
-        raise Malformed("there is no such directory", "Correct the path. For an archive or a reference, remove name.")
+        raise Malformed("there is no such directory", "Correct the path. For a reference, remove name.")
     try:
         if cluster_file.resolve().is_relative_to(folder.resolve()):  # the secret store and build/ may be there too
             raise Malformed("it contains the cluster file", "Move the files into a directory of their own.")
@@ -32,6 +33,13 @@ def files_in(folder: Path, cluster_file: Path) -> list[Path]:
         raise Malformed(f"{error.filename}: {error.strerror}", "Make it readable.") from error
     if not files:
         raise Malformed("it contains no file that is not hidden", "Add the files, or remove the entry.")
+    for file in files:
+        is_candidate = file.parent == folder and image_paths.has_archive_suffix(file.name)
+        if is_candidate and image_paths.begins_like_image_archive(file):
+            raise Malformed(
+                f"{file.name} is an image archive, which pods could only mount as a file",
+                "To use the images in the archives, remove name. To mount an archive, move it into a subdirectory.",
+            )
     return files
 
 

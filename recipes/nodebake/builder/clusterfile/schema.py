@@ -435,9 +435,9 @@ class RegistryEntry(Section):
 
 
 class ImageEntry(Section):
-    image: Text = Field(description="An archive, a directory, or a reference to an image or another OCI artifact")
+    image: Text = Field(description="A reference to an image or another OCI artifact, a list, archive or directory")
     name: TaggedImage | None = Field(
-        None, description="For a directory: the name and tag by which pods mount its files"
+        None, description="The name and tag for an archive's only image, or for a directory of files"
     )
     pools: list[HostName] = Field(
         [], description="Only the nodes of these pools get the image, from the control planes"
@@ -668,7 +668,7 @@ class ClusterFile(Section):
     addons: Addons = _group(Addons, "Optional cluster components")
     monitoring: Monitoring = _group(Monitoring, "Integration with your monitoring")
     images: list[Annotated[ImageEntry, BeforeValidator(_expand_image, json_schema_input_type=Text | ImageEntry)]] = (
-        Field([], description="Images for your workloads: archives, directories, or references with a tag or digest")
+        Field([], description="Images for your workloads: references, lists of references, archives or directories")
     )
     registries: list[RegistryEntry] = Field(
         [], max_length=MAX_ITEMS, description="Registries that your workloads pull from"

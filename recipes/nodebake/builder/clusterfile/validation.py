@@ -24,7 +24,7 @@ from nodebake.builder import addons
 from nodebake.builder.clusterfile import (
     chart_rules,
     fields,
-    image_folders,
+    image_rules,
     ipv6_rules,
     local_packages,
     netplan_rules,
@@ -57,7 +57,6 @@ from nodebake.builder.model.cluster import (
     ClusterIpv6,
     DownloadHost,
     HelmChart,
-    ImageFolder,
     Link,
     LocalPackage,
     LocalVolume,
@@ -163,12 +162,7 @@ class _Rules:
         registries = tuple(self._registry(entry, ("registries", at)) for at, entry in enumerate(spec.registries))
         download_hosts = tuple(self._download_hosts())
         backup_target = self._backup_target()
-        images = tuple(self._image(entry, at) for at, entry in enumerate(spec.images))
-        for at, _ in _duplicates(images):  # also in two spellings, because the options belong to the path
-            self.error(f"images contains {spec.images[at].image} twice", "Remove one of them.", "images", at)
-        folders = tuple(self._image_folders(images))
-        image_pools = tuple(self._image_pools(images))
-        image_keys = tuple(self._image_keys(images))
+        images = self._images()
         manifests = tuple(self._manifests())
         certificate, findings = public_certificate.read(spec.kubernetes, self._file, self.now)
         self._report(findings)
@@ -216,11 +210,7 @@ class _Rules:
             "validity": Lifetimes(**dict(spec.certificates.validity)),
             "bake_ssh_host_keys": spec.access.ssh_host_keys == "baked",
             "users": tuple(self._users()),
-            "images": images,
-            "image_folders": folders,
-            "image_pools": image_pools,
-            "image_keys": image_keys,
-            "public_images": [image for image, entry in zip(images, spec.images, strict=True) if entry.public],
+            **images,
             "registries": registries,
             "download_hosts": download_hosts,
             "backup_target": backup_target,
@@ -801,66 +791,13 @@ class _Rules:
                 remedy = "Remove the mirror. Or add its host to registries, with the same username and passwordFile."
                 self.error(problem, remedy, *loc, "mirrors", at)
 
-    def _image(self, entry: schema.ImageEntry, at: int) -> str:
-        """Return the path of an archive or directory, or a reference."""
-        text = entry.image
-        path = self._resolve(text, "images", at)
-        if entry.name is not None:
-            return str(path)
-        if not re.search("[^@]@[a-z0-9]+:", text):
-            if os.path.isdir(path):  # noqa: PTH112 - takes any text
-                remedy = f'Write {{image: {text}, name: "models.internal/NAME:TAG"}}, and use that name in your pods.'
-                self.error(f"the directory {text} needs a name", remedy, "images", at)
-                return str(path)
-            if re.search(r"^[./]|\.(tar|tar\.gz|tar\.zst|tgz|oci)$", text) or os.path.exists(path):  # noqa: PTH110 - takes any text
-                self._file(text, "images", at)
-                return str(path)
-        try:
-            fields.image_reference(text)
-        except fields.Malformed as error:
-            self.error(error.problem, error.remedy, "images", at)
-        return text
-
-    def _image_folders(self, images: Sequence[str]) -> Iterator[tuple[str, ImageFolder]]:
-        """Yield each entry with a name, which must be a directory."""
-        for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
-            if entry.name is None:
-                continue
-            self._check_links(entry.image, "images", at)
-            try:
-                files = image_folders.files_in(Path(image), self.document.file)
-            except fields.Malformed as error:
-                self.error(f"cannot use {entry.image}: {error.problem}", error.remedy, "images", at, "image")
-            else:
-                yield image, ImageFolder(Path(image), entry.name, tuple(files))
-
-    def _image_pools(self, images: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
-        """Yield each image that is limited to pools, with these pools."""
-        names = [pool.name for pool in self.spec.pools if pool.role != "etcd"]
-        remedy = f"Choose from: {', '.join(names)}." if names else "Remove the key pools."
-        for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
-            for position, pool in enumerate(entry.pools):
-                if pool not in names:
-                    self.error(f"no pool with the name {pool} runs pods", remedy, "images", at, "pools", position)
-            if entry.pools and entry.public:
-                self.error(
-                    "a public image cannot be limited to pools", "Remove public or pools.", "images", at, "public"
-                )
-            if entry.pools:
-                yield image, tuple(sorted(set(entry.pools)))
-
-    def _image_keys(self, images: Sequence[str]) -> Iterator[tuple[str, bytes]]:
-        """Yield each image that must be signed, with the public key."""
-        for at, (image, entry) in enumerate(zip(images, self.spec.images, strict=True)):
-            loc = ("images", at, "signedBy")
-            if entry.signed_by is None:
-                continue
-            if image.startswith("/"):
-                self.error(
-                    "cannot verify the signature of an archive or directory", "List the image by its reference.", *loc
-                )
-            elif key := self._public_key(entry.signed_by, *loc):
-                yield image, key
+    def _images(self) -> dict[str, Any]:
+        files = image_rules.Files(self._resolve, self._file, self._check_links, self._public_key)
+        rules = image_rules.ImageRules(self.spec, self.document, files)
+        for error in rules.errors:
+            self.errors.setdefault((error.where, error.remedy), error)
+        self.warnings += rules.warnings
+        return rules.settings()
 
     def _public_key(self, name: str, *loc: str | int) -> bytes | None:
         """Return the key (DER) that signedBy names, or report an error."""
@@ -943,11 +880,12 @@ class _Rules:
         except BakeError as error:
             self.errors.setdefault((error.where, error.remedy or ""), error)
 
-    def _check_links(self, text: str, *loc: str | int) -> None:
+    def _check_links(self, text: str, *loc: str | int) -> bool:
         """Refuse a path that a supplier may have redirected, such as sample values that link to another release's."""
         if link := links.first_leaving(self._resolve(text, *loc), self._resolve(".", *loc)):
             problem = f"cannot use {text}: {link} is a link that is broken or leaves its directory"
             self.error(problem, "If you mean the link's target, write the target's path here.", *loc)
+        return link is None
 
     def _file(self, text: str, *loc: str | int) -> Path | None:
         """Return the absolute path of a file that the cluster file names, or None after an error."""

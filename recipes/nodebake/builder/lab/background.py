@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from pathlib import Path
 
 import yaml
 
-from nodebake.builder.clusterfile import validation
+from nodebake.builder.clusterfile import image_paths, validation
 from nodebake.builder.lab import host, host_routes, progress, relay, runs
 from nodebake.builder.lab.container import Container, mount_image
 from nodebake.builder.lab.host import LabError, wait
@@ -28,12 +29,11 @@ from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.atomic import write
-from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.errors import BakeError, os_errors, printable
 from nodebake.protocol.tables import table
 
 COMMANDS = Path(__file__).parent / "commands"
 MINUTES = 15  # until all nodes are Ready at the latest
-ARCHIVES = (".tar", ".tar.gz", ".tgz")
 
 
 def check(cluster: Cluster, images: Path | None) -> None:
@@ -72,13 +72,16 @@ def archives(folder: Path) -> list[Path]:
             where=folder,
             remedy="specify a directory with image archives: images=DIR",
         )
-    paths = sorted(path for path in folder.iterdir() if path.name.endswith(ARCHIVES))
+    with os_errors("cannot load images", remedy="make the file readable"):
+        paths, others = image_paths.content_of(folder)
     if not paths:
         raise LabError(
-            f"cannot load images: this directory has no image archives ({', '.join(f'*{end}' for end in ARCHIVES)})",
+            "cannot load images: this directory has no image archives",
             where=folder,
             remedy="create them with docker save, or remove images=",
         )
+    for path in others:
+        print(printable(f"not an image archive, and left out: {path}"), file=sys.stderr)
     return paths
 
 
@@ -130,7 +133,7 @@ def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None
     commands = {
         f"{lab}/shell {cluster.nodes[0].name} [COMMAND ...]": "open a shell on a machine, or run a command there",
         f"{lab}/run COMMAND ...": "run a host command on the machines' isolated network",
-        f"{lab}/load ARCHIVE ...": "load image archives (docker save) on all nodes",
+        f"{lab}/load ARCHIVE ...": "load image archives on all nodes",
         "doit lab:down": "stop the lab and remove its machines' disks",
     }
     print(table(commands.items(), indent=2))
@@ -249,6 +252,7 @@ def _write_commands(build: Path, cluster: Cluster, port: int) -> None:
     folder = build / "lab"
     write(folder / "kubeconfig", kubeconfig(build / f"{cluster.admins[0]}.conf", port), mode=0o600)
     write_kubectl(build)
+    write(folder / "python", f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n'.encode(), mode=0o755)  # for load
     for command in COMMANDS.iterdir():
         write(folder / command.name, command.read_bytes(), mode=0o755)
 

@@ -300,6 +300,14 @@ class ImageFolder:
     files: tuple[Path, ...]  # absolute
 
 
+class ImageOrigin(NamedTuple):
+    """The text in the operator's files from which an item of Cluster.images comes."""
+
+    where: Location | None = None
+    name: str = ""  # the entry's `name`
+    is_listed: bool = False  # `where` is in a list of images, and not in the cluster file
+
+
 @dataclass(frozen=True, slots=True)
 class ManifestFile:
     """A file with the operator's Kubernetes objects."""
@@ -445,6 +453,7 @@ class Cluster:
     base_file: Path | None = None  # the file with the settings that it shares with other sites
     acknowledged_warnings: tuple[str, ...] = field(default=(), compare=False)  # names
     image_folders: tuple[tuple[str, ImageFolder], ...] = ()  # the entries of `images` that are directories
+    image_origins: tuple[tuple[str, ImageOrigin], ...] = field(default=(), compare=False)  # of each item of `images`
     image_pools: tuple[tuple[str, tuple[str, ...]], ...] = ()  # an entry of `images`, and the pools it is limited to
     public_images: tuple[str, ...] = ()  # the entries of `images` that anybody may read
     image_keys: tuple[tuple[str, bytes], ...] = ()  # an entry of `images`, and the public key (DER) of its signer
@@ -506,7 +515,11 @@ class Cluster:
     def without_download_settings(self) -> Cluster:
         """Return the cluster with constant `downloads`, maxFileSize and `base`, which change no generation."""
         cluster = replace(self, packages="current", debian_mirror=None, debian_security_mirror=None, download_hosts=())
-        return replace(cluster, max_file_size=None, base_file=None)
+        return replace(cluster, max_file_size=None, base_file=None, image_origins=())
+
+    def origin_of(self, image: str) -> ImageOrigin:
+        """Return the origin of an item of `images`. The images that a rehearsal adds have an empty one."""
+        return dict(self.image_origins).get(image, ImageOrigin())
 
     def needs_passphrase(self, node: Node) -> bool:
         """Return whether the node files in a machine's ISO are encrypted."""

@@ -97,6 +97,7 @@ def _inputs(cluster: Cluster) -> set[Path]:
     paths: list[str | Path] = [
         cluster.base_file or "",
         *cluster.images,
+        *(origin.where.file for _, origin in cluster.image_origins if origin.is_listed and origin.where),
         *(entry.path for entry in cluster.extra_objects),
     ]
     paths += [path for chart in cluster.helm_charts for path in (chart.file or "", *chart.values_files)]

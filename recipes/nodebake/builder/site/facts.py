@@ -34,7 +34,7 @@ SOFTWARE = "software"  # "ROLE-ARCH" -> digest of the payload, and "os-ARCH" -> 
 BLOBS = "blobs"  # blob_id() -> the holders from _held_blobs(), separated by spaces
 _SHARED_FILES = "shared node files"  # _kind() -> keyed digest
 # These fields of Cluster are described separately.
-_NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users", "console_password")
+_NOT_SETTINGS = ("released", "nodes", "settings", "admins", "users", "console_password", "image_origins")
 _COMPONENT_TOPICS = {
     components.Category.PROGRAM: Topic.PROGRAMS,
     components.Category.IMAGE: Topic.IMAGES,

@@ -22,7 +22,7 @@ from nodebake.builder.model.cluster import Cluster, Role
 from nodebake.builder.render import overlays
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest, digest_of_files, stamp
-from nodebake.builder.sources import records
+from nodebake.builder.sources import archive_images, records
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.components import versions_of
 from nodebake.builder.util.hashing import stat_key
@@ -89,8 +89,8 @@ def image_stamps(cluster: Cluster) -> list[tuple[Path, tuple[int, ...]]]:
 
     Size and modification time would not suffice: retrained weights have the same size, and a copy can keep the time.
     """
-    folders = {source: folder.files for source, folder in cluster.image_folders}
-    files = [file for image in cluster.images if image.startswith("/") for file in folders.get(image, [Path(image)])]
+    files = [file for _, folder in cluster.image_folders for file in folder.files]
+    files += [file for path in archive_images.paths_of(cluster) for file in archive_images.files_of(path)]
     return [(file, stat_key(file.stat())) for file in files if file.exists()]
 
 

@@ -22,7 +22,7 @@ from nodebake.builder.render import kinds, overlays
 from nodebake.builder.site import inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest
-from nodebake.builder.sources import binaries, folder_images, images
+from nodebake.builder.sources import archive_images, binaries, folder_images, images
 from nodebake.builder.sources.charts import pinned_digest
 from nodebake.builder.sources.components import Component, used_components
 from nodebake.builder.sources.debian.packages import Request
@@ -167,7 +167,8 @@ def _images(build: Build, role: Role) -> Iterator[tuple[str, str]]:
         if folder := dict(build.cluster.image_folders).get(image):
             yield f"{IMAGE}{folder.name}{pools}", folder_images.digest_of(folder, build.host)[:12]
         elif image.startswith("/"):  # an archive
-            yield f"{IMAGE}archive {Path(image).name}{pools}", build.host.cache.digest_of(Path(image))[:12]
+            content = archive_images.digest_of(Path(image), build.cluster, build.host.cache)
+            yield f"{IMAGE}archive {Path(image).name}{pools}", content[:12]
         elif locked := parse(image).digest or build.host.choices.get(images.TAGS, str(parse(image))):
             yield f"{IMAGE}{parse(image)}{pools}", str(locked).removeprefix("sha256:")[:12]
         else:

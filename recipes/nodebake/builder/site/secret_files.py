@@ -9,7 +9,6 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from nodebake.builder.clusterfile import locations
 from nodebake.builder.credentials.encryption import ENCRYPTED
 from nodebake.builder.site import tracked_keys, written_secrets
 from nodebake.builder.site.context import Build
@@ -104,7 +103,7 @@ def check_image_folders(build: Build) -> None:
             if Path(os.path.realpath(path)).is_relative_to(folder.path.resolve()):
                 raise BakeError(
                     f"cannot pack {folder.path}: it contains {content} ({path})",
-                    where=locations.parse(cluster.file).place("images", cluster.images.index(source)),
+                    where=cluster.origin_of(source).where,
                     remedy="move the image's files into a directory of their own",
                 )
 

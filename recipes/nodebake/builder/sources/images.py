@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 from nodebake.builder import addons
-from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import Arch, Cluster, HelmChart, Source
 from nodebake.builder.model.files import Fetched, File, Image, NamedImage, Origin
-from nodebake.builder.sources import folder_images, known_hosts, records, releases
+from nodebake.builder.sources import archive_images, folder_images, known_hosts, releases
 from nodebake.builder.sources.build_host import BuildHost
-from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.components import Component, components_of
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.debian.packages import Request
@@ -30,13 +29,11 @@ from nodebake.builder.sources.oci.pull import (
     resolve_tag,
 )
 from nodebake.builder.util.errors import BakeError, BakeErrors
-from nodebake.builder.util.hashing import sha256_of
+from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import image_archive
-from nodebake.protocol.image_archive import SAVE_AGAIN, FalseDigest, check_architectures, read_archive
-from nodebake.protocol.image_names import containerd_name, containerd_names, parse
-from nodebake.protocol.untrusted import InvalidArchive
+from nodebake.protocol.image_archive import Omission
+from nodebake.protocol.image_names import containerd_name, containerd_names, near_misses, parse
 
 OURS = "nodebake.local"  # registry name of the images that are built on the build host; no such registry exists
 SECTION = "images"  # section of the lock file that holds the source of the pause image
@@ -62,8 +59,7 @@ def obtain(
         of_charts: NAMESPACE/NAME of a release -> its images. They are pulled unless `images` has them.
 
     Raises:
-        BakeError: A download fails, or two different images have the same name. Also if an image archive is damaged,
-            has no name, or is for an architecture that the cluster lacks.
+        BakeError: A download fails, or two different images have the same name. Also if an image archive is not usable.
     """
     images = [
         _pause(components_of(cluster)["pause"], arch, build_host, cluster),
@@ -73,36 +69,31 @@ def obtain(
         images += [_with_shell(name, arch, build_host, cluster) for name in addon.shell_images]
     expected: set[str] = set()  # names that pods on this architecture may use
     provided: set[str] = set()  # names that are not pulled for charts
+    omissions: list[Omission] = []
+    sources: dict[tuple[str, str], str] = {}  # an image's reference and manifest -> its item of `images`
     for source in cluster.images:
         pools = dict(cluster.image_pools).get(source, ())
         if folder := dict(cluster.image_folders).get(source):
             listed: dict[str, Image | None] = {folder.name: folder_images.build(folder, arch, build_host)}
         elif Path(source).is_absolute():
-            listed = _operators_archive(Path(source), arch, cluster, build_host)
+            listed, omitted = _operators_archive(Path(source), arch, cluster, build_host)
+            omissions += omitted
             provided.update(name for name in listed if not _may_complete_archive(name, build_host))
         else:
             listed = _listed_reference(source, arch, cluster, build_host, images)
             provided.update(containerd_names(source))
+        sources |= {(image.reference, image.manifest.sha256): source for image in listed.values() if image}
         is_public = source in cluster.public_images
         images += [replace(image, pools=pools, is_public=is_public) for image in listed.values() if image]
         if arch in cluster.architectures_of(pools):
             expected.update(map(containerd_name, listed))
     _check_signed_names(images, cluster)
-    by_name: dict[str, Image] = {}
-    for image in images:
-        for name in containerd_names(image.reference):
-            first = by_name.setdefault(name, image)
-            is_same = (first.digest or first.manifest.sha256) == (image.digest or image.manifest.sha256)
-            if "@" not in name and not is_same:  # read_archive() has verified the names with a digest
-                raise BakeError(
-                    f"two different images have the name {name}",
-                    where=locations.place_in(cluster.file, "images"),
-                    remedy="remove one of them from `images:`, or rename it",
-                )
-    provided.update(by_name)
+    _check_unique_names(images, sources, cluster)
+    provided.update(name for image in images for name in containerd_names(image.reference))
     named = {image: chart for chart in cluster.helm_charts for image in of_charts.get(chart.title, ())}
     missing = {image: chart for image, chart in named.items() if not image.exemption and image.name not in provided}
-    images += _images_of_charts(missing, arch, build_host, cluster.architectures_of(()))
+    _check_archived_names(missing, provided, omissions)
+    images += _images_of_charts(missing, arch, build_host, cluster.architectures_of(()), provided)
     if arch in cluster.node_architectures:
         expected.update(image.name for image in missing if not image.is_guess)
     for name in sorted(expected.difference(*(containerd_names(image.reference) for image in images))):
@@ -195,6 +186,21 @@ def _with_shell(name: str, arch: Arch, build_host: BuildHost, cluster: Cluster) 
 # -- images from the cluster file --------------------------------------------------------------------------------------
 
 
+def _check_unique_names(images: Sequence[Image], sources: Mapping[tuple[str, str], str], cluster: Cluster) -> None:
+    by_name: dict[str, Image] = {}
+    for image in images:
+        for name in containerd_names(image.reference):
+            first = by_name.setdefault(name, image)
+            is_same = (first.digest or first.manifest.sha256) == (image.digest or image.manifest.sha256)
+            if "@" not in name and not is_same:  # read_archive() has verified the names with a digest
+                pair = [sources.get((item.reference, item.manifest.sha256), "Nodebake") for item in (first, image)]
+                raise BakeError(
+                    f"two different images have the name {name}: one from {pair[0]}, and one from {pair[1]}",
+                    where=cluster.origin_of(pair[1]).where,
+                    remedy="remove one of them from `images:`, or rename it",
+                )
+
+
 def _may_complete_archive(name: str, build_host: BuildHost) -> bool:
     """Return whether to pull a chart's image for the architectures that an archive with the same name lacks.
 
@@ -206,8 +212,42 @@ def _may_complete_archive(name: str, build_host: BuildHost) -> bool:
     return bool(digest)
 
 
+def _check_archived_names(
+    charts: Mapping[NamedImage, HelmChart], provided: Collection[str], omissions: Sequence[Omission]
+) -> None:
+    """Refuse to pull a chart's image that an archive was meant to provide: a stranger may own the name."""
+    omitted = {omission.name: omission for omission in omissions}
+    errors = []
+    for image, chart in charts.items():
+        problem = f"the machines would lack the image {image.name} of the release {chart.title} ({image.place})"
+        podman_name = re.sub("^docker.io/(library/)?", "localhost/", image.name)
+        if omission := omitted.get(image.name):
+            remedy = omission.remedy or "Save the image again, or add its reference to images"
+            errors.append(BakeError(f"{problem}: {omission.reason}", where=chart.where, remedy=remedy))
+        elif podman_name != image.name and podman_name in provided and not image.is_guess:
+            remedy = f"{similar_names_remedy(image.name, [podman_name])}. To pull {image.name}, add it to images"
+            errors.append(BakeError(problem, where=chart.where, remedy=remedy))
+    if errors:
+        raise BakeErrors(errors)
+
+
+def similar_names_remedy(name: str, provided: Collection[str]) -> str:
+    """Return the remedy for a missing image if `images` has similar names, and otherwise ""."""
+    similar = near_misses(name, [other for other in provided if parse(other).registry != OURS])
+    if not similar:
+        return ""
+    remedy = f"images has {abbreviate(similar)}"
+    if any(parse(other).registry == "localhost" for other in similar):
+        remedy += " (Podman adds localhost/ to a name without a registry)"
+    return f'{remedy}. Use that name, or rename an archive\'s image with {{image: PATH, name: "{name}"}}'
+
+
 def _images_of_charts(
-    charts: Mapping[NamedImage, HelmChart], arch: Arch, build_host: BuildHost, usable: Sequence[Arch] = ()
+    charts: Mapping[NamedImage, HelmChart],
+    arch: Arch,
+    build_host: BuildHost,
+    usable: Sequence[Arch] = (),
+    provided: Collection[str] = (),
 ) -> list[Image]:
     """Pull images. Try all of them before failing, so that the operator learns at once what is missing."""
     images = []
@@ -222,7 +262,8 @@ def _images_of_charts(
         except BakeError as error:
             problem = f"cannot pull {name} for the release {chart.title} ({place}): {error.problem}"
             remedy = "Or add an archive of the image to images, or add its name to ignoreImages of the chart"
-            remedy = f"{error.remedy or 'check the name'}. {remedy}"
+            hints = filter(None, [similar_names_remedy(name, provided), error.remedy])
+            remedy = f"{'. Otherwise '.join(hints) or 'check the name'}. {remedy}"
             # A guess that was pulled once is an image, and an outage must not take it out of an update.
             is_proven = LockEntry(build_host, TAGS, name).claimed() and not isinstance(error, OtherPlatform)
             if is_guess and not is_proven:
@@ -253,7 +294,7 @@ def _listed_reference(
         if any(old.reference == new.reference and old.digest != new.digest for new in signed for old in earlier):
             raise BakeError(  # the signatures of one digest share a tag
                 f"cannot add {reference}: an earlier entry has the same repository and digest, but another signedBy",
-                where=locations.parse(cluster.file).place("images", cluster.images.index(reference)),
+                where=cluster.origin_of(reference).where,
                 remedy=f"use the same key for all entries with the digest {digest}, or keep only one of them",
             )
         try:
@@ -265,7 +306,7 @@ def _listed_reference(
     except (NotServed, OtherPlatform, signatures.NotSigned) as error:
         if isinstance(error, NotServed) and error.status != 404:
             raise
-        where = locations.parse(cluster.file).place("images", cluster.images.index(reference))
+        where = cluster.origin_of(reference).where
         remedy = error.remedy or "correct the image's name, tag or digest"
         raise BakeError(f"{error.problem} ({error.where})", where=where, remedy=remedy) from error
 
@@ -277,7 +318,7 @@ def _check_signed_names(images: Sequence[Image], cluster: Cluster) -> None:
         if names := [name for name in containerd_names(reference) if "@" not in name and name in unverified]:
             raise BakeError(
                 f"cannot verify {reference}: an archive in images also has the name {min(names)}",
-                where=locations.parse(cluster.file).place("images", cluster.images.index(reference)),
+                where=cluster.origin_of(reference).where,
                 remedy="remove that archive from images, or save the archive again without this image",
             )
 
@@ -323,42 +364,16 @@ def _operators_reference(
     return assemble.with_compressed_layers(image, build_host.cache)
 
 
-def _operators_archive(path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost) -> dict[str, Image | None]:
-    """Check an image archive of docker save, skopeo or buildah, and copy its blobs into the cache.
-
-    Return name -> image, or None for an image of another architecture. Raises BakeError if the archive is not usable.
-    """
+def _operators_archive(
+    path: Path, arch: Arch, cluster: Cluster, build_host: BuildHost
+) -> tuple[dict[str, Image | None], list[Omission]]:
+    """Return name -> image of an archive, or None for an image of another architecture. Warn of the omissions."""
     cache = build_host.cache
-    try:
-        images = _extract(path, cluster.architectures_of(()), cache)
-    except FalseDigest as error:
-        remedy = "list the image by its reference, or save it unchanged: "
-        remedy += "skopeo copy --all --preserve-digests docker://NAME@DIGEST oci-archive:FILE:NAME@DIGEST"
-        raise BakeError(f"cannot use this image archive: {error}", where=path, remedy=remedy) from error
-    except (InvalidArchive, OSError) as error:
-        raise BakeError(
-            f"cannot use this image archive: {error}", where=path, remedy=f"save the image again: {SAVE_AGAIN}"
-        ) from error
-    return {
+    images, omissions = archive_images.obtain(path, cluster, cache)
+    for warning in archive_images.warnings(path, omissions):
+        build_host.progress.warn(warning)
+    listed = {
         image.name: assemble.with_compressed_layers(image, cache) if arch in image.platforms else None
         for image in images
     }
-
-
-def _extract(path: Path, architectures: Sequence[Arch], cache: Cache) -> list[Image]:
-    """Return an archive's images. The cache remembers them, because each site and architecture needs them again."""
-    digest = cache.digest_of(path)
-    code = [sha256_of(Path(str(module.__file__))) for module in (image_archive, assemble, records)]
-    inputs = [code, str(cache.root), architectures, digest]
-    if record := cache.find_derived(inputs):
-        images = records.read_images(record)
-        if all(cache.find(blob.sha256) for image in images for blob in image.blobs):
-            return images
-    with cache.temporary_folder() as extracted:
-        archived = read_archive(path, extracted)
-        for image in archived:
-            check_architectures(image.name, image.platforms, architectures)
-        images = [assemble.from_archive(image, extracted, cache) for image in archived]
-    if cache.digest_of(path) == digest:  # otherwise later builds would take these images for the earlier content
-        cache.note_derived(inputs, cache.store([records.encode(images)]).name)
-    return images
+    return listed, omissions

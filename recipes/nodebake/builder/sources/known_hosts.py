@@ -33,7 +33,9 @@ def named_in(cluster: Cluster) -> frozenset[str]:
     """Return the hosts that the operator has allowed or used as registries. A chart's `repo` is not a registry."""
     hosts = {entry.host for entry in cluster.download_hosts}
     hosts |= {registry.host for registry in cluster.registries}
-    hosts |= {parse(image).registry for image in cluster.images if not image.startswith("/")}
+    references = [image for image in cluster.images if not image.startswith("/")]
+    # A list of images comes from a supplier, who must not allow a host for its own chart.
+    hosts |= {parse(image).registry for image in references if not cluster.origin_of(image).is_listed}
     hosts |= {urlsplit(chart.chart).netloc for chart in cluster.helm_charts if chart.chart.startswith(OCI_SCHEME)}
     return frozenset(hosts)
 

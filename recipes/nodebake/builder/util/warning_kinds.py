@@ -286,6 +286,12 @@ class Kind(StrEnum):
         "image",
         "the nodes of one architecture cannot run [the image](cluster-file.md#workload-images)",
     )
+    OMITTED_IMAGES = (
+        "omitted-images",
+        Group.OBJECTS,
+        "archive or directory",
+        "some of its content is [not a usable image](cluster-file.md#workload-images), and is left out",
+    )
     POSSIBLE_IMAGE = (
         "possible-image",
         Group.OBJECTS,

@@ -57,10 +57,11 @@ def test_down_removes_the_disks_of_killed_labs_only(tmp_path: Path, monkeypatch:
     assert list(runs.iterdir()) == [runs / "running"]
 
 
-def test_image_archives_are_found_by_their_suffix(tmp_path: Path) -> None:
-    for name in ("b.tar", "a.tar.gz", "c.tgz", "notes.txt", "d.tar.sig"):
+def test_image_archives_are_found_by_their_suffix(tmp_path: Path, capsys) -> None:
+    for name in ("b.tar", "a.tar.gz", "c.tar.zst", "notes.txt", "d.tar.sig"):
         (tmp_path / name).touch()
-    assert [path.name for path in background.archives(tmp_path)] == ["a.tar.gz", "b.tar", "c.tgz"]
+    assert [path.name for path in background.archives(tmp_path)] == ["a.tar.gz", "b.tar", "c.tar.zst"]
+    assert "notes.txt" in capsys.readouterr().err
 
 
 def test_the_current_step_is_read_from_the_console() -> None:

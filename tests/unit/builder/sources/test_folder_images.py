@@ -19,7 +19,7 @@ from nodebake.builder.formats import targz
 from nodebake.builder.model.files import Image
 from nodebake.builder.site import outline
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import images, replaced_layers
+from nodebake.builder.sources import archive_images, replaced_layers
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
@@ -206,7 +206,7 @@ def test_the_cache_keeps_a_replaced_layer_that_a_pulled_image_has(model: Path) -
 def test_an_unchanged_archive_is_extracted_only_if_the_cache_lacks_a_blob(
     model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(images, "read_archive", read := Mock(wraps=read_archive))
+    monkeypatch.setattr(archive_images, "read_archive", read := Mock(wraps=read_archive))
     tar_of(model.with_name("app.tar"), docker(["a:1"]))
     [first] = obtain(site(model, "app.tar"), "amd64")
     assert obtain(site(model, f"app.tar, {ENTRY}"), "amd64")[0] == first
@@ -221,7 +221,9 @@ def test_an_archive_that_changes_while_it_is_read_is_not_remembered(
 ) -> None:
     archive = tar_of(model.with_name("app.tar"), docker(["a:1"]))
     with monkeypatch.context() as patch:
-        patch.setattr(images, "read_archive", lambda path, to: read_archive(tar_of(path, docker(["a:2"])), to))
+        patch.setattr(
+            archive_images, "read_archive", lambda path, *rest: read_archive(tar_of(path, docker(["a:2"])), *rest)
+        )
         obtain(site(model, "app.tar"), "amd64")
     tar_of(archive, docker(["a:1"]))
     assert [image.name for image in obtain(site(model, "app.tar"), "amd64")] == ["docker.io/library/a:1"]
@@ -269,7 +271,10 @@ def test_two_directories_cannot_have_the_same_name(model: Path) -> None:
 @pytest.mark.parametrize(
     ("entry", "message"),
     [
-        ("model", r'7:10: the directory model needs a name\s.*\{image: model, name: "models.internal/NAME:TAG"\}'),
+        (
+            "model",
+            r'7:10: the directory model has no image archives\s.*\{image: model, name: "models.internal/NAME:TAG"\}',
+        ),
         ("{image: model, name: llama}", "7:31: .*needs a tag"),
         (f"{{image: model, name: 'a@sha256:{'0' * 64}'}}", "7:31: .*cannot have a digest"),
         ("{image: model, name: 'Llama:1'}", "7:31: .*is not a valid image name"),

@@ -25,7 +25,7 @@ from nodebake.builder.credentials import registry_login
 from nodebake.builder.model.cluster import Registry, Source
 from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render import registries
-from nodebake.builder.sources import images, releases
+from nodebake.builder.sources import archive_images, images, releases
 from nodebake.builder.sources.build_host import BuildHost
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.sources.debian import packages
@@ -252,7 +252,7 @@ def test_an_operators_archive_is_split_into_its_blobs(sources: Sources, members:
     path = tar_of(sources.tmp / "app.tar", members)
     image = sources.obtain(images=(str(path),))[name]
     assert image.reference == name
-    [archived] = read_archive(path)
+    [archived] = read_archive(path, ["amd64"]).images
     assert {hash_file(blob.path) for blob in image.blobs} == {archived.digest, *archived.blobs}
     assert (archived.name, list(archived.platforms)) == (name, ["amd64"])
     packed = sources.tmp / "app.tar.gz"
@@ -265,12 +265,12 @@ def test_an_archive_that_changes_during_its_inspection_is_used_as_inspected(
 ) -> None:
     path = tar_of(sources.tmp / "app.tar", docker(["a:1"]))
 
-    def change_and_inspect(archive: Path, extract_to: Path) -> Any:
-        result = read_archive(archive, extract_to)
+    def change_and_inspect(*arguments: Any) -> Any:
+        result = read_archive(*arguments)
         path.write_bytes(b"changed")
         return result
 
-    monkeypatch.setattr(images, "read_archive", change_and_inspect)
+    monkeypatch.setattr(archive_images, "read_archive", change_and_inspect)
     image = sources.obtain(images=(str(path),))["docker.io/library/a:1"]
     assert b"layer" in read(image).values()
     assert all(blob.sha256 == hash_file(blob.path) for blob in image.blobs)
@@ -304,12 +304,10 @@ def damaged(members: dict[str, bytes]) -> dict[str, bytes]:
     [
         (docker(["a:1"], "arm64"), [], "for arm64"),
         (oci("q.test.invalid/a:1", "arm64"), [], "for arm64"),
-        (docker([]), [], "no image with a name"),
-        (oci(""), [], "no image with a name"),
-        (oci("latest"), [], "has the name 'latest', but containerd looks for 'docker.io/library/latest:latest'"),
-        (oci("team/app:2"), [], "containerd looks for 'docker.io/team/app:2'"),
-        (oci("q.test.invalid/app"), [], "containerd looks for 'q.test.invalid/app:latest'"),
-        (oci(f"q.test.invalid/a:1@{DIGEST}"), [], f"containerd looks for 'q.test.invalid/a@{DIGEST}'"),
+        (docker([]), [], "has no name"),
+        (oci(""), [], "has no name"),
+        (oci("latest"), [], "has only the tag or ID 'latest'"),
+        (oci(f"q.test.invalid/a:1@{DIGEST}"), [], "has the digest"),
         (without(docker(["a:1"]), "l/"), [], "l/layer.tar is missing"),
         (without(oci("q.test.invalid/a:1"), "index"), [], "neither index.json nor manifest.json"),
         (damaged(oci("q.test.invalid/a:1")), [], "does not match its digest"),
@@ -318,7 +316,7 @@ def damaged(members: dict[str, bytes]) -> dict[str, bytes]:
         (oci("q.test.invalid/a b:1"), [], "is not a valid image name"),
         (oci("q.test.invalid/$(reboot):1"), [], "is not a valid image name"),
         ({**docker(["a:1"]), "./c.json": b"{}"}, [], "contains c.json twice"),
-        ({**docker(["a:1"]), "manifest.json": b"{}"}, [], "no image with a name"),
+        ({**docker(["a:1"]), "manifest.json": b"[]"}, [], "contains no image"),
         ({**docker(["a:1"]), "manifest.json": b"[{}]"}, [], "its structure is invalid"),
         ({**docker(["a:1"]), "../out": b""}, [], "points outside"),
         ({**docker(["a:1"]), "/out": b""}, [], "points outside"),
@@ -351,7 +349,7 @@ def cut(path: Path) -> Path:
 @pytest.mark.parametrize("make", [text, cut, lambda path: path])
 def test_a_file_that_is_not_an_archive_is_refused(sources: Sources, make: Callable[[Path], Path]) -> None:
     path = make(sources.tmp / "app.tar")
-    with pytest.raises(BakeError, match="cannot use this image archive"):
+    with pytest.raises(BakeError, match="cannot use the images in"):
         sources.obtain(images=(str(path),))
 
 
@@ -360,7 +358,7 @@ def test_an_archive_is_used_only_for_its_architecture(sources: Sources) -> None:
     arm64 = tar_of(sources.tmp / "arm64.tar", docker(["a:1"], "arm64"))
     nodes = (*samples.ha().nodes, samples.node("worker-9", "worker", 29)._replace(arch="arm64"))
     obtained = sources.obtain(images=(str(amd64), str(arm64)), nodes=nodes)
-    assert obtained["docker.io/library/a:1"].manifest.sha256 == read_archive(amd64)[0].digest
+    assert obtained["docker.io/library/a:1"].manifest.sha256 == read_archive(amd64, ["amd64"]).images[0].digest
 
 
 def test_an_image_keeps_its_pools(sources: Sources) -> None:

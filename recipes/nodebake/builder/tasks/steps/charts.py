@@ -18,7 +18,7 @@ from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site import earlier_forms, history, inputs, last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.fingerprint import digest, stamp
-from nodebake.builder.sources import binaries, charts, definitions, records
+from nodebake.builder.sources import archive_images, binaries, charts, definitions, records
 from nodebake.builder.sources.components import used_components, versions_of
 from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.tasks.steps.settings import native_programs
@@ -72,8 +72,8 @@ class Charts(ClusterStep):
 def _inputs_of_checks(build: Build) -> Mapping[str, object]:
     """Return only what the checks read, so that a change of machines or kubelets starts no server."""
     cluster = build.cluster
-    images = [stamp(Path(image)) if image.startswith("/") else image for image in cluster.images]
-    images += [folder.name for _, folder in cluster.image_folders]
+    files = [file for path in archive_images.paths_of(cluster) for file in archive_images.files_of(path)]
+    images = [*cluster.images, *map(stamp, files), *(origin.name for _, origin in cluster.image_origins)]
     return {
         **_inputs_of_server(build),
         "add-ons": [addons.unused_components(cluster), cluster.service_addresses, cluster.monitoring_namespace],

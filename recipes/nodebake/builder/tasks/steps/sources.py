@@ -90,6 +90,7 @@ class Images(ArchitectureStep):
         return {
             "images": self.build.cluster.images,
             "names": [folder.name for _, folder in self.build.cluster.image_folders],
+            "names of archives": [origin.name for _, origin in self.build.cluster.image_origins],
             "pause": versions_of(self.build.cluster)["pause"],
             "versions": [request.entry(self.build.host).claimed() for request in requests],
             "hosts": sorted(self.build.host.named_hosts) if self.build.cluster.helm_charts else [],
