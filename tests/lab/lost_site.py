@@ -18,7 +18,11 @@ from tests.support import cluster_files
 
 MOUNT_POINT = "/mnt/backups"
 # Without the stop, the start would only wait for a run that the timer has begun earlier.
-UPLOAD = "systemctl reset-failed; systemctl stop nodebake-upload.service; systemctl start nodebake-upload.service"
+# After an update, the service may hold back a backup, which the command then uploads.
+UPLOAD = (
+    "systemctl reset-failed; systemctl stop nodebake-upload.service; systemctl start nodebake-upload.service"
+    " && nodebake backup upload"
+)
 ADDED_IMAGE = "lab.local/added:1"
 
 
