@@ -30,6 +30,7 @@ _UNUSED = (
     " usr/share/doc usr/share/i18n usr/share/locale usr/share/man var/lib/postgresql/*"
 )
 _POSTGRESQL = rootfs.Root(("postgresql",), (*_ESSENTIAL, f'--customize-hook=cd "$1" && rm -r {_UNUSED}'))
+_SQLITE = rootfs.Root(("sqlite3",), (*_ESSENTIAL, '--customize-hook=cd "$1" && rm -r usr/share/doc usr/share/locale'))
 _NETWORK_TOOLS = rootfs.Root(("conntrack", "iproute2", "ipset", "iptables", "nftables"), _ESSENTIAL)
 # Like the official image, it starts as root, takes over the volume, and reads its settings from the environment.
 _START_POSTGRESQL = """
@@ -71,6 +72,11 @@ def postgresql_image(target: Path) -> Path:
     """Write the image lab.local/postgresql:1, with the server and its clients, and return its path."""
     command = ["sh", "-ec", _START_POSTGRESQL]
     return write_image(target, "lab.local/postgresql:1", _files_of(_POSTGRESQL), Cmd=command, StopSignal="SIGINT")
+
+
+def sqlite_image(target: Path) -> Path:
+    """Write the image lab.local/sqlite:1, with bash and sqlite3, and return its path."""
+    return write_image(target, "lab.local/sqlite:1", _files_of(_SQLITE))
 
 
 def kube_router(folder: Path) -> None:

@@ -44,6 +44,7 @@ PACKAGES = {  # program -> Debian package
     "mcopy": "mtools",
     "mkfs.ext4": "e2fsprogs",
     "mkfs.vfat": "dosfstools",
+    "mkfs.xfs": "xfsprogs",
     "unshare": "util-linux",
     "nft": "nftables",
     "openssl": "openssl",

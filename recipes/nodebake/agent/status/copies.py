@@ -57,7 +57,7 @@ def state(system: System) -> State:
     """Return the state of the copies at the target that the last run has found."""
     record, claims = read(system) or (Record(), [])
     covered = [claim for claim in claims if claim.is_covered]
-    warnings = [*_of_target(record), *_unprotected(claims), *_failures(system, covered)]
+    warnings = [*_of_target(record), *_unprotected(claims), *_ignored_commands(claims), *_failures(system, covered)]
     if not covered:
         return State("", warnings, [])
     copied = [claim for claim in covered if claim.result.copied]
@@ -105,6 +105,14 @@ def _unprotected(claims: Sequence[Claim]) -> list[str]:
         if claim.coverage.reason:
             names[claim.coverage.reason].append(claim.name)
     return [f"no backup covers {abbreviate(names[reason])}: {reason}. {REMEDY}" for reason in names]
+
+
+def _ignored_commands(claims: Sequence[Claim]) -> list[str]:
+    affected = [claim for claim in claims if claim.coverage.ignored]
+    if not affected:
+        return []
+    names = abbreviate([claim.name for claim in affected])
+    return [f"no backup command copies {names}, because {affected[0].coverage.ignored}. {REMEDY}"]
 
 
 def _failures(system: System, covered: Sequence[Claim]) -> list[str]:
