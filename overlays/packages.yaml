@@ -12,8 +12,9 @@ etcd: {}
 backup:
   rclone: [usr/bin/rclone] # even without a target, so that an old ISO can restore the site
 backup-target: {}
-volume-backup:
-  restic: [usr/bin/restic]
+volume-backup: {}
+restic:
+  restic: [usr/bin/restic] # copies and restores the volumes of its node
 kubelet:
   conntrack: [usr/sbin/conntrack] # kube-proxy ends connections to removed endpoints
   ethtool: [usr/sbin/ethtool]

@@ -48,6 +48,7 @@ WHICH_KUBECONFIG = (
     "     take the newest NAME.conf from the build host"
 )
 START_S = 120  # for the pod to start, and again for the plug-in to connect
+LINGER_S = 15  # for the last output, after the unit has ended
 JOB_S = 24 * 3600  # ends a forgotten prompt, and a Job whose pod never starts
 OUTAGE_S = 3600  # the only API server may be on a machine that restarts twice
 REFUSALS = 5  # in a row mean a replaced kubeconfig. A starting API server refuses everybody until it has read the roles
@@ -306,7 +307,9 @@ def job(name: str, node: Any, image: str) -> dict[str, Any]:
     mounts = {"usr": "/usr", "lib": "/usr/lib"}  # the pause image has neither nsenter nor libraries
     if node["status"]["nodeInfo"]["architecture"] == "amd64":
         mounts["lib64"] = "/usr/lib64"
-    wait_for_unit = f"sleep {START_S}; while systemctl --quiet is-active {name}; do sleep 5; done"
+    is_active = f"systemctl --quiet is-active {name}"
+    wait_for_start = f"timeout {START_S} sh -c 'until {is_active}; do sleep 1; done'"
+    wait_for_unit = f"{wait_for_start}; while {is_active}; do sleep 5; done; sleep {LINGER_S}"
     container = {
         "name": "nodebake",
         "image": image,

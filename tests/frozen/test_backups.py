@@ -21,7 +21,7 @@ from nodebake.agent.install import cluster_record
 from nodebake.agent.kube.client import Api
 from nodebake.agent.kube.client_certificates import Identity, kubernetes_ca
 from nodebake.agent.restore import bundles
-from nodebake.agent.volumes import added_images, catalog, restore
+from nodebake.agent.volumes import added_images, catalog, delivery
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from tests.frozen.samples import CLUSTER, Sample
@@ -113,7 +113,7 @@ def check_volume(found: catalog.Catalog) -> None:
     assert [copy.before for copy in found.copies if copy.before] == [2]
     [copy] = found.last_good_copies()
     assert (copy.name, copy.node, copy.is_consistent) == ("default/data", "worker-1", True)
-    with tarfile.open(fileobj=io.BytesIO(b"".join(restore.chunks_of(copy)))) as archive:
+    with tarfile.open(fileobj=io.BytesIO(b"".join(delivery.chunks_of(copy)))) as archive:
         assert archive.extractfile("./note").read() == b"saved\n"
     copy.repository.run("check", "--read-data")
 

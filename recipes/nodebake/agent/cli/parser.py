@@ -500,13 +500,11 @@ def _add_helper_programs(commands: _Commands) -> None:
 
 def _add_volume_programs(commands: _Commands) -> None:
     commands.add_program("hold-new-volumes", "volumes.on_node:hold_new", "keep pods from volumes with new directories")
-    for verb in ("inspect", "hold", "pack", "replace"):
+    for verb in ("inspect", "hold", "replace"):
         add = commands.add_program(f"{verb}-volume", f"volumes.on_node:{verb}", f"{verb} a volume").add_argument
         add("name", help="the PersistentVolume")
         add("path", help="its directory")
         add("bound_at", type=int, help="the time of its binding, in seconds since 1970")
-        if verb == "pack":
-            add("--idle", action="store_true", help="fail if files change meanwhile")
         if verb == "replace":
             add("--end-mark", default="", help="read an archive from standard input, followed by this text")
             add("--subdirectory", default="", help="the part of the volume that the archive replaces")
@@ -514,10 +512,9 @@ def _add_volume_programs(commands: _Commands) -> None:
             add("--origin", default="", help="the directory of the earlier claim's volume that has this data")
     listing = commands.add_program("list-set-aside", "volumes.on_node:list_set_aside", "list a claim's set-aside data")
     listing.add_argument("claim", help="NAMESPACE/CLAIM")
-    add = commands.add_program("send-set-aside", "volumes.on_node:send_set_aside", "send set-aside data").add_argument
-    add("path", help="the directory of the volume that had the data")
-    add("name", help="the name of the data")
-    add("end_mark", help="the text that follows the archive")
+    commands.add_program("send-set-aside-data", "volumes.on_node:send_set_aside", "send set-aside data")
+    commands.add_program("copy-volumes", "volumes.copier:main", "copy volumes")
+    commands.add_program("fill-volume", "volumes.filler:main", "restore a volume")
 
 
 def _unit_folder(variable: str) -> Path:

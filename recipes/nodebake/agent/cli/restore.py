@@ -18,7 +18,7 @@ from ..host.log import printable
 from ..host.system import System
 from ..kube.client import Api, get_object
 from ..update.command.control import ask
-from ..volumes import node, recall, repository, tree
+from ..volumes import delivery, node, recall, repository, tree
 from ..volumes import restore as volumes
 from ..volumes.directory import EXISTING
 from ..volumes.recall import Kept
@@ -193,7 +193,7 @@ def _write_archive(copy: Copy, output: Path, *, dry_run: bool) -> None:
     try:
         partial.touch(mode=0o600, exist_ok=False)
         with partial.open("wb") as file:
-            file.writelines(volumes.chunks_of(copy))
+            file.writelines(delivery.chunks_of(copy))
         files.rename_durably(partial, output)
     finally:
         files.remove(partial)

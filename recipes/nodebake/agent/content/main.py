@@ -15,8 +15,9 @@ from nodebake.protocol import paths
 from nodebake.protocol.daemons import CONTENT_PORT
 
 from ..host.connections import Limits
+from ..host.system import System
 from ..kube import api_servers
-from . import administrators
+from . import administrators, tunnels
 from .baked_images import BakedImages
 from .bundles import send_bundles_of_server, send_generation, send_key_round, send_logins, send_refusal
 from .client import Client, client_context
@@ -67,6 +68,7 @@ def main(
         Route(r"GET /refusal/([\w.-]+)/(\w{6})", AccessLevel.ANYBODY, send_refusal),
         Route(r"GET /logins/(\w+)", AccessLevel.ANYBODY, send_logins),
         Route("GET /update/bundles", AccessLevel.ANYBODY, partial(send_bundles_of_server, membership)),
+        tunnels.route(System()),
         *Relay(store, workers_key, nodes).routes,
         *new_workers.routes,
         *PayloadDownloads(store, Path(paths.BLOBS), membership, new_workers.identify).routes,

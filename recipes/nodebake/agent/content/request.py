@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import logging
 import re
+import ssl
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import IntEnum
 from http import HTTPStatus
 from threading import Semaphore
-from typing import IO, NamedTuple
+from typing import IO, NamedTuple, cast
 from urllib.parse import parse_qsl, urlsplit
 
 from cheroot.server import HTTPRequest
@@ -140,6 +141,12 @@ class Request:
 
     def answer(self, status: int = HTTPStatus.OK, content: bytes = b"", headers: Mapping[str, str] = {}) -> None:
         self._send(status, headers, len(content), [content])
+
+    def take_connection(self) -> ssl.SSLSocket:
+        """Confirm the request, and return its connection for another protocol. The client must wait for this answer."""
+        self._http.close_connection = True
+        self.answer()
+        return cast(ssl.SSLSocket, self._http.conn.socket)
 
     def answer_json(self, value: object) -> None:
         self.answer(HTTPStatus.OK, json.dumps(value).encode(), _JSON)

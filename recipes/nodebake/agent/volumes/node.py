@@ -1,7 +1,7 @@
-"""Run a program of on_node.py on a volume's node, from a control plane.
+"""Run a program on a volume's node, from a control plane.
 
-The program runs in the privileged pod of `kubectl nodebake`. Its streams pass through `kubectl exec`, so the node needs
-no credential for the backup target. The pod names its node and tolerates all taints, so a cordon does not stop it.
+The program runs in a systemd unit. On another machine, the privileged pod of `kubectl nodebake` starts that unit. The
+pod names its node and tolerates all taints, so a cordon does not stop it.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -20,7 +21,9 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.rollout import PROBE
 from nodebake.protocol.types import Json
 
+from ..host.identity import identity
 from ..host.log import printable
+from ..host.system import System
 from ..kube.as_node import is_ready
 from ..kube.client import Api, ApiError, get_object
 from ..kube.resources import NAMESPACE, NODES
@@ -31,6 +34,7 @@ KUBECTL = (
     "--kubeconfig=/etc/kubernetes/root.conf",
     "--cache-dir=/run/nodebake-kubectl",
 )
+SYSTEMD_RUN = ("/usr/bin/systemd-run",)
 _ANSWER_S = 120  # for all programs except `replace`
 
 
@@ -41,8 +45,8 @@ def command(api: Api, volume: LocalVolume, program: str, *options: str) -> Abstr
 
 
 @contextmanager
-def started(api: Api, node_name: str, words: Sequence[str]) -> Iterator[list[str]]:
-    """Start a pod on a node, and yield the command that runs a program there.
+def started(api: Api, node_name: str, words: Sequence[str], stop: threading.Event | None = None) -> Iterator[list[str]]:
+    """Yield the command that runs a program on a node. For another machine than this one, start a pod first.
 
     Start the command at once. The pod ends itself when the program has ended, even if this process was killed.
 
@@ -50,23 +54,32 @@ def started(api: Api, node_name: str, words: Sequence[str]) -> Iterator[list[str
         api: A client with all permissions.
         node_name: The node.
         words: The arguments of `nodebake`.
+        stop: Ends the wait for the pod.
 
     Raises:
         AgentError: The node is not Ready, or the pod does not start.
     """
-    node = require_ready(api, node_name)
     name = f"nodebake-volume-{os.urandom(5).hex()}"
+    unit = [*SYSTEMD_RUN, f"--unit={name}", "--quiet", "--collect", "--pipe"]
+    unit += ["--property=MemoryMax=2G", "--property=CPUWeight=50"]
+    unit += [paths.NODEBAKE, *(word.replace("$", "$$") for word in words)]  # systemd expands variables
+    if node_name == identity(this_machine()).node:
+        yield unit
+        return
+    node = require_ready(api, node_name)
     running = {"labelSelector": f"job-name={name}", "fieldSelector": "status.phase=Running"}
     with job(api, NAMESPACE, kubectl_plugin.job(name, node, pause_image(api))):
-        pod = wait_for(lambda: next(api.items(f"/api/v1/namespaces/{NAMESPACE}/pods", **running), {}))
+        pod = wait_for(lambda: next(api.items(f"/api/v1/namespaces/{NAMESPACE}/pods", **running), {}), stop)
         if not pod:
             raise AgentError(f"no pod has started on {node_name}", f"See: kubectl -n {NAMESPACE} events | grep {name}")
-        unit = ["/usr/bin/systemd-run", f"--unit={name}", "--quiet", "--collect", "--pipe", "--property=MemoryMax=2G"]
-        unit += [paths.NODEBAKE, *(word.replace("$", "$$") for word in words)]  # systemd expands variables
         in_pod = [*KUBECTL, f"--namespace={NAMESPACE}", "exec", "--stdin", pod["metadata"]["name"], "--"]
-        if words[0] == "replace-volume":  # kubectl sends its input twice as fast with SPDY (measured with 1.37)
-            in_pod = ["env", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false", *in_pod]
-        yield [*in_pod, *kubectl_plugin.ON_HOST, *unit]
+        # With WebSockets, a stall of 61 s ends the connection (measured with 1.37).
+        yield ["env", "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false", *in_pod, *kubectl_plugin.ON_HOST, *unit]
+
+
+def this_machine() -> System:
+    """Return the control plane that runs this process."""
+    return System()
 
 
 def require_ready(api: Api, name: str) -> Json:
@@ -126,9 +139,9 @@ def pause_image(api: Api) -> str:
     return str(probe["spec"]["template"]["spec"]["containers"][0]["image"])
 
 
-def wait_for(find: Callable[[], Json]) -> Json:
+def wait_for(find: Callable[[], Json], stop: threading.Event | None = None) -> Json:
     """Return the first object that `find` returns, or {} after the time in which a pod should start."""
     deadline = time.monotonic() + kubectl_plugin.START_S
-    while not (item := find()) and time.monotonic() < deadline:
+    while not (item := find()) and time.monotonic() < deadline and not (stop and stop.is_set()):
         time.sleep(0.25)
     return item

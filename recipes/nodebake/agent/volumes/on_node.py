@@ -4,27 +4,42 @@ from __future__ import annotations
 
 import json
 import logging
-import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import asdict
+from contextlib import closing, suppress
+from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import Reader
+from nodebake.protocol.types import Json
 
 from ..host.log import abbreviate, printable
 from ..host.system import System, run_checked
-from . import expiry, set_aside, swap, tree
-from .directory import EXISTING, RESERVED, BusyError, Directory, declared, pods_with, without_links
+from . import entrance, expiry, set_aside, swap, tree
+from .channel import Link
+from .directory import EXISTING, BusyError, Directory, LocalVolume, declared, pods_with, without_links
+from .entrance import Entrance
 from .listing import Listing
+from .program import Program
 from .set_aside import Entry
 
 log = logging.getLogger(__name__)
 
 _NEW = "new"  # in Directory.work: the data of a copy, until it moves into the volume
 _UNMOUNT_S = 120
+
+
+@dataclass(frozen=True)
+class Sending:
+    """The request for the set-aside data `name` of the volume at `path`. `end_mark` follows a complete archive."""
+
+    path: str
+    name: str
+    entrance: Entrance
+    end_mark: str
 
 
 def hold_new() -> None:
@@ -41,7 +56,7 @@ def hold_new() -> None:
 
 def inspect(name: str, path: str, bound_at: int) -> None:
     """Print the facts for a restore's plan."""
-    directory = _adopted(path, bound_at)
+    directory = adopted(System(), path, bound_at)
     existing = next(place for place in (directory.path, *directory.path.parents) if place.exists())
     is_lost = directory.is_lost(bound_at)
     replaced = {entry.name for entry in directory.work.glob(f"{swap.REPLACED}*")}
@@ -71,35 +86,33 @@ def hold(name: str, path: str, bound_at: int) -> None:
     print("{}")
 
 
-def pack(name: str, path: str, bound_at: int, *, idle: bool) -> None:
-    """Write the volume to standard output as a tar archive. With `idle`, fail if tar notices a change."""
-    directory = _adopted(path, bound_at)
-    if directory.is_lost(bound_at):
-        raise AgentError(f"the data of the volume {name} is gone", "Run: kubectl nodebake restore NAMESPACE/CLAIM")
-    command = tree.pack_command(directory.path, [RESERVED] if directory.is_mount else [])
-    code = subprocess.run(command, check=False).returncode
-    if code not in (0, 1):
-        raise AgentError(f"tar could not read all of {path}")
-    if code and idle:
-        raise AgentError("files have changed during the copy, although no pod writes to the claim")
-
-
 def list_set_aside(claim: str) -> None:
     """Print the listing of the set-aside data that belongs to NAMESPACE/CLAIM."""
     print(json.dumps(asdict(Listing.of([entry for entry in expiry.entries(System()) if entry.claim == claim]))))
 
 
-def send_set_aside(path: str, name: str, end_mark: str) -> None:
-    """Write set-aside data to standard output as a tar archive, followed by `end_mark`. Then wait for the reader."""
-    system = System()
-    entry = Entry(path, name)
+def send_set_aside() -> None:
+    """Send set-aside data to a control plane as a tar archive."""
+    Link.serve(Reader(Sending, "the control plane's request", "Update all machines"), partial(_send, System()))
+
+
+def _send(system: System, link: Link, request: Sending) -> Json:
+    entry = Entry(request.path, request.name)
     if not entry.claim or entry not in set_aside.scan(system):
-        raise AgentError(f"{printable(name)} no longer exists")
-    with set_aside.taken(system, entry) as data:
-        if subprocess.run(tree.pack_command(data, ()), check=False).returncode:
+        raise AgentError(f"{printable(request.name)} no longer exists")
+    with (
+        link.interruptible(),
+        set_aside.taken(system, entry) as data,
+        entrance.connect(system, request.entrance) as connection,
+        closing(Program(tree.pack_command(data, ()))) as tar,
+    ):
+        connection.settimeout(None)
+        while chunk := tar.output.read(tree.CHUNK_BYTES):
+            connection.sendall(chunk)
+        if tar.wait():
             raise AgentError(f"tar could not read all of {data}")
-    print(end_mark, end="", flush=True)
-    sys.stdin.buffer.read()
+        connection.sendall(request.end_mark.encode())
+    return {}
 
 
 def replace(
@@ -117,35 +130,48 @@ def replace(
             becomes empty.
         origin: The directory of the volume that has `earlier`, if that was the volume of an earlier claim.
     """
-    system = System()
-    directory = Directory(system, path)
-    set_aside.remember(system, path)
+    fill = partial(tree.unpack, sys.stdin.buffer, end_mark.encode()) if end_mark else None
+    volume = LocalVolume(name, "", path, bound_at)
+    print(json.dumps(replace_data(System(), volume, subdirectory, fill, earlier=earlier, origin=origin)))
+
+
+def replace_data(
+    system: System,
+    volume: LocalVolume,
+    subdirectory: str,
+    fill: Callable[[Path], list[str]] | None,
+    *,
+    earlier: str = "",
+    origin: str = "",
+) -> Json:
+    """Do the work of replace(). `fill` writes the new data to a directory, and returns the names that it left out."""
+    directory = Directory(system, volume.path)
+    set_aside.remember(system, volume.path)
     left_out = []
 
     def create(new: Path) -> None:
-        if end_mark:
-            left_out.extend(tree.unpack(sys.stdin.buffer, end_mark.encode(), new))
+        if fill:
+            left_out.extend(fill(new))
         elif not new.exists():
             _create_top(directory, new)
 
     with directory.locked():
         if origin:
-            set_aside.hand_over(system, Entry(origin, earlier), path)
+            set_aside.hand_over(system, Entry(origin, earlier), volume.path)
         if earlier != EXISTING:
-            replaced = _replace(
-                directory, name, bound_at, swap.subdirectory_of(earlier) or subdirectory, earlier, create
-            )
+            subdirectory = swap.subdirectory_of(earlier) or subdirectory
+            replaced = _replace(directory, volume.name, volume.bound_at, subdirectory, earlier, create)
         elif directory.is_inherited:
-            directory.release(bound_at)
+            directory.release(volume.bound_at)
             replaced = []
         else:
-            raise AgentError(f"the volume {name} has no data of an earlier installation")
-    print(json.dumps({"replaced": replaced, "left_out": abbreviate(list(map(printable, left_out)))}))
+            raise AgentError(f"the volume {volume.name} has no data of an earlier installation")
+    return {"replaced": replaced, "left_out": abbreviate(list(map(printable, left_out)))}
 
 
-def _adopted(path: str, bound_at: int) -> Directory:
+def adopted(system: System, path: str, bound_at: int) -> Directory:
     """Return the directory. After a reinstallation, no pod may have needed it yet."""
-    directory = Directory(System(), path)
+    directory = Directory(system, path)
     if directory.is_inherited:
         with suppress(BusyError), directory.locked():
             directory.adopt(bound_at)

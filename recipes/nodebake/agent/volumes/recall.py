@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 
 from nodebake.protocol import claims
@@ -16,9 +18,9 @@ from nodebake.protocol.types import Json
 from ..kube.as_node import is_ready
 from ..kube.client import MERGE, Api, ApiError
 from ..kube.resources import NODES
-from . import listing, node, swap, tree
+from . import channel, entrance, listing, node, on_node, swap, tree
 from .directory import LocalVolume
-from .program import Program
+from .entrance import Entrance
 from .set_aside import Entry, claim_of
 from .survey import VOLUMES
 
@@ -86,18 +88,41 @@ def attract(api: Api, claim: Json, kept: Kept) -> None:
 def chunks_of(api: Api, kept: Kept) -> Iterator[bytes]:
     """Yield the data as a tar archive. Raise AgentError at the end unless the node has confirmed that it is whole."""
     end_mark = os.urandom(16).hex()
-    words = ["send-set-aside", "--", kept.entry.volume, kept.entry.name, end_mark]
-    # `kubectl exec` loses the end of a stream if its program ends first. So the program waits for its input to end.
-    with node.started(api, kept.node, words) as command, closing(Program(command, has_input=True)) as sender:
-        tail = b""
-        while tail != end_mark.encode():
-            chunk = os.read(sender.output.fileno(), tree.CHUNK_BYTES)
-            if not chunk:
-                sender.wait()
-                raise AgentError(f"on {kept.node}: {sender.last_errors() or 'the connection has ended'}")
+    source, sink = socket.socketpair()
+    source.settimeout(channel.STALL_S)
+
+    def receive(connection: socket.socket) -> None:
+        with sink:
+            while chunk := connection.recv(tree.CHUNK_BYTES):
+                sink.sendall(chunk)
+
+    def order(command: list[str], way: Entrance) -> None:
+        try:
+            request = on_node.Sending(kept.entry.volume, kept.entry.name, way, end_mark)
+            channel.call(command, kept.node, request, lambda: received)
+        except AgentError:
+            with suppress(OSError):
+                source.shutdown(socket.SHUT_RD)
+            raise
+
+    received = 0
+    tail = b""
+    with (
+        node.started(api, kept.node, ["send-set-aside-data"]) as command,
+        ThreadPoolExecutor(1) as pool,
+        entrance.opened(node.this_machine(), kept.node, receive) as way,
+        source,
+        sink,
+    ):
+        sending = pool.submit(order, command, way)
+        while chunk := source.recv(tree.CHUNK_BYTES):
+            received += len(chunk)
             pending = tail + chunk
             tail = pending[-len(end_mark) :]
             yield pending[: -len(end_mark)]
+        sending.result()
+    if tail != end_mark.encode():
+        raise AgentError(f"the connection to {kept.node} has ended")
 
 
 def _published(item: Json) -> tuple[list[Entry], bool]:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 import shlex
-import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from itertools import chain
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -19,7 +16,7 @@ from nodebake.protocol.types import Json
 
 from ..host.log import printable
 from ..kube.client import Api, get_object, try_call
-from . import node, recall, repository, tree
+from . import delivery, node
 from .directory import LocalVolume
 from .recall import Kept
 from .repository import Copy
@@ -29,7 +26,6 @@ log = logging.getLogger(__name__)
 Source = Copy | Kept | str | None  # str: a name in VolumeState.replaced, or EXISTING. None: an empty volume
 
 PAGE = f"{paths.RUNBOOK}/restore-a-volume.md"
-_PROGRESS_S = 5
 _PARKED = '{"spec":{"template":{"spec":{"nodeSelector":{"nodebake.local/stopped":%s}}}}}'
 _PATCHES = {  # the kind of a workload without replicas -> the patches that stop and start it
     "DaemonSet": (_PARKED % '"true"', _PARKED % "null"),
@@ -99,9 +95,7 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
         origin = [] if source.entry.volume == volume.path else [f"--origin={source.entry.volume}"]
         result = node.run(api, volume, "replace", f"--earlier={source.entry.name}", *origin)
     elif isinstance(source, Copy | Kept):
-        end_mark = os.urandom(16).hex()
-        options = (f"--subdirectory={source.directory}", f"--end-mark={end_mark}")
-        result = node.run(api, volume, "replace", *options, chunks=chain(_archive_of(api, source), [end_mark.encode()]))
+        result = delivery.deliver(api, volume, source)
     else:
         result = node.run(api, volume, "replace", f"--earlier={source or ''}")
     lines = []
@@ -117,10 +111,15 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
     return lines
 
 
-def restore_lost(api: Api, copy: Copy) -> str:
+def restore_lost(api: Api, copy: Copy, objection: AgentError | None = None) -> str:
     """Restore a copy's claim only if its data is gone, and return a report. So a repetition changes nothing.
 
     Pods may be running on data that a cluster has written before etcd was restored. Their workloads replace them.
+
+    Args:
+        api: A client with all permissions.
+        copy: The copy.
+        objection: The error to raise if the copy is needed, because the operator has to choose a copy.
     """
     claim = get_object(api, claim_path(copy.name))
     if not is_bound(claim):
@@ -135,6 +134,8 @@ def restore_lost(api: Api, copy: Copy) -> str:
             f"{copy.name}: not restored, because the newest copy is of another claim with this name."
             f" To choose a copy, run: sudo nodebake restore {copy.name}"
         )
+    if objection:
+        raise objection
     if not all(pod["metadata"].get("ownerReferences") for pod in state.pods):
         require_stopped(api, state.pods)
     if state.pods:
@@ -143,29 +144,6 @@ def restore_lost(api: Api, copy: Copy) -> str:
         path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
         try_call(api, "DELETE", path, {"gracePeriodSeconds": 10}, tolerated=(HTTPStatus.NOT_FOUND,))
     return "\n".join([f"{copy.name}: restored the copy {copy.describe()}", *replace(api, claim, copy)])
-
-
-def chunks_of(copy: Copy) -> Iterator[bytes]:
-    """Yield a copy's archive and show the progress. Raise an error at the end unless restic has verified the data."""
-    with repository.read(copy) as stream:
-        yield from _with_progress(iter(lambda: stream.read(tree.CHUNK_BYTES), b""), copy.name, copy.size)
-
-
-def _archive_of(api: Api, source: Copy | Kept) -> Iterator[bytes]:
-    if isinstance(source, Copy):
-        return chunks_of(source)
-    return _with_progress(recall.chunks_of(api, source), source.entry.claim, source.entry.size or 0)
-
-
-def _with_progress(chunks: Iterable[bytes], name: str, size: int) -> Iterator[bytes]:
-    done = 0
-    shown_at = time.monotonic()
-    for chunk in chunks:
-        yield chunk
-        done += len(chunk)
-        if time.monotonic() - shown_at > _PROGRESS_S:
-            log.info("%s: %.0f of %.0f MB", name, done / 1e6, max(size, done) / 1e6)
-            shown_at = time.monotonic()
 
 
 def is_bound(claim: Json) -> bool:

@@ -1,36 +1,34 @@
-"""Stream one claim into the repository, within the limits that keep a tenant from stopping the backup of others."""
+"""Order copies of claims from their nodes, on a control plane. copier.py is the node's side."""
 
 from __future__ import annotations
 
 import logging
-import shutil
 import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
-from itertools import chain
+from urllib.parse import quote
 
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.quantities import to_bytes
-from nodebake.protocol.types import Json
+from nodebake.protocol.typed_json import Reader
 
-from ..etcd import backup_target
-from .archive import Archive, IncompleteArchive
-from .program import Program
-from .repository import Repository, RepositoryError, file_name
+from ..host.log import printable
+from ..kube.client import Api
+from . import channel, gateway, node
+from .allowance import Allowance
+from .confined import Access
+from .copier import Answer, Command, Request, Task
+from .directory import LocalVolume
+from .gateway import Gateway
+from .repository import Repository, file_name
 from .survey import Claim
 
 log = logging.getLogger(__name__)
 
-_DEFAULT_LIMIT = "50Gi"
-_START_S = 600
-_SLOWEST = 20e6  # bytes per second
-_RESERVE = 1 << 30  # bytes that stay free on a mounted target, for etcd's backups and for restic's cleanup
-_PACK = 16 << 20  # bytes that restic collects before it writes a file
-_PROGRESS_S = 10
-_RAISE_LIMIT = f" (to allow more, set the annotation {claims.LIMIT} on its namespace)"
+_MAX_MEMO = 1 << 14  # characters, which the index keeps for each copy
+_ANSWERS = Reader(dict[str, Answer], "the node's answer", "Check that all machines run the same version")
 
 
 @dataclass(frozen=True)
@@ -77,91 +75,114 @@ class Order:
     limit: int | None
 
 
-@dataclass(frozen=True)
-class Limits:
-    """The bytes and the seconds that one copy may take."""
-
-    size: float
-    seconds: float
-
-    @classmethod
-    def of(cls, namespace: Json) -> Limits:
-        """Return the limits for the claims of a namespace. Tenants choose a claim's size, and nothing enforces it."""
-        quantity = claims.annotations_of(namespace).get(claims.LIMIT, _DEFAULT_LIMIT)
-        try:
-            size = to_bytes(quantity)
-        except ValueError:
-            size = 0
-        if not 0 < size < 1 << 56:
-            raise AgentError(f"the annotation {claims.LIMIT} of its namespace is not a size such as 200Gi")
-        return cls(size, _START_S + size / _SLOWEST)
-
-
-def store(
-    repository: Repository, command: Sequence[str], tags: dict[str, str], limits: Limits, confirm: Callable[[], None]
-) -> str:
-    """Store a program's tar archive as a copy, and return the snapshot's ID.
+def take(api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Event) -> list[Taken | AgentError]:
+    """Let their node copy claims that share one pause, and return a result for each order.
 
     Args:
-        repository: The destination.
-        command: The program.
-        tags: The facts of the copy. `claim` has the claim's name.
-        limits: The program is ended when it exceeds them.
-        confirm: Runs when the archive is complete, and raises an error to discard the archive.
+        api: A client with all permissions, which no other thread uses.
+        orders: The claims.
+        pause_s: The longest pause of their pods.
+        stop: Ends the copies within seconds.
 
-    Raises:
-        RepositoryError: restic has failed.
-        AgentError: The program has failed, or has exceeded a limit. There is no new snapshot in either case.
+    Returns:
+        The copy, or a RepositoryError if the control plane has seen the target fail, or another AgentError. A volume
+        that has not changed gets the snapshot of its parent.
     """
-    with closing(Program(command)) as program:
-        alarm = threading.Timer(limits.seconds, program.kill)
-        alarm.start()
-        archive = Archive(program.output)
+    results: dict[str, Taken | AgentError] = {}
+    by_node: defaultdict[str, list[Order]] = defaultdict(list)
+    for order in orders:
         try:
-            chunks = _bounded(_complete(program, archive, limits, confirm), repository, tags["claim"], limits)
-            first = next(chunks)
-            all_tags = {**tags, "empty": "true"} if archive.is_empty else tags
-            return repository.save(chain([first], chunks), file_name(tags["claim"]), all_tags)
+            by_node[_node_of(order.claim)].append(order)
         except AgentError as error:
-            if archive.size > _PACK and not isinstance(error, RepositoryError):
-                with suppress(RepositoryError):  # the daily upkeep tries again
-                    repository.run("prune", "--quiet", "--max-repack-size=0")  # the next claim may need the space
-            raise
-        finally:
-            alarm.cancel()
+            results[order.claim.name] = error
+    for node_name, group in by_node.items():
+        results.update(
+            zip((order.claim.name for order in group), _take_on(api, node_name, group, pause_s, stop), strict=True)
+        )
+    return [results[order.claim.name] for order in orders]
 
 
-def _complete(program: Program, archive: Archive, limits: Limits, confirm: Callable[[], None]) -> Iterator[bytes]:
-    """Yield the archive. kubectl can succeed after a broken connection, so its exit code alone proves nothing."""
+def _take_on(
+    api: Api, node_name: str, orders: Sequence[Order], pause_s: float, stop: threading.Event
+) -> list[Taken | AgentError]:
+    gates: dict[str, Gateway] = {}
 
-    def check_program() -> None:
-        if code := program.wait():
-            if time.monotonic() >= deadline:
-                raise AgentError(f"the copy has not finished within {limits.seconds / 60:.0f} minutes{_RAISE_LIMIT}")
-            raise AgentError(f"the command has failed: {program.last_errors() or f'exit code {code}'}")
+    def check() -> int:
+        if stop.is_set():
+            raise AgentError("the backup was interrupted")
+        return sum(gate.moved for gate in gates.values())
 
-    deadline = time.monotonic() + limits.seconds - 1
     try:
-        yield from archive.chunks()
-    except IncompleteArchive:
-        if archive.has_ended:
-            check_program()
-        raise
-    check_program()
-    confirm()
+        with ExitStack() as cleanup:
+            tasks = []
+            for order in orders:
+                allowance = Allowance(order.repository, order.limit)
+                opened = gateway.opened(order.repository, node_name, allowance.admit)
+                gates[order.claim.name], access = cleanup.enter_context(opened)
+                tasks.append(_task(order, access))
+            command = cleanup.enter_context(node.started(api, node_name, ["copy-volumes"], stop))
+            answers = _ANSWERS.convert(channel.call(command, node_name, Request(tasks, pause_s), check))
+    except (AgentError, OSError) as error:
+        faults = {name: gate.fault for name, gate in gates.items()}
+        return [faults.get(order.claim.name) or AgentError(str(error)) for order in orders]
+    return [_result(order, answers.get(order.claim.name, Answer()), gates[order.claim.name]) for order in orders]
 
 
-def _bounded(chunks: Iterator[bytes], repository: Repository, name: str, limits: Limits) -> Iterator[bytes]:
-    mount_point = backup_target.mount_point(repository.system)
-    size = 0
-    shown_at = time.monotonic()
-    for chunk in chunks:
-        size += len(chunk)
-        if size > limits.size:
-            raise AgentError(f"the copy is larger than {limits.size / (1 << 20):.0f} MiB{_RAISE_LIMIT}")
-        if mount_point and shutil.disk_usage(mount_point).free < _RESERVE:
-            raise AgentError(f"the backup target is full: less than {_RESERVE >> 20} MiB are free in {mount_point}")
-        if time.monotonic() - shown_at > _PROGRESS_S:
-            log.info("copying %s: %.0f MB so far", name, size / 1e6)
-            shown_at = time.monotonic()
-        yield chunk
+def _node_of(claim: Claim) -> str:
+    if claim.coverage.command:
+        return _container_of(claim, claim.coverage.command)[0]
+    if volume := LocalVolume.of(claim.volume):
+        return volume.node
+    raise AgentError(claim.coverage.reason)
+
+
+def _container_of(claim: Claim, command: claims.Command) -> tuple[str, str]:
+    """Return the node and the ID of the container that runs a backup command."""
+    for pod in (pod for pod in claim.pods if pod["metadata"]["name"] == command.pod):
+        for status in pod.get("status", {}).get("containerStatuses", ()):
+            if status["name"] == command.container and "running" in status.get("state", {}):
+                return pod["spec"]["nodeName"], status["containerID"]
+    raise AgentError(f"the container {command.container} of the pod {command.pod} does not run")
+
+
+def _task(order: Order, access: Access) -> Task:
+    claim = order.claim
+    parent = order.parent
+    options = ["--host=nodebake", *(f"--tag={name}={quote(value)}" for name, value in order.tags.items())]
+    command = None
+    if source := claim.coverage.command:
+        command = Command(_container_of(claim, source)[1], list(source.words), file_name(claim.name))
+    if parent and parent.kind == claims.Kind.APPLICATION:
+        parent = None
+    # restic would choose a parent itself, which a compromised node may have forged.
+    options.append(f"--parent={parent.snapshot}" if parent and not command else "--force")
+    fingerprint = parent.fingerprint if parent and parent.kind != claims.Kind.LIVE_FILES else ""
+    memo = parent.memo if parent else ""
+    return Task(claim.name, access, options, LocalVolume.of(claim.volume), command, fingerprint, memo, order.limit)
+
+
+def _result(order: Order, answer: Answer, gate: Gateway) -> Taken | AgentError:
+    """Check the node's answer against what the gateway has seen."""
+    reading = answer.reading
+    if reading is None:
+        return gate.fault or AgentError(printable(answer.error, 1000) or "the node has not copied the claim")
+    command = order.claim.coverage.command
+    if not reading.result and order.parent and reading.fingerprint and reading.fingerprint == order.parent.fingerprint:
+        snapshot = order.parent.snapshot
+    elif reading.result in gate.snapshots:
+        snapshot = reading.result
+    else:
+        return AgentError("the node names a copy that it has not written")
+    is_plausible = bool(command) == (reading.kind == claims.Kind.APPLICATION) and 0 <= reading.size < 1 << 60
+    if not is_plausible or len(reading.fingerprint) + len(reading.memo) > _MAX_MEMO:
+        return AgentError("the node's description of the copy is invalid")
+    return Taken(
+        snapshot=snapshot,
+        kind=reading.kind,
+        size=reading.size,
+        is_empty=reading.is_empty,
+        directory=command.directory if command else "",
+        fingerprint=reading.fingerprint,
+        memo=reading.memo,
+        doubt=printable(reading.doubt, 1000),
+    )

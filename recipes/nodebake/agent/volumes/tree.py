@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import stat
-import subprocess
 import tarfile
 from collections.abc import Sequence
-from io import BufferedReader
+from contextlib import closing
 from pathlib import Path
 from typing import IO, cast
 from urllib.parse import unquote
@@ -17,11 +15,12 @@ from nodebake.protocol import untrusted
 from nodebake.protocol.errors import AgentError
 
 from ..host.system import run_checked
+from .program import Program
 
 CHUNK_BYTES = 1 << 20
 _RESERVE_BYTES = 1 << 30  # volumes may share their disk with etcd
 _SET_ID = stat.S_ISUID | stat.S_ISGID
-_ATTRIBUTES = ("user.", "system.posix_acl_")  # an unprivileged pod can set these; others grant rights or hold our marks
+ATTRIBUTES = ("user.", "system.posix_acl_")  # an unprivileged pod can set these; others grant rights or hold our marks
 _ATTRIBUTE_KEYWORD = "SCHILY.xattr."  # in a pax header, as GNU tar 1.27 and later write it
 
 
@@ -34,16 +33,9 @@ def pack_command(directory: Path, excluded: Sequence[str]) -> list[str]:
     options = ["--format=pax", "--numeric-owner", "--one-file-system", "--blocking-factor=128", "--warning=none"]
     # restic finds the unchanged parts only if their order and their headers stay the same.
     options += ["--sort=name", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime"]
-    options += ["--xattrs", *(f"--xattrs-include={prefix}*" for prefix in _ATTRIBUTES)]
+    options += ["--xattrs", *(f"--xattrs-include={prefix}*" for prefix in ATTRIBUTES)]
     options += ["--anchored", *(f"--exclude=./{name}" for name in excluded)]
     return ["tar", "--create", "--file=-", *options, f"--directory={directory}", "."]
-
-
-def digest_of(directory: Path) -> str:
-    """Return the SHA-256 of a directory's archive, or "" if the directory cannot be read completely."""
-    with subprocess.Popen(pack_command(directory, ()), stdout=subprocess.PIPE) as tar:
-        digest = hashlib.file_digest(cast(BufferedReader, tar.stdout), "sha256")
-    return "" if tar.returncode else digest.hexdigest()
 
 
 def usable_bytes(directory: Path) -> int:
@@ -54,10 +46,30 @@ def usable_bytes(directory: Path) -> int:
     return max(0, disk.f_bavail * disk.f_frsize - min(_RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 20))
 
 
+def require_room(directory: Path, size: int) -> None:
+    """Raise AgentError unless a restore may write `size` more bytes."""
+    if size >= usable_bytes(directory):
+        raise AgentError("the disk has not enough free space", "Free space on the node, and run the command again")
+
+
 def used_bytes(directory: Path) -> int:
     """Return the space that deleting a directory would free."""
     # On overlayfs, files have another device than their directory, so --one-file-system would skip them.
     return int(run_checked("du", "--summarize", "--block-size=1", str(directory)).split()[0])
+
+
+def disarm(directory: Path) -> list[str]:
+    """Remove from a restored snapshot what unpack() would not create, and return the names of the deleted entries."""
+    special = ["-type", "b,c,p,s", "-printf", "%P\\0", "-delete"]
+    files = ["-type", "f", "-perm", "/6000", "-exec", "chmod", "ug-s", "{}", "+"]
+    directories = ["-type", "d", "-perm", "/4000", "-exec", "chmod", "u-s", "{}", "+"]  # fsGroup needs their setgid bit
+    with closing(Program(["find", str(directory), *special, "-o", *files, "-o", *directories])) as find:
+        names = find.output.read(CHUNK_BYTES).decode(errors="replace").split("\0")[:-1]
+        while find.output.read(CHUNK_BYTES):
+            pass
+        if find.wait():
+            raise AgentError(f"cannot check the restored files: {find.last_errors()}")
+    return names
 
 
 def unpack(stream: IO[bytes], end_mark: bytes, destination: Path) -> list[str]:
@@ -139,8 +151,7 @@ class _Writer:
         if not self._root.exists():  # pg_basebackup has no entry for the top, and PostgreSQL checks its owner and mode
             self._root.mkdir(mode=0o750)
             os.chown(self._root, member.uid, member.gid)
-        if member.size >= usable_bytes(self._root):
-            raise AgentError("the disk has not enough free space", "Free space on the node, and run the command again")
+        require_room(self._root, member.size)
         path = self._locate(member.name)
         if path is None:
             self.left_out.append(member.name)
@@ -176,7 +187,7 @@ class _Writer:
     def _set_attributes(self, path: Path, member: tarfile.TarInfo) -> None:
         for keyword, value in member.pax_headers.items():
             name = unquote(keyword.removeprefix(_ATTRIBUTE_KEYWORD))
-            if keyword.startswith(_ATTRIBUTE_KEYWORD) and name.startswith(_ATTRIBUTES):
+            if keyword.startswith(_ATTRIBUTE_KEYWORD) and name.startswith(ATTRIBUTES):
                 try:
                     os.setxattr(path, name, value.encode(errors="surrogateescape"))
                 except OSError:

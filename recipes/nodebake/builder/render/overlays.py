@@ -141,6 +141,8 @@ def trees_of(cluster: Cluster, role: Role) -> tuple[str, ...]:
             chosen.append("backup-target")
     if role == "control-plane" and cluster.backup_target:
         chosen.append("volume-backup")
+    if role in ("control-plane", "worker") and cluster.backup_target:
+        chosen.append("restic")
     if role == "load-balancer" or (role == "worker" and cluster.load_balancer == "local"):
         chosen.append("load-balancer")
     if role == vip_role(cluster):

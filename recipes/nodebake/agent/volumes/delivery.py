@@ -1,0 +1,122 @@
+"""Deliver a copy or set-aside data to a volume's node, from a control plane. filler.py is the node's side."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing
+from itertools import chain
+
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..kube.client import Api
+from . import channel, entrance, gateway, node, recall, repository, tree
+from .confined import Access
+from .directory import LocalVolume
+from .filler import Request
+from .recall import Kept
+from .repository import Copy
+
+log = logging.getLogger(__name__)
+
+_PROGRESS_S = 5
+
+
+def deliver(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
+    """Replace the data of a volume, and return the result of on_node.replace_data()."""
+    try:
+        if isinstance(source, Copy) and not source.is_archive:
+            return _deliver_snapshot(api, volume, source)
+        return _deliver_archive(api, volume, source)
+    except channel.OutdatedNode:
+        # A worker may still run 0.4.0 during an update, or after its installation from an older ISO.
+        log.info("%s runs an older version of Nodebake, so the restore is slower and fills holes", volume.node)
+        end_mark = os.urandom(16).hex()
+        options = (f"--subdirectory={source.directory}", f"--end-mark={end_mark}")
+        return node.run(api, volume, "replace", *options, chunks=chain(_archive_of(api, source), [end_mark.encode()]))
+
+
+def _deliver_snapshot(api: Api, volume: LocalVolume, copy: Copy) -> Json:
+    with gateway.opened(copy.repository, volume.node, None) as (gate, access):
+        request = Request(copy.name, volume, copy.directory, access, snapshot=copy.snapshot)
+        return _fill(api, request, lambda: gate.moved, lambda: gate.fault)
+
+
+def _deliver_archive(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
+    """The control plane reads the archive. A repository of 0.4.0 has all claims, so no node may get its password."""
+    end_mark = os.urandom(16).hex()
+    sender = _Sender(_archive_of(api, source), end_mark)
+    with entrance.opened(node.this_machine(), volume.node, sender.send) as way:
+        name = source.name if isinstance(source, Copy) else source.entry.claim
+        request = Request(name, volume, source.directory, Access(way, ""), end_mark=end_mark)
+        return _fill(api, request, lambda: sender.sent, lambda: sender.fault)
+
+
+def _fill(api: Api, request: Request, moved: Callable[[], int], fault: Callable[[], Exception | None]) -> Json:
+    """Run the node's program. If the source has failed, the control plane knows the better reason."""
+    with node.started(api, request.volume.node, ["fill-volume"]) as command:
+        try:
+            return channel.call(command, request.volume.node, request, moved)
+        except AgentError as error:
+            raise fault() or error from None
+
+
+class _Sender:
+    """Sends an archive to the first connection.
+
+    Attributes:
+        sent: The number of bytes so far.
+        fault: Why the archive could not be read, or None.
+    """
+
+    def __init__(self, chunks: Generator[bytes, None, None], end_mark: str) -> None:
+        self._chunks = chunks
+        self._end_mark = end_mark
+        self._first = threading.Lock()
+        self.sent = 0
+        self.fault: AgentError | OSError | None = None
+
+    def send(self, connection: socket.socket) -> None:
+        if not self._first.acquire(blocking=False):
+            return
+        with closing(self._chunks):
+            while (chunk := self._next()) is not None:
+                connection.sendall(chunk)
+                self.sent += len(chunk)
+        if not self.fault:
+            connection.sendall(self._end_mark.encode())
+
+    def _next(self) -> bytes | None:
+        try:
+            return next(self._chunks, None)
+        except (AgentError, OSError) as error:
+            self.fault = error
+            return None
+
+
+def chunks_of(copy: Copy) -> Generator[bytes, None, None]:
+    """Yield a copy's archive and show the progress. Raise an error at the end unless restic has verified the data."""
+    with repository.read(copy) as stream:
+        yield from _with_progress(iter(lambda: stream.read(tree.CHUNK_BYTES), b""), copy.name, copy.size)
+
+
+def _archive_of(api: Api, source: Copy | Kept) -> Generator[bytes, None, None]:
+    if isinstance(source, Copy):
+        return chunks_of(source)
+    return _with_progress(recall.chunks_of(api, source), source.entry.claim, source.entry.size or 0)
+
+
+def _with_progress(chunks: Iterable[bytes], name: str, size: int) -> Generator[bytes, None, None]:
+    done = 0
+    shown_at = time.monotonic()
+    for chunk in chunks:
+        yield chunk
+        done += len(chunk)
+        if time.monotonic() - shown_at > _PROGRESS_S:
+            log.info("%s: %.0f of %.0f MB", name, done / 1e6, max(size, done) / 1e6)
+            shown_at = time.monotonic()
