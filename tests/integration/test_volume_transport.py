@@ -30,10 +30,10 @@ from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError
-from tests.support import backup_programs, content, copy_site, volume_nodes
-from tests.support.copy_site import NO_API, PLANE, WORKER, Volume
+from tests.support import backup_programs, content, volume_nodes, volume_site
 from tests.support.layout import Layout
 from tests.support.plane import eventually
+from tests.support.volume_site import NO_API, PLANE, WORKER, Volume
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
 
@@ -52,7 +52,7 @@ def programs(module_path: Path) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def machine(module_path: Path) -> Iterator[Layout]:
-    with copy_site.control_plane(module_path) as layout:
+    with volume_site.control_plane(module_path) as layout:
         yield layout
 
 
