@@ -10,7 +10,7 @@ from typing import Final
 
 from nodebake.builder.checks import literal_secrets
 from nodebake.builder.checks.literal_secrets import Finding
-from nodebake.builder.formats import helm
+from nodebake.builder.formats import helm, kubeyaml
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.model.cluster import HelmChart
 from nodebake.builder.render import kinds, operator_objects
@@ -30,7 +30,10 @@ def in_manifests(build: Build) -> dict[Path, str]:
         if finding := next(literal_secrets.in_yaml(text), None):
             files[file.path] = _describe(finding)
         with suppress(BakeError):  # the check of the objects reports the mistake
-            for item in operator_objects.load([file]) if _MAY_HAVE_SECRET.search(text) else ():
+            # Git gets the file as it is, with the tokens of an export that the cluster does not get.
+            manifests, _ = kubeyaml.read(file.path) if _MAY_HAVE_SECRET.search(text) else ([], [])
+            operator_objects.check_shapes(manifests)
+            for item in (manifest.content for manifest in manifests):
                 values = [*kinds.values_at(item, ["data"]), *kinds.values_at(item, ["stringData"])]
                 if kinds.group_kind(item) == ("", "Secret") and any(values):
                     files[file.path] = f"the values of the {kinds.title(item)}"

@@ -10,6 +10,7 @@ from nodebake.builder.checks import named_images
 from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.model.cluster import ManifestFile
 from nodebake.builder.render import kinds, operator_objects
+from nodebake.builder.site import written_secrets
 from nodebake.builder.util.errors import BakeErrors
 from tests.support import samples
 from tests.support.build_host import FILE, Host
@@ -109,6 +110,15 @@ def test_owned_objects_are_left_to_their_owners_in_any_file(tmp_path):
 def test_a_token_follows_its_service_account(tmp_path):
     token = "{apiVersion: v1, kind: Secret, metadata: {name: a}, type: kubernetes.io/service-account-token}"
     assert read(tmp_path, token, exported("ServiceAccount", "a"))[0] == ["ServiceAccount shop/a", "Secret a"]
+
+
+def test_an_exported_token_is_dropped_but_its_file_is_still_secret(tmp_path):
+    token = {"type": "kubernetes.io/service-account-token", "data": {"token": "YQ=="}}
+    host = Host(tmp_path)
+    file = host.file("token.json", json.dumps(json.loads(exported("Secret", "a")) | token))
+    build = host.create_build(host.file("ha.yaml", f"{FILE}extraObjects: [token.json]\n"))
+    assert "data" not in operator_objects.load(build.cluster.extra_objects)[0]
+    assert written_secrets.in_manifests(build) == {file: "the values of the Secret shop/a"}
 
 
 def test_owned_data_stays(tmp_path):
