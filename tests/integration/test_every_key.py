@@ -68,6 +68,7 @@ VALUES: dict[str, Any] = {
     "arch": "arm64",
     "auditPolicy": {"rules": [{"level": "Metadata"}]},
     "authentication": {"jwt": [JWT]},
+    "backupInterval": "15m",
     "backupTarget.path": "/mnt/backups",
     "backupTarget.region": "other",
     "backupTarget.url": "https://192.168.10.2/other",

@@ -9,12 +9,14 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
 from pathlib import PurePosixPath
 
 from . import intervals
+from .quantities import to_bytes
 from .types import Json
 
 COMMAND = "nodebake.local/backup-command"  # on a pod: the command that writes a tar archive to standard output
@@ -101,6 +103,17 @@ def interval(namespace: Json, default: timedelta) -> timedelta:
         return intervals.parse(str(annotations[INTERVAL])) if INTERVAL in annotations else default
     except ValueError:
         raise ValueError(f"the annotation {INTERVAL} of its namespace is not {intervals.ALLOWED}") from None
+
+
+def limit(namespace: Json) -> int | None:
+    """Return the bytes that each copy of a namespace's claims may have, if there is a limit, or raise ValueError."""
+    quantity = annotations_of(namespace).get(LIMIT)
+    if quantity is None:
+        return None
+    with suppress(ValueError):
+        if 0 < (size := to_bytes(str(quantity))) < 1 << 56:
+            return int(size)
+    raise ValueError(f"the annotation {LIMIT} of its namespace is not a size such as 200Gi")
 
 
 def pause_s(namespace: Json) -> float:

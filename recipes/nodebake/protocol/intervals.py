@@ -24,18 +24,6 @@ def parse(value: str) -> timedelta:
     raise ValueError(f"an interval must be {ALLOWED}")
 
 
-def text(interval: timedelta) -> str:
-    """Return a time in the form that parse() reads."""
-    return f"{interval // _MINUTE}m" if interval % _HOUR else f"{interval // _HOUR}h"
-
-
-def calendar(interval: timedelta) -> str:
-    """Return a calendar event of systemd.time(7) that occurs at least once in each interval."""
-    if interval < _HOUR:
-        return f"*:00/{interval // _MINUTE} UTC"
-    return f"00/{interval // _HOUR}:00 UTC" if interval < _LONGEST else "00:00 UTC"
-
-
 def is_due(age: timedelta, interval: timedelta) -> bool:
     """Return whether this run of the timer is the nearest to the end of the interval. A wrong clock also counts."""
     return abs(age) >= interval - _POLL / 2

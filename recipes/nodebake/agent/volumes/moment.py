@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
-from nodebake.protocol.quantities import to_bytes
 from nodebake.protocol.types import Json
 
 from ..host import generations
@@ -23,6 +23,8 @@ from .schedule import Job
 from .session import Session, result_for
 from .survey import Claim
 from .transfer import Order, Taken
+
+_T = TypeVar("_T")
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +122,8 @@ class Saver:
         began = time.time()
         log.info("copying %s", ", ".join(order.claim.name for order in orders))
         try:
-            results = transfer.take(self._api, orders, _pause_s(self._job.manifest), self._session.should_end)
+            pause_s = _setting(claims.pause_s, self._job.manifest)
+            results = transfer.take(self._api, orders, pause_s, self._session.should_end)
             taken = zip(orders, results, strict=True)
             if entries := [_entry(order, began, result) for order, result in taken if isinstance(result, Taken)]:
                 self._store(entries)
@@ -133,7 +136,7 @@ class Saver:
                 yield self._failed(order.claim, result, order.repository)
 
     def _order(self, claim: Claim) -> Order:
-        limit = _limit(self._job.manifest)
+        limit = _setting(claims.limit, self._job.manifest)
         claim = survey.refreshed(self._api, claim)  # the other claims, or the wait for the turn, may have taken hours
         repository = self._contents.keys[-1].of_claim(self._contents.target, claim.uid)
         repair.prepare(self._contents, repository, is_unfinished=bool(claim.result.unfinished_since))
@@ -221,19 +224,9 @@ def _node_of(claim: Claim) -> str:
     return volume.node if volume else ""
 
 
-def _pause_s(namespace: Json) -> float:
+def _setting(read: Callable[[Json], _T], namespace: Json) -> _T:
+    """Return the value of a namespace's annotation, or raise AgentError."""
     try:
-        return claims.pause_s(namespace)
+        return read(namespace)
     except ValueError as error:
         raise AgentError(str(error)) from None
-
-
-def _limit(namespace: Json) -> int | None:
-    """Return the bytes that a copy of one of the namespace's claims may have, if the namespace has a limit."""
-    quantity = claims.annotations_of(namespace).get(claims.LIMIT)
-    if quantity is None:
-        return None
-    with suppress(ValueError):
-        if 0 < (size := to_bytes(quantity)) < 1 << 56:
-            return int(size)
-    raise AgentError(f"the annotation {claims.LIMIT} of its namespace is not a size such as 200Gi")

@@ -16,6 +16,7 @@ from nodebake.builder import addons
 from nodebake.builder.artifacts.node import any_images
 from nodebake.builder.checks import (
     abandoned_claims,
+    backup_annotations,
     backup_commands,
     chart_images,
     chart_values,
@@ -183,6 +184,7 @@ def _examine(
     errors = [*outcome.errors, *_shared_objects(applied, rendered)]
     errors += definitions.template_conflicts([*own, *applied], list(chain(rendered, *outcome.upgraded.values())))
     if not outcome.errors and not outcome.refusals:  # the check relies on valid objects
+        errors += backup_annotations.errors(everything)
         errors += backup_commands.errors(everything)
     images = {}
     warnings = []

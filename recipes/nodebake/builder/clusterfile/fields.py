@@ -13,7 +13,7 @@ from nodebake.builder.model import kubernetes
 from nodebake.builder.model.cluster import ROLE_LABEL, AddressRange, Endpoint
 from nodebake.builder.model.files import USERS
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
-from nodebake.protocol import image_names
+from nodebake.protocol import image_names, intervals
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
 
 _NEEDS_IPV4: Final = (
@@ -444,6 +444,14 @@ def duration(text: str, remedy: str = "Write days or weeks, like 365d or 52w.") 
     if parsed > LONGEST:
         raise Malformed(f"{text} is too long", f"Write at most {LONGEST.days}d.")
     return parsed
+
+
+def backup_interval(text: str) -> timedelta:
+    """Parse minutes or hours."""
+    try:
+        return intervals.parse(text)
+    except ValueError:
+        raise Malformed(f"{_quote(text)} is not a backup interval", f"Write {intervals.ALLOWED}, like 30m.") from None
 
 
 def label_key(text: str) -> str:

@@ -47,6 +47,7 @@ from nodebake.builder.model.lifetimes import Lifetimes
 from nodebake.builder.model.versions import SERIES
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.portable_yaml import AmbiguousScalar
+from nodebake.protocol import intervals
 
 API_VERSION: Final = "nodebake/v1"
 MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
@@ -107,6 +108,7 @@ FileSize = Annotated[int, *_text(machine_fields.file_size, examples=["4000M"])]
 DiskSize = Annotated[int, *_text(machine_fields.disk_size, examples=["100Gi", "400G"])]
 DebianPackage = Annotated[str, *_text(machine_fields.debian_package)]
 Duration = Annotated[timedelta, *_text(fields.duration, pattern=f"^{_DURATION}$")]
+BackupInterval = Annotated[timedelta, *_text(fields.backup_interval, pattern="^[0-9]+[mh]$", examples=["30m", "6h"])]
 InstallBy = Annotated[
     datetime | timedelta,
     *_text(fields.install_by, pattern=_DATE_OR_DURATION, examples=["90d", "12w", "2027-02-01"]),
@@ -277,6 +279,9 @@ class Etcd(Daemon):
     topology: Literal["stacked", "external"] = Field(
         "stacked",
         description="Where etcd runs. stacked: on the control planes; external: on machines with the role etcd",
+    )
+    backup_interval: BackupInterval = Field(
+        intervals.DEFAULT, description="Time between backups of etcd, and between copies of claims: 15m to 24h"
     )
     backup_target: BackupTargetEntry | None = Field(None, description="Where the machines upload their backups")
 

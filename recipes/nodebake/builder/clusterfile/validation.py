@@ -214,6 +214,7 @@ class _Rules:
             "registries": registries,
             "download_hosts": download_hosts,
             "backup_target": backup_target,
+            "backup_interval": spec.kubernetes.etcd.backup_interval,
             "extra_objects": manifests,
             "helm_charts": charts,
             "has_helm": self.document.contains("helmCharts"),

@@ -22,7 +22,7 @@ from nodebake.builder.model.machine import MachineSettings
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.util.errors import BakeError, Location
 from nodebake.builder.util.warnings import BakeWarning
-from nodebake.protocol import netplan
+from nodebake.protocol import intervals, netplan
 from nodebake.protocol.facts import ranges
 from nodebake.protocol.installer_settings import DiskRule
 
@@ -470,6 +470,7 @@ class Cluster:
     log_collector: LogCollector | None = None
     download_hosts: tuple[DownloadHost, ...] = ()
     backup_target: BackupTarget | None = None
+    backup_interval: timedelta = intervals.DEFAULT
     public_certificate: PublicCertificate | None = None
     endorsements: tuple[Endorsement, ...] | None = None  # None: builds write no requests for them either
     ca_subject: CaSubject = field(default_factory=CaSubject)

@@ -49,6 +49,7 @@ VALUES: dict[str, Any] = {
     "approval": "group",
     "auditPolicy": {"rules": [{"level": "Metadata"}]},
     "authentication": {"jwt": []},
+    "backupInterval": "15m",
     "ca": "4000d",
     "certSANs": ["api.example.internal"],
     "config": {"eventBurst": 9},

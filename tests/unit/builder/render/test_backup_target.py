@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.etcd.backup_target import mount_point
+from nodebake.agent.etcd.backup_target import interval, mount_point
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.install import rollback
@@ -22,7 +22,7 @@ from nodebake.builder.model.files import File
 from nodebake.builder.render import overlays
 from nodebake.builder.render.backup_target import configuration
 from nodebake.builder.util.errors import BakeErrors
-from nodebake.protocol import paths
+from nodebake.protocol import intervals, paths, restarts
 from tests.support import artifacts, cluster_files, samples
 from tests.support.build_host import Host
 from tests.support.certificates import data
@@ -51,6 +51,28 @@ def cluster_file(folder: Path, keys: str) -> str:
 def test_mistakes_are_refused(tmp_path: Path, keys: str, problem: str) -> None:
     [(line, _, message, _)] = cluster_files.errors(tmp_path, cluster_file(tmp_path, keys))
     assert line == 6 and problem in message
+
+
+@pytest.mark.parametrize("value", ["14m", "25h", "1d", "1h30m"])
+def test_a_wrong_interval_is_refused(tmp_path: Path, value: str) -> None:
+    text = cluster_files.cluster(f"kubernetes: {{etcd: {{backupInterval: {value}}}}}", planes=1)
+    [(line, _, message, remedy)] = cluster_files.errors(tmp_path, text)
+    assert line == 6 and "not a backup interval" in message and "between 15m and 24h" in remedy
+
+
+@pytest.mark.parametrize(("value", "event"), [("15m", "*:00/15"), ("90m", "00/1:00"), ("24h", "00:00")])
+def test_the_interval_reaches_the_agent_and_restarts_only_the_timer(tmp_path: Path, value: str, event: str) -> None:
+    def files(text: str) -> dict[str, restarts.Content]:
+        cluster = cluster_files.load(tmp_path, cluster_files.cluster(text, planes=1))
+        settings = node_recipe.settings(cluster, "control-plane", node_recipe.any_images())
+        return {file.path: restarts.Content((file.data or b"").decode()) for file in settings}
+
+    changed = files(f"kubernetes: {{etcd: {{backupInterval: {value}}}}}")
+    assert f"OnCalendar={event} UTC\n" in changed["/etc/systemd/system/nodebake-backup.timer"].text
+    assert restarts.impact(files(""), changed) == restarts.Impact(restarted=("nodebake-backup.timer",))
+    system = System(tmp_path)
+    write_atomic(system.path(paths.BACKUP_INTERVAL), changed[paths.BACKUP_INTERVAL].text)
+    assert interval(system) == intervals.parse(value)
 
 
 def test_only_machines_with_backups_get_the_client_and_the_password(tmp_path: Path) -> None:
