@@ -26,13 +26,14 @@ def backup() -> None:
         print(f"Wrote {file}. Copy it to a location outside the cluster.")
 
 
-def upload_backups() -> None:
-    """Bring the backup target up to date."""
+def upload_backups(*, due: bool) -> None:
+    """Bring the backup target up to date. With `due`, some backups may wait for the claims."""
     require_root()
     system = System()
     is_control_plane = identity.identity(system).role == "control-plane"
-    if newest := uploads.upload(system, bundles.upload if is_control_plane else None):
-        print(f"The backup target is up to date. The newest backup is {newest.name}.")
+    if newest := uploads.upload(system, bundles.upload if is_control_plane else None, may_wait=due):
+        summary = "" if due else "The backup target is up to date. "
+        print(f"{summary}The newest backup at the target is {newest.name}.")
     else:
         print("This machine has no backup yet. To write one: sudo nodebake backup")
 

@@ -278,7 +278,10 @@ def _add_etcd_commands(commands: _Commands) -> None:
         "backup", "cli.etcd:backup", "back up etcd", help=f"write an encrypted etcd backup to {paths.ETCD_BACKUPS}"
     )
     actions = _Commands(backup, "ACTION", required=False)
-    actions.add("upload", "cli.etcd:upload_backups", "upload backups", help="copy new backups to the backup target")
+    upload = actions.add(
+        "upload", "cli.etcd:upload_backups", "upload backups", help="copy new backups to the backup target"
+    )
+    upload.add_argument("--due", action="store_true", help="after an update, wait for the claims, as the timer does")
     volumes = actions.add("volumes", "cli.copies:save_claims", "copy volumes", help="copy claims to the backup target")
     volumes.add_argument("names", nargs="*", metavar="NAMESPACE/CLAIM", help="the claims (default: all)")
     volumes.add_argument("--due", action="store_true", help="do only the work that is due, as the timer does")
