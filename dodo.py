@@ -23,7 +23,7 @@ from nodebake.builder.tasks.steps.machines import Seeds
 from nodebake.builder.tasks.steps.operating_system import OperatingSystems
 from nodebake.builder.tasks.steps.payloads import Payloads, Volume
 from nodebake.builder.tasks.steps.report import Report
-from nodebake.builder.tasks.steps.settings import NetplanCheck, SettingsCheck
+from nodebake.builder.tasks.steps.settings import FilesCheck, NetplanCheck, SettingsCheck
 from nodebake.builder.tasks.steps.sources import Binaries, Images, Packages
 from nodebake.builder.tasks.steps.update import UpdateBundle, iso_tasks
 from nodebake.builder.tasks.stops import check_stops, first_task
@@ -92,6 +92,11 @@ def task__netplan() -> Tasks:
     return tasks(NetplanCheck(build), after=["_debian"])
 
 
+def task__files() -> Tasks:
+    """check your own files for the machines with the programs that will read them"""
+    return tasks(FilesCheck(build), after=["_debian"])
+
+
 def task__objects() -> Tasks:
     """check the images of extraObjects and helmCharts"""
     return tasks(ObjectsCheck(build), needs=[charts, images])
@@ -140,7 +145,7 @@ def task_os() -> Tasks:
 
 def task_payload() -> Tasks:
     """pack the payloads, which all machines of one role share"""
-    return tasks(payloads, needs=[binaries, images, packages], after=["_netplan", "_settings", "_objects"])
+    return tasks(payloads, needs=[binaries, images, packages], after=["_files", "_netplan", "_settings", "_objects"])
 
 
 def task_node() -> Tasks:

@@ -668,7 +668,7 @@ def test_containerd_sends_a_registrys_password_to_its_mirrors(real: Machine, tmp
     certificate, key = private_ca(tmp_path, "127.0.0.1")
     with serving((certificate, key)) as mirror:
         mirror.answers["/v2/app/manifests/1?ns=127.0.0.1%3A1"] = [status(401, WWW_Authenticate='Basic realm="x"')]
-        registry = Registry("127.0.0.1:1", mirrors=(mirror.url,), ca=certificate)  # no server listens on this port
+        registry = Registry("127.0.0.1:1", mirrors=(mirror.url,), ca=certificate.read_text())  # a closed port
         cluster = replace(samples.ha(registries=(registry,)), nodes=())
         for file in (*registries.authorities(cluster), *registries.listed_hosts(cluster, 0)):
             path = real.root / file.path.lstrip("/")

@@ -16,6 +16,7 @@ from pathlib import Path
 import yaml
 
 from nodebake.builder.checks import named_images, shell
+from nodebake.builder.checks.machine_files import syntax
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.model.files import FROM_CLUSTER_FILE, USERS, File
 from nodebake.builder.render import kinds
@@ -114,6 +115,9 @@ def _requirements(file: File, pullable: tuple[str, ...]) -> Iterator[Requirement
     if file.link is not None:
         target = posixpath.normpath(posixpath.join(posixpath.dirname(file.path), file.link))
         yield Requirement(f"this link points to {file.link}, which is not in the artifact", file.path, (target,))
+    for mistake in syntax.of_data(file.path, file.data) if file.data else ():
+        where = f"{file.path}:{mistake.line}" if mistake.line else file.path
+        yield Requirement(mistake.problem, where, remedy="correct the file or its template in overlays")
     text = _searchable_text(file)
     if text is not None:
         text = _with_constants(text) if text.startswith(_SHELLS) else text

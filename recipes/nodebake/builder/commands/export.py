@@ -11,6 +11,7 @@ from pathlib import Path
 from nodebake.builder.addons import HELM
 from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.checks import advisories, named_images
+from nodebake.builder.checks.machine_files import added, containerd
 from nodebake.builder.checks.notes import Notes
 from nodebake.builder.formats import split
 from nodebake.builder.formats.archive import Blob
@@ -24,7 +25,7 @@ from nodebake.builder.sources.golang import native_arch
 from nodebake.builder.sources.lock_entry import LockEntry
 from nodebake.builder.tasks import debian_versions, stops
 from nodebake.builder.tasks.steps.charts import needed_programs, obtain_and_check
-from nodebake.builder.tasks.steps.settings import native_programs
+from nodebake.builder.tasks.steps.settings import FilesCheck, native_programs
 from nodebake.builder.tasks.steps.sources import Binaries
 from nodebake.builder.util.errors import BakeError, BakeErrors, os_errors
 from nodebake.builder.util.hashing import sha256_of
@@ -124,8 +125,10 @@ def _downloads(build: Build) -> Iterator[Path]:
     host = build.host
     files = debian_versions.packages_of_all_roles(build)
     if native := native_arch():
-        for name in _CHECKERS:
+        for name in (*_CHECKERS, containerd.NAME) if added.needs_containerd(cluster) else _CHECKERS:
             files += binaries.obtain(components_of(cluster)[name], native, host)
+    if added.samples(cluster):
+        FilesCheck(build).run(None)
     chart_images = obtain_and_check(build, {}, Notes()).images if needed_programs(cluster) else {}
     if cluster.helm_charts:
         yield native_programs(build, [HELM])[HELM]

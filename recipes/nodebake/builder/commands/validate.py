@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from nodebake.builder.artifacts import node as node_recipe
 from nodebake.builder.checks import advisories, netplan, prerequisites, settings
+from nodebake.builder.checks.machine_files import added, containerd, debian
 from nodebake.builder.commands.result import Result
 from nodebake.builder.formats import helm
 from nodebake.builder.render import objects
@@ -106,6 +107,21 @@ def _missing_netplan(build: Build) -> Sequence[str]:
     return ["netplan"] if is_missing else []
 
 
+def _machine_files(build: Build, programs: Programs) -> Sequence[BakeWarning]:
+    with_debian = added.needs_debian(build.cluster) and not _missing_debian(build)
+    return added.check(build.cluster, build.host, programs.get(containerd.NAME), with_debian=with_debian)
+
+
+def _runtime(build: Build) -> Sequence[str]:
+    return [containerd.NAME] if added.needs_containerd(build.cluster) else []
+
+
+def _missing_debian(build: Build) -> Sequence[str]:
+    request = debian.request(build.cluster)
+    is_missing = added.needs_debian(build.cluster) and not packages.is_cached(request, build.host)
+    return request.names if is_missing else []
+
+
 def _changes(build: Build, _: Programs) -> Sequence[BakeWarning]:
     history.check_changes_without_secrets(build)
     return ()
@@ -123,6 +139,12 @@ CHECKS = (
         "the settings of the missing binaries",
     ),
     Check("netplan", _netplan, _missing_netplan, "machineNetwork.netplan"),
+    Check(
+        "machine files",
+        _machine_files,
+        lambda build: [*_runtime(build), *_missing_debian(build)],
+        "your files for the missing programs, except their line ends and the syntax of TOML",
+    ),
     Check("changes of a running cluster", _changes),
 )
 
@@ -130,11 +152,13 @@ CHECKS = (
 def fetch(build: Build) -> None:
     """Obtain and lock all that the checks need, as a build does. Raise BakeError if that fails."""
     cluster = build.cluster
-    native_programs(build, [*needed_programs(cluster), *settings.needed_programs(cluster)])
+    native_programs(build, [*needed_programs(cluster), *settings.needed_programs(cluster), *_runtime(build)])
     if needed_programs(cluster):
         obtain_materials(build, {})
     if _missing_netplan(build):
         packages.obtain_request(netplan.request(cluster), cluster, build.host)
+    if _missing_debian(build):
+        packages.obtain_request(debian.request(cluster), cluster, build.host)
 
 
 def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:

@@ -12,6 +12,7 @@ from typing import get_args
 from nodebake.builder.artifacts import disk, layers
 from nodebake.builder.artifacts.operating_system import image
 from nodebake.builder.checks import downgrades, netplan
+from nodebake.builder.checks.machine_files import added, debian
 from nodebake.builder.clusterfile import locations
 from nodebake.builder.model.cluster import BackupTarget, Cluster, Endpoint, LoadBalancer, LogCollector, Role
 from nodebake.builder.model.files import Fetched
@@ -41,7 +42,7 @@ def packages_of_all_roles(build: Build) -> list[Fetched]:
     cluster = build.cluster
     choices = build.host.choices
     payloads = list(_possible_payloads(cluster))
-    others = [*_tools(cluster), netplan.request(cluster), *payloads]
+    others = [*_tools(cluster), netplan.request(cluster), debian.request(cluster), *payloads]
     _lock(build, others, "export")
     for arch in {request.arch for request in payloads}:  # inside the air gap, a conflict would cost another trip
         keys = dict.fromkeys(request.key for request in (*_shipped(cluster), *payloads) if request.arch == arch)
@@ -133,6 +134,8 @@ def _tools(cluster: Cluster) -> list[Request]:
     if cluster.has_os_image:
         groups += [image.TOOLS, disk.TOOLS]
     requests = [netplan.request(cluster)] if cluster.has_netplan else []
+    if added.needs_debian(cluster):
+        requests.append(debian.request(cluster))
     for _, arch in cluster.payloads:
         requests.append(Request.of([packages.SECCOMP], "only", arch))
         requests += [Request.of(names, "whole", native_arch() or arch) for names in groups]

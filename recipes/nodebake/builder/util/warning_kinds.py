@@ -121,6 +121,12 @@ class Kind(StrEnum):
         "git tracks an unencrypted file of the [secret store](secrets.md), an age key that opens the store, or an "
         "administrator's kubeconfig",
     )
+    FAULTY_LINE = (
+        "faulty-line",
+        Group.STOP,
+        "path",
+        "systemd or udev would skip a line of [your file](machines.md#file-checks), or a script has a syntax error",
+    )
     LOGGED_CREDENTIALS = (
         "logged-credentials",
         Group.STOP,
@@ -165,9 +171,8 @@ class Kind(StrEnum):
     IGNORED_FILE = (
         "ignored-file",
         Group.FILE,
-        "path, or name of a manifest",
-        "containerd does not read the file, or a [file of `extraObjects`](cluster-file.md#extra-objects) has no "
-        "object, or is not applied because of its name",
+        "path",
+        "a program skips the file because of its name, or containerd does not know a key in it",
     )
     ADVISORIES = (
         "advisories",

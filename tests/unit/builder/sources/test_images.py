@@ -417,8 +417,7 @@ def test_an_archive_from_skopeo_passes_the_closure_check(sources: Sources) -> No
 
 
 def test_registries_are_written_to_hosts_toml(tmp_path: Path) -> None:
-    ca = tmp_path / "ca.pem"
-    ca.write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----\n")
+    ca = "-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----\n"
     secret = tmp_path / "password"
     secret.write_text("hunter2\n")
     cluster = samples.ha(
@@ -429,7 +428,7 @@ def test_registries_are_written_to_hosts_toml(tmp_path: Path) -> None:
     )
     files = {file.path: file for file in (*registries.authorities(cluster), *registries.listed_hosts(cluster, 0))}
     folder = "/etc/containerd/certs.d/harbor.test.invalid:5000"
-    assert files[f"{folder}/ca.crt"].data == ca.read_bytes()
+    assert files[f"{folder}/ca.crt"].data == ca.encode()
     planes = tomllib.loads((registries.default_hosts(cluster, cluster.workers[0]).data or b"").decode())["host"]
     assert planes.keys() == {f"https://{plane.address}:6444" for plane in cluster.control_planes}
     assert tomllib.loads((files[f"{folder}/hosts.toml"].data or b"").decode()) == {
@@ -461,14 +460,11 @@ def test_a_password_is_the_whole_first_line(tmp_path: Path) -> None:
     assert registry_login.credentials(registry) == ("u", "a #b: 'c'")
 
 
-def test_a_registrys_files_must_be_readable(tmp_path: Path) -> None:
-    registry = Registry("r.test.invalid", ca=tmp_path / "none", username="u", password_file=tmp_path / "none")
-    for make in (registries.authorities, registries.registry_credentials):
-        with pytest.raises(BakeError, match="No such file"):
-            make(samples.ha(registries=(registry,)))
+def test_a_registrys_password_must_be_readable(tmp_path: Path) -> None:
+    registry = Registry("r.test.invalid", username="u", password_file=tmp_path / "none")
+    with pytest.raises(BakeError, match="No such file"):
+        registries.registry_credentials(samples.ha(registries=(registry,)))
     (tmp_path / "none").write_text("\n")
-    with pytest.raises(BakeError, match="not in PEM format"):
-        registries.authorities(samples.ha(registries=(registry,)))
     with pytest.raises(BakeError, match="empty"):
         registries.registry_credentials(samples.ha(registries=(registry,)))
 

@@ -49,7 +49,7 @@ class Tools:
             "TZ": "UTC",
             **variables,
         }
-        search_path = f"{libraries}:{libraries}/systemd"
+        search_path = f"{libraries}:{libraries}/systemd:{self.folder}/usr/libexec/sudo"
         return subprocess.run(
             [loader, "--library-path", search_path, self.folder / program, *arguments],
             input=stdin,

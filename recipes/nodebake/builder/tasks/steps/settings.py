@@ -1,4 +1,4 @@
-"""The steps that check upstream's settings with the real programs."""
+"""The steps that check upstream's settings and the operator's files with the real programs."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from nodebake.builder.checks import netplan, settings
+from nodebake.builder.checks.machine_files import added, containerd, debian
 from nodebake.builder.render import overlays
 from nodebake.builder.site import inputs
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import binaries
 from nodebake.builder.sources.components import components_of
 from nodebake.builder.sources.golang import native_arch
+from nodebake.builder.tasks import stops
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.warning_kinds import Kind
@@ -58,6 +60,37 @@ class NetplanCheck(ClusterStep):
 
     def run(self, key: None) -> None:
         netplan.check(self.build.cluster, self.build.host)
+
+
+class FilesCheck(ClusterStep):
+    """Checks the files that the operator adds to machines, if there are any."""
+
+    def keys(self) -> Sequence[None]:
+        return [None] if added.samples(self.build.cluster) else []
+
+    def inputs(self, key: None) -> Mapping[str, object]:
+        cluster = self.build.cluster
+        return {
+            "cluster": cluster.payload_view,
+            "files": [(sample.node.role, sample.node.system) for sample in added.samples(cluster)],
+            "overlays": inputs.digest_of_overlays("."),
+            "acknowledged": cluster.acknowledged_warnings,
+            "versions": debian.request(cluster).entry(self.build.host).claimed(),
+        }
+
+    def run(self, key: None) -> None:
+        cluster = self.build.cluster
+        host = self.build.host
+        runtime = None
+        if native_arch() is None:
+            text = "cannot check your files with containerd and systemd: this host cannot run the programs"
+            host.progress.warn(BakeWarning(Kind.SKIPPED_CHECK, text, "settings"))
+        elif added.needs_containerd(cluster):
+            runtime = native_programs(self.build, [containerd.NAME])[containerd.NAME]
+        with_debian = native_arch() is not None and added.needs_debian(cluster)
+        for warning in added.check(cluster, host, runtime, with_debian=with_debian):
+            host.progress.warn(warning)
+        stops.check_stops(self.build)  # the task _stops has run before Debian's programs were available
 
 
 def native_programs(build: Build, names: Sequence[str]) -> dict[str, Path]:

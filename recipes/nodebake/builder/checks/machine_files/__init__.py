@@ -1,0 +1,1 @@
+"""Check the files that an operator adds to machines, with the parsers and programs that will read them."""
