@@ -67,7 +67,7 @@ class MachineRules:
     """
 
     def __init__(
-        self, spec: OperatingSystem, find_file: Callable[..., Path | None], check_links: Callable[..., None]
+        self, spec: OperatingSystem, find_file: Callable[..., Path | None], check_links: Callable[..., object]
     ) -> None:
         self.findings: list[Finding] = []
         self._spec = spec

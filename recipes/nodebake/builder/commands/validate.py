@@ -17,7 +17,7 @@ from nodebake.builder.formats import helm
 from nodebake.builder.render import objects
 from nodebake.builder.site import history, secret_files
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import binaries, charts, definitions
+from nodebake.builder.sources import archive_images, binaries, charts, definitions
 from nodebake.builder.sources.components import components_of, used_components
 from nodebake.builder.sources.debian import packages
 from nodebake.builder.sources.golang import native_arch
@@ -89,6 +89,20 @@ def _inputs_of_objects(build: Build) -> Sequence[str]:
     return names
 
 
+def _image_archives(build: Build, _: Programs) -> Sequence[BakeWarning]:
+    warnings = []
+    errors = []
+    for path in archive_images.paths_of(build.cluster):
+        try:
+            with build.host.progress.step(f"check {path.name}", None, "bytes"):
+                warnings += archive_images.warnings(path, archive_images.read(path, build.cluster).omissions)
+        except BakeError as error:
+            errors.append(error)
+    if errors:
+        raise BakeErrors(errors)
+    return warnings
+
+
 def _settings(build: Build, programs: Programs) -> Sequence[BakeWarning]:
     if programs:
         with build.host.cache.temporary_folder() as folder:
@@ -131,6 +145,7 @@ CHECKS = (
     Check("cluster file", _cluster_file),
     Check("lock file", _lock_file),
     Check("templates", _templates),
+    Check("image archives", _image_archives),
     Check("objects", _objects, _inputs_of_objects, "the fields of extraObjects, their warnings, and all of helmCharts"),
     Check(
         "settings",
@@ -146,6 +161,13 @@ CHECKS = (
         "your files for the missing programs, except their line ends and the syntax of TOML",
     ),
     Check("changes of a running cluster", _changes),
+)
+ONLY_IN_BUILDS = (
+    "that registries have the images",
+    "that the machines get each image that a pod names",
+    "upgrades of charts and objects",
+    "that the machines get all binaries and libraries",
+    "where secrets end up",
 )
 
 
@@ -192,9 +214,11 @@ def run_checks(build: Build, checks: Sequence[Check] = CHECKS) -> Result:
     lines += [warning_line(warning) for warning in warnings]
     if skipped := [check for check, outcome in zip(checks, outcomes, strict=True) if outcome["missing_programs"]]:
         lines += [f"Not checked: {check.unchecked}." for check in skipped]
-        lines.append("To download the missing files and check everything, run: doit validate --fetch")
+        lines.append("To download the missing files and run these checks, run: doit validate --fetch")
+    lines.append(f"Only a build checks: {'; '.join(ONLY_IN_BUILDS)}.")
     document = {
         "checks": outcomes,
+        "only_in_builds": list(ONLY_IN_BUILDS),
         "warnings": [printable(str(warning)) for warning in warnings],
         "stops": [printable(stop.name) for stop in log.stops()],
     }
