@@ -8,6 +8,7 @@ import lzma
 import pytest
 
 from nodebake.builder.checks import named_images
+from nodebake.builder.commands.validate import run_checks
 from nodebake.builder.model.files import NamedImage
 from nodebake.builder.site import inputs
 from nodebake.builder.sources import archive_images, known_hosts
@@ -208,3 +209,16 @@ def test_a_charts_image_is_compared_with_the_archives(site, tmp_path, monkeypatc
     monkeypatch.setattr(sources, "images_of_charts", lambda _: {"default/a": [image]})
     with pytest.raises(BakeError, match=message):
         names(site("app.tar", CHART))
+
+
+def test_validate_opens_each_archive_and_says_what_it_leaves_out(site, tmp_path):
+    (tmp_path / "not-an-archive.tar").write_text("<html>Please log in</html>\n")
+    tar_of(tmp_path / "arm.tar", docker([APP], "arm64"))
+    tar_of(tmp_path / "all.tar", merged(oci(APP), oci(DB, "s390x")))
+    result = run_checks(site("not-an-archive.tar, arm.tar, all.tar"))
+    page, foreign = map(str, result.errors)
+    assert "ha.yaml:7:10: " in page and "it is an HTML page" in page and "is for arm64" in foreign
+    result = run_checks(site("all.tar"))
+    assert not result.errors and "[omitted-images:all.tar]" in result.text
+    assert "Only a build checks: that registries have the images" in result.text
+    assert not (tmp_path / "build").exists()

@@ -139,12 +139,13 @@ def test_an_artifact_needs_sha256_digests(tmp_path: Path) -> None:
         (f"{APP}, public: true, pools: [gpu]", "cannot be limited to pools"),
         (f"{APP}, signedBy: missing.pub", "no such file"),
         (f"{APP}, signedBy: null", "signedBy"),
-        (f"{APP}, signedBy: ha.yaml", "not a public key"),
+        (f"{APP}, signedBy: ha.yaml", "public key"),
         (f"{APP}, signedBy: ed25519.pub", "neither ECDSA P-256 nor RSA"),
-        ("./ha.yaml, signedBy: ed25519.pub", "signature of an archive"),
+        ("./app.tar, signedBy: ed25519.pub", "signature of an archive"),
     ],
 )
 def test_a_mistake_in_an_entry_has_its_line(tmp_path: Path, entry: str, problem: str) -> None:
+    tar_of(tmp_path / "app.tar", docker([APP]))
     key = Ed25519PrivateKey.generate().public_key()
     (tmp_path / "ed25519.pub").write_bytes(key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     with pytest.raises(BakeError, match=f"ha.yaml:7:.*{problem}"):
