@@ -266,9 +266,7 @@ def _add_images_commands(commands: _Commands) -> None:
     )
     actions = _Commands(images, "ACTION", required=False)
     add = actions.add("add", "cli.images:add", "add the images", help="add images from archives")
-    add.add_argument(
-        "archives", nargs="+", metavar="FILE", type=Path, help="an image archive, which may be compressed"
-    )
+    add.add_argument("archives", nargs="+", metavar="FILE", type=Path, help="an image archive, which may be compressed")
     remove = actions.add("remove", "cli.images:remove", "remove the image", help="remove images")
     remove.add_argument("names", nargs="+", metavar="NAME:TAG", help="an image that `nodebake images` lists")
 

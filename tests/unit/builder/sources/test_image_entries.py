@@ -18,6 +18,8 @@ from tests.support.build_host import FILE, Host
 from tests.support.image_archives import directory_of, docker, merged, oci, tar_of
 from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 
+pytestmark = pytest.mark.slow
+
 APP = "registry.example/team/app:1"
 DB = "registry.example/team/db:1"
 LIST = f"# release 1\r\n{APP}\r\n\r\n{DB}\r\n"
