@@ -46,7 +46,7 @@ MISTAKES = [
     (DROP_IN, "version = 3\n[debug]\nlevel = 3\n", 3, "would not start: cannot decode TOML integer"),
     (DROP_IN, f'{RUNTIME}]\nenable_selinux = "no"\n', 3, "would not start"),
     (DROP_IN, f"{RUNTIME}]\nenable_selinu = true\n", 3, "ignores the unknown key enable_selinu"),
-    (DROP_IN, 'version = 3\n[debug]\nlevl = "a"\n', 3, "ignores the unknown key debug.levl"),
+    (DROP_IN, 'version = 3\n[debug]\nloudness = "a"\n', 3, "ignores the unknown key debug.loudness"),
     (DROP_IN, VALID[DROP_IN], 3, "Add a table for the runtime 'gpu'"),
     (
         DROP_IN,
@@ -116,13 +116,11 @@ def test_files_that_were_added_to_overlays_are_checked(check, tmp_path, monkeypa
 def test_a_faulty_line_stops_the_build_until_it_is_acknowledged(tmp_path):
     project = copy_project(tmp_path)
     file = project.clusters / "c.yaml"
-    files = {f"{UNITS}/a.service": b"[Service]\r\nExecStart=/a\r\nRestart=often\r\n", DROP_IN: b"version = 3\n"}
+    files = {f"{UNITS}/a.service": b"[Service]\r\nExecStart=/a\r\nRestart=often\r\n"}
     text = with_files(project.clusters, files)
     file.write_text(text)
     project.remember("c")
-    for command in ("payload", "validate"):
+    for command in ("_files", "validate"):
         assert "a.service:3: systemd rejects" in project.doit(f"cluster={file}", command, fails=True).stdout
     file.write_text(f"{text}acknowledgedWarnings: [faulty-line]\n")
     project.doit(f"cluster={file}", "_files")
-    (project.clusters / "a.toml").write_text("version = 9\n")
-    assert "containerd would not start" in project.doit(f"cluster={file}", "_files", fails=True).stdout

@@ -52,6 +52,9 @@ def test_the_settings_are_built_compared_and_updated(tmp_path: Path) -> None:
     project.doit(f"cluster={file}", "update")
     assert tarball.stat().st_mtime_ns == built
     assert size_with_blobs(last_bundle(project.root / "build/c")) < 2e6
+    (project.clusters / "gpu.toml").write_text("version = 9\n")
+    assert "containerd would not start" in project.doit(f"cluster={file}", "node", fails=True).stdout
+    (project.clusters / "gpu.toml").write_text("# changed\n")
     file.write_text(TEXT.replace("mtu:", "mut:"))
     for command in ("validate", "node"):
         assert "unknown key 'mut'" in project.doit(f"cluster={file}", command, fails=True).stdout
