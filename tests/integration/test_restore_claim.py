@@ -24,6 +24,8 @@ import pytest
 
 from nodebake.agent.cli import parser
 from nodebake.agent.cli import restore as command
+from nodebake.agent.etcd import backup_target
+from nodebake.agent.etcd.backup_target import Target
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
@@ -31,25 +33,27 @@ from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
 from nodebake.agent.volumes import (
     catalog,
+    delivery,
     expiry,
     listing,
-    node,
     proofs,
     repository,
     restore,
     save,
+    session,
     set_aside,
     tree,
     watch,
 )
 from nodebake.agent.volumes.directory import Directory
+from nodebake.agent.volumes.index import Contents, Entry, Moment
 from nodebake.agent.volumes.repository import Copy
 from nodebake.builder.addons.storage import objects
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
-from tests.support import backup_programs, samples
+from tests.support import backup_programs, samples, volume_nodes, volume_site
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 
@@ -58,14 +62,6 @@ pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
 NODE = "worker-1"
 SHOP = "/api/v1/namespaces/shop"
 RESTRICTED = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
-ON_NODE = f"""
-import pathlib, sys
-from nodebake.agent.cli.main import main
-from nodebake.agent.volumes import on_node
-system = on_node.System(pathlib.Path(sys.argv[1]))
-on_node.System = lambda: system
-sys.exit(main([word.replace("$$", "$") for word in sys.argv[sys.argv.index("{paths.NODEBAKE}") + 1 :]]))
-"""
 
 
 @dataclass
@@ -74,6 +70,8 @@ class Site:
 
     stand: Stand
     system: System
+    programs: dict[str, str]
+    target: Target
 
     def directory(self, claim: str) -> Path:
         return self.system.path(f"/srv/claims/{claim}")
@@ -91,7 +89,7 @@ class Site:
         }
         api.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": claim}, "spec": spec})
 
-    def claim(self, name: str, node_name: str = NODE) -> Copy:
+    def claim(self, name: str, node_name: str = NODE, *, is_of_0_4: bool = False) -> Copy:
         """Create a bound claim, copy it, and change its file."""
         self.provision(self.stand.admin, name, node_name)
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": name}
@@ -99,14 +97,42 @@ class Site:
         uid = self.stand.admin.call("POST", f"{SHOP}/persistentvolumeclaims", manifest)["metadata"]["uid"]
         eventually(lambda: restore.is_bound(self.stand.found(restore.claim_path(f"shop/{name}")) or {}), "it is bound")
         (self.directory(name) / "file").write_text("saved")
-        archive = subprocess.run(tree.pack_command(self.directory(name), ()), capture_output=True, check=True).stdout
-        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE, "uid": uid}
-        repository.of_keys(self.system)[-1].save([archive], repository.file_name(f"shop/{name}"), tags)
+        if is_of_0_4:
+            self.save_as_0_4(name, uid, self.directory(name))
+        else:
+            self.save(name)
         (self.directory(name) / "file").write_text("changed")
         return self.last_good(name)
 
+    def save(self, name: str) -> None:
+        for outcome in save.save(self.system, [f"shop/{name}"]):
+            assert not outcome.problem, outcome.describe()
+
+    def save_as_0_4(self, name: str, uid: str, directory: Path) -> None:
+        archive = subprocess.check_output(tree.pack_command(directory, ()))
+        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE, "uid": uid}
+        repository.keys(self.system)[-1].of_cluster(self.target).save(
+            [archive], repository.file_name(f"shop/{name}"), tags
+        )
+
+    def save_directory(self, name: str, uid: str, directory: Path) -> None:
+        """Copy the directory of a claim that the API server does not have."""
+        with session.writing(self.system) as opened:
+            destination = repository.keys(self.system)[-1].of_claim(self.target, uid)
+            destination.run("init")
+            taken = volume_site.Volume(directory.name, NODE, destination).take(api=opened.api)
+            entry = Entry(f"shop/{name}", uid, NODE, destination.name, time.time(), taken)
+            moment = Moment(opened.contents.next_run(), "shop", time.time(), entries=[entry])
+            opened.contents.change(lambda index: index.with_moment(moment))
+
+    def copies(self) -> catalog.Catalog:
+        return catalog.read(Contents(self.target))
+
     def last_good(self, claim: str) -> Copy:
-        return next(copy for copy in catalog.read(self.system).last_good_copies() if copy.name == f"shop/{claim}")
+        return next(copy for copy in self.copies().last_good_copies() if copy.name == f"shop/{claim}")
+
+    def packs(self, copy: Copy) -> list[Path]:
+        return list(self.system.path(f"/site/{copy.repository.name}/data").glob("*/*"))
 
     def deploy(self, claim: str) -> Json:
         """Create a Deployment with two pods that use the claim, and return a pod."""
@@ -141,14 +167,15 @@ class Site:
         write_atomic(self.system.path(paths.KUBERNETES_CA), self.stand.authority.certificate.read_bytes())
         write_atomic(self.system.path(paths.KUBE_PROXY_KUBECONFIG), f'    server: "{self.stand.server}"\n')
 
-    def deleted_claim(self, name: str, last_text: str = "saved") -> Copy:
+    def deleted_claim(self, name: str, last_text: str = "saved", *, has_fingerprint: bool = False) -> Copy:
         """Copy an earlier claim with this name, change its file unless `last_text` is "saved", and delete it."""
         uid = str(uuid.uuid4())
         directory = self.directory(f"pvc-{uid}_shop_{name}")
         write_atomic(directory / "file", "saved")
-        archive = subprocess.check_output(tree.pack_command(directory, ()))
-        tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE, "uid": uid}
-        repository.of_keys(self.system)[-1].save([archive], repository.file_name(f"shop/{name}"), tags)
+        if has_fingerprint:
+            self.save_directory(name, uid, directory)
+        else:
+            self.save_as_0_4(name, uid, directory)
         if last_text != "saved":
             (directory / "file").write_text(last_text)
         set_aside.remember(self.system, f"/srv/claims/{directory.name}")
@@ -181,17 +208,22 @@ def running(binaries: Path, module_path: Path) -> Iterator[Site]:
     subprocess.run(["mount", "--mkdir", "-t", "tmpfs", "--make-private", "machine", system.root], check=True)
     try:
         write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "site", "node": "control-1"}))
-        write_atomic(system.path(paths.ETCD_BACKUP_KEY), "AGE-SECRET-KEY-1\n")
-        backup_programs.configure(system, BackupTarget(str(system.root)), backup_programs.unpack(module_path))
-        repository.of_keys(system)[-1].run("init")
-        with begun(module_path, binaries, on_loopback(samples.single())) as (stand, server):
+        for key in (paths.ETCD_BACKUP_KEY, paths.OBJECTS_KEY):
+            write_atomic(system.path(key), subprocess.check_output(["age-keygen"]).split()[-1] + b"\n")
+        programs = backup_programs.unpack(module_path)
+        backup_programs.configure(system, BackupTarget(str(system.root)), programs)
+        with (
+            backup_target.attached(system) as target,
+            begun(module_path, binaries, on_loopback(samples.single())) as (stand, server),
+        ):
+            repository.keys(system)[-1].of_cluster(target).run("init")
             server.until_true(lambda: is_ready(stand.admin), "ready")
             with stand.daemon(stand.artifact(1)):
                 stand.applied(1)
             stand.register(NODE, ready=True)
             labels = {"pod-security.kubernetes.io/enforce": "restricted"}
             stand.admin.call("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": labels}})
-            site = Site(stand, system)
+            site = Site(stand, system, programs, target)
             stop = threading.Event()
             thread = threading.Thread(target=site.run_pods, args=[stop])
             controllers = "--controllers=*,-nodelifecycle,-daemonset"
@@ -206,7 +238,7 @@ def running(binaries: Path, module_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def site(running: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setattr(node, "KUBECTL", (sys.executable, "-c", ON_NODE, str(running.system.root)))
+    volume_nodes.install(monkeypatch, running.system.root, running.programs, pods=True)
     monkeypatch.setattr(masters, "connect", lambda _, user: closing(running.connect(uuid.uuid4().hex, user)))
     monkeypatch.setattr(command, "System", lambda: running.system)
     monkeypatch.setattr(command, "local_content_service", lambda: None)
@@ -243,11 +275,11 @@ def test_a_restore_needs_stopped_pods_and_a_confirmation_and_can_be_undone(
 
 def test_the_restored_data_becomes_the_newest_copy(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     def newest_text() -> bytes:
-        archive = b"".join(restore.chunks_of(site.last_good("older")))
-        return subprocess.check_output(["tar", "-xO", "./file"], input=archive)
+        archive = b"".join(delivery.chunks_of(site.last_good("older")))
+        return subprocess.check_output(["tar", "-xO", "file"], input=archive)
 
     older = site.claim("older")
-    save.save(site.system, [older.name])
+    site.save("older")
     assert newest_text() == b"changed"
     run(older.name, "--yes", f"--copy={older.id}")
     assert newest_text() == b"saved"
@@ -261,34 +293,33 @@ def test_a_copy_goes_to_a_new_claim_in_a_restricted_namespace_or_to_a_file(site:
     run("shop/original", "--as=trial", "--yes")
     assert (site.text("original"), site.text("trial")) == ("changed", "saved")
     run("shop/original", f"--output={tmp_path}/copy.tar")
-    assert subprocess.check_output(["tar", "-xOf", tmp_path / "copy.tar", "./file"]) == b"saved"
+    assert subprocess.check_output(["tar", "-xOf", tmp_path / "copy.tar", "file"]) == b"saved"
     assert (tmp_path / "copy.tar").stat().st_mode & 0o077 == 0
 
 
 def test_the_plan_names_the_copy_of_an_earlier_claim(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    earlier = site.claim("recreated")
+    earlier = site.claim("recreated", is_of_0_4=True)
     run("shop/recreated", "--dry-run")
     assert "warning" not in capsys.readouterr().out
-    tags = {"claim": earlier.name, "kind": "idle-files", "uid": "another"}
-    earlier.repository.save([b"initial files"], repository.file_name(earlier.name), tags)
+    site.save_as_0_4("recreated", "another", site.directory("recreated"))
     run("shop/recreated", "--dry-run")
     assert f"add: --copy {earlier.id}" in capsys.readouterr().out
 
 
-def test_a_damaged_repository_changes_nothing(site: Site) -> None:
-    data = site.system.path(f"/site/{repository.of_keys(site.system)[-1].name}/data")
-    earlier = set(data.glob("*/*"))
-    copy = site.claim("damaged")
-    packs = {pack: pack.read_bytes() for pack in set(data.glob("*/*")) - earlier}
+@pytest.mark.parametrize("is_of_0_4", [False, True])
+def test_a_damaged_repository_changes_nothing(site: Site, is_of_0_4: bool) -> None:
+    name = f"damaged-{is_of_0_4:d}"
+    copy = site.claim(name, is_of_0_4=is_of_0_4)
+    packs = {pack: pack.read_bytes() for pack in site.packs(copy)}
     for pack, content in packs.items():
         pack.write_bytes(bytes(len(content)))
     try:
-        with pytest.raises(AgentError, match="restic dump failed"):
-            run("shop/damaged", "--yes", f"--copy={copy.id}")
+        with pytest.raises(AgentError, match="restic dump failed" if is_of_0_4 else "restic cannot restore"):
+            run(copy.name, "--yes", f"--copy={copy.id}")
     finally:
         for pack, content in packs.items():
             pack.write_bytes(content)
-    assert site.text("damaged") == "changed"
+    assert site.text(name) == "changed"
 
 
 def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None:
@@ -304,7 +335,7 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
         return "\n".join(watch.problems(system))
 
     # A tenant sends its pod to this node, where the path of its volume belongs to a later claim.
-    site.claim("elsewhere", "worker-2")
+    site.claim("elsewhere", "worker-2", is_of_0_4=True)
     Directory(system, "/srv/claims/elsewhere").release(int(time.time()) + 3600)
     site.deploy("elsewhere")
     copy = site.claim("lost")
@@ -324,7 +355,7 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
 
 
 def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(site: Site) -> None:
-    copy = site.claim("interim")
+    copy = site.claim("interim", is_of_0_4=True)
     Directory(site.system, "/srv/claims/interim").release(int(time.time()) + 3600)
     pod = site.deploy("interim")
     mount = site.mount("interim", pod)
@@ -354,12 +385,15 @@ def test_the_operator_chooses_between_a_copy_and_the_data_of_a_deleted_claim(
     assert at_target == copy.id
     with pytest.raises(AgentError, match="the claim has no deleted-"):
         run(f"default/{name}", f"--copy={deleted}", "--yes")
+    if listed:  # a claim with another name gets the data through the control plane
+        run(f"shop/{name}", f"--copy={deleted}", "--as=mistake-trial", "--yes")
+        assert site.text("mistake-trial") == "newer"
     run(f"shop/{name}", f"--copy={deleted}", "--yes")
     assert site.text(name) == "newer"
 
 
 def test_a_restore_does_not_pass_over_the_data_on_a_node_that_is_off(site: Site) -> None:
-    copy = site.claim("waiting")
+    copy = site.claim("waiting", is_of_0_4=True)
     site.stand.register("worker-off", ready=False)
     site.provision(site.stand.admin, "released", "worker-off")
     volume = site.stand.admin.call("GET", "/api/v1/persistentvolumes/released")["spec"]
@@ -377,13 +411,9 @@ def test_a_short_disk_loses_a_deleted_claim_only_while_a_control_plane_proves_it
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     api = site.stand.admin
-    source = repository.of_keys(site.system)[-1]
-    data = site.system.path(f"/site/{source.name}/data")
-    site.deleted_claim("same")
-    site.deleted_claim("outdated", "newer")
-    earlier = set(data.glob("*/*"))
-    site.deleted_claim("unreadable")
-    for pack in set(data.glob("*/*")) - earlier:
+    site.deleted_claim("same", has_fingerprint=True)
+    site.deleted_claim("outdated", "newer", has_fingerprint=True)
+    for pack in site.packs(site.deleted_claim("unreadable", has_fingerprint=True)):
         pack.write_bytes(bytes(pack.stat().st_size))
     monkeypatch.setattr(expiry.headroom, "is_short", lambda *_: True)
 
@@ -393,12 +423,12 @@ def test_a_short_disk_loses_a_deleted_claim_only_while_a_control_plane_proves_it
 
     everything = remaining()
     assert everything >= {"same", "outdated", "unreadable"}
-    proofs.renew(api, source)
+    proofs.renew(api, site.copies().copies, ())
     with monkeypatch.context() as patch:
         patch.setattr(proofs, "_VALID_S", 0)
         assert remaining() == everything
     proofs.withdraw(api)
     assert remaining() == everything
-    proofs.renew(api, source)
+    proofs.renew(api, site.copies().copies, ())
     assert remaining() == everything - {"same"}
     assert expiry.problems(site.system)

@@ -175,12 +175,18 @@ def test_only_the_machines_own_index_and_intact_blobs_are_accepted(site: Site) -
         bundles.read_index(system)
 
 
-def test_added_images_return_unless_they_were_removed(site: Site) -> None:
+@pytest.fixture
+def current(site: Site) -> Iterator[repository.Repository]:
+    system = site.machine()
+    with backup_target.attached(system) as target:
+        yield repository.keys(system)[-1].of_cluster(target)
+
+
+def test_added_images_return_unless_they_were_removed(site: Site, current: repository.Repository) -> None:
     def add(name: str) -> None:
         (site.folder / "data").write_bytes(os.urandom(100_000))
         images.add(site.lost, write_image(site.folder / "image.tar", name, {"data": site.folder / "data"}))
 
-    [current] = repository.of_keys(site.machine())
     current.run("init")
     for name in ("example.com:5000/team/kept:1", "example.com/removed:1"):
         add(name)

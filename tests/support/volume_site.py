@@ -80,8 +80,10 @@ class Volume:
         tags: Mapping[str, str] = {"claim": f"shop/{self.name}"}
         return Order(Claim(tags["claim"], {}, volume, [pod], coverage), self.repository, dict(tags), parent, limit)
 
-    def take(self, parent: Taken | None = None, *, command: str = "", limit: int | None = None) -> Taken:
-        [result] = transfer.take(NO_API, [self.order(parent, command=command, limit=limit)], 5, threading.Event())
+    def take(
+        self, parent: Taken | None = None, *, command: str = "", limit: int | None = None, api: Api = NO_API
+    ) -> Taken:
+        [result] = transfer.take(api, [self.order(parent, command=command, limit=limit)], 5, threading.Event())
         if isinstance(result, AgentError):
             raise result
         return result

@@ -148,7 +148,9 @@ def _container_of(claim: Claim, command: claims.Command) -> tuple[str, str]:
 def _task(order: Order, access: Access) -> Task:
     claim = order.claim
     parent = order.parent
-    options = ["--host=nodebake", *(f"--tag={name}={quote(value)}" for name, value in order.tags.items())]
+    # On a slow link, fewer uploads at a time finish sooner, so an interrupted copy loses less.
+    options = ["--option=rest.connections=3", "--host=nodebake"]
+    options += [f"--tag={name}={quote(value)}" for name, value in order.tags.items()]
     command = None
     if source := claim.coverage.command:
         command = Command(_container_of(claim, source)[1], list(source.words), file_name(claim.name))

@@ -143,8 +143,6 @@ def test_an_earlier_claim_waits_until_the_operator_accepts_an_empty_volume(volum
         volume.directory.review(LONG_AGO, now=LONG_AGO + 60)
         assert volume.directory.is_lost(LONG_AGO)
         assert volume.seen_by_a_pod() is None
-    with pytest.raises(AgentError, match="is gone"):
-        on_node.pack("pv", PATH, LONG_AGO, idle=False)
 
     assert volume.replace(None)["replaced"] == []
     volume.reboot()
@@ -192,27 +190,6 @@ def test_a_failed_disk_does_not_keep_the_kubelet_from_starting(
     volume.monkeypatch.setattr(os, "getxattr", fail)
     volume.reboot()
     assert f"cannot check the volume {PATH}" in caplog.text
-
-
-def test_a_change_fails_only_a_copy_of_idle_files(volume: Volume) -> None:
-    """A restore, or a pod that the control plane has not seen, can change a volume that no pod seems to use."""
-    volume.fill({"a": "x" * 300_000})
-    for is_idle in (False, True):
-        volume.fill({"b": "moved away"})
-        source, sink = os.pipe()
-        if not (child := os.fork()):
-            try:
-                os.dup2(sink, 1)
-                on_node.pack("pv", PATH, LONG_AGO, idle=is_idle)
-                os._exit(0)
-            finally:
-                os._exit(1)
-        os.close(sink)
-        with os.fdopen(source, "rb") as stream:
-            stream.read(1)
-            volume.system.path(f"{PATH}/b").unlink()
-            stream.read()
-        assert bool(os.waitpid(child, 0)[1]) == is_idle
 
 
 @pytest.fixture(params=["new", "filled by hand"])
