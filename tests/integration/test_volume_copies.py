@@ -1,11 +1,10 @@
 """Copy claims with the payload's restic and a real API server, to a mounted path and to SeaweedFS.
 
-There is no kubelet. An application's command runs on this host, and GNU tar stands for the pod on a volume's node.
+There is no kubelet. The node's program and an application's command run on this host.
 """
 
 from __future__ import annotations
 
-import io
 import json
 import multiprocessing
 import os
@@ -13,161 +12,89 @@ import re
 import shutil
 import signal
 import subprocess
-import tarfile
+import sys
+import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from nodebake.agent.cli import copies as commands
-from nodebake.agent.cli import restore as restore_command
+from nodebake.agent.cli import restore_source
 from nodebake.agent.etcd import backup_target, backups, database, uploads
-from nodebake.agent.etcd.retention import Backup
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
-from nodebake.agent.kube.client import MERGE, Api
-from nodebake.agent.kube.client_certificates import Identity
+from nodebake.agent.kube.client import MERGE
 from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
 from nodebake.agent.restore import bundles
 from nodebake.agent.status import copies as status
-from nodebake.agent.volumes import catalog, node, repository, save, session, survey, transfer, upkeep
-from nodebake.agent.volumes.directory import LocalVolume
-from nodebake.agent.volumes.repository import Copy, Repository
+from nodebake.agent.volumes import catalog, objects, repository, save, survey, transfer, turn
+from nodebake.agent.volumes.moment import Outcome
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import claims, paths
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from tests.lab.outside import Host
-from tests.support import backup_programs, s3, samples
+from tests.lab.previous_release import PREVIOUS
+from tests.support import backup_programs, s3, samples, volume_nodes
+from tests.support.copy_site import Site, mounted
 from tests.support.generations import target_after
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 from tests.support.runbook import RUNBOOK
 
-pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "ip", "nft", "pgrep")]
+pytestmark = [pytest.mark.built, pytest.mark.needs("root", "ip", "nft", "age")]
+long = pytest.mark.long
 
-KEY = "AGE-SECRET-KEY-1FIRST\n"
-KUBECTL = ("sh", "-c", 'while [ "$1" != -- ]; do shift; done; shift; exec "$@"', "kubectl")
 ENDLESS = "sh -c 'truncate -s 1T {0}/big; tar -C {0} -c big | head -c 512; exec cat /dev/urandom'"
-
-
-@dataclass
-class Site:
-    """A control plane, with a bucket at `server` or else with a mounted path."""
-
-    plane: Stand
-    folder: Path
-    programs: dict[str, str]
-    target: BackupTarget
-    server: s3.Server | None = None
-    prefix: list[str] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        self.cluster = f"site-{uuid.uuid4().hex[:6]}"
-        self.system = self.machine("control-1", self.target)
-
-    def machine(self, name: str, target: BackupTarget) -> System:
-        system = System(self.folder / name)
-        identity = {"cluster": self.cluster, "node": name, "role": "control-plane"}
-        write_atomic(system.path(paths.NODE_JSON), json.dumps(identity))
-        write_atomic(system.path(paths.ETCD_BACKUP_KEY), KEY)
-        backup_programs.configure(system, target, self.programs, *self.prefix)
-        return system
-
-    def claim(self, name: str, command: str = "", *, is_local: bool = True, limit: str = "") -> Path:
-        """Create a bound claim with one file, and with a pod if there is a command. Return its directory."""
-        api = self.plane.admin
-        namespace, _, short_name = name.partition("/")
-        directory = self.folder / "volumes" / name
-        write_atomic(directory / "data", os.urandom(100_000))
-        if not self.plane.found(f"/api/v1/namespaces/{namespace}"):
-            api.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
-            api.call("POST", f"/api/v1/namespaces/{namespace}/serviceaccounts", {"metadata": {"name": "default"}})
-        changed = {"metadata": {"annotations": {claims.LIMIT: limit or None}}}
-        api.call("PATCH", f"/api/v1/namespaces/{namespace}", changed, kind=MERGE)
-        volume = name.replace("/", ".")
-        rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["worker-1"]}
-        affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}
-        local = {"local": {"path": str(directory)}, "nodeAffinity": affinity}
-        source = local if is_local else {"nfs": {"server": "192.0.2.1", "path": "/"}}
-        shared = {"accessModes": ["ReadWriteOnce"]}
-        spec = {**shared, **source, "capacity": {"storage": "1Gi"}}
-        metadata = {"name": volume, "annotations": {save._PROVISIONER: "test"}}
-        api.call("POST", survey.VOLUMES, {"metadata": metadata, "spec": spec})
-        collection = f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"
-        spec = {**shared, "volumeName": volume, "resources": {"requests": {"storage": "1Gi"}}}
-        api.call("POST", collection, {"metadata": {"name": short_name}, "spec": spec})
-        api.call("PATCH", f"{collection}/{short_name}/status", {"status": {"phase": "Bound"}}, kind=MERGE)
-        if command:
-            self.pod(name, {claims.COMMAND: command.format(directory), claims.PATH: "/data/in, here"})
-        return directory
-
-    def pod(self, claim: str, annotations: dict[str, str]) -> None:
-        namespace, _, name = claim.partition("/")
-        container = {"name": "main", "image": "none", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
-        spec = {"containers": [container], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}
-        pod = {"metadata": {"name": name, "annotations": annotations}, "spec": spec}
-        self.plane.admin.call("POST", f"/api/v1/namespaces/{namespace}/pods", pod)
-
-    def save(self, name: str) -> Copy:
-        [outcome] = save.save(self.system, [name])
-        assert outcome.copy and not outcome.problem, outcome.describe()
-        return outcome.copy
-
-    def fail(self, name: str, system: System | None = None) -> str:
-        [outcome] = save.save(system or self.system, [name])
-        assert outcome.problem and s3.PASSWORD not in outcome.problem and KEY.strip() not in outcome.problem
-        print(outcome.describe())
-        return outcome.describe()
-
-    def check(self) -> None:
-        with session.writing(self.system) as (api, current):
-            upkeep.run(api, current)
-
-    def rclone(self, *words: str) -> str:
-        with backup_target.attached(self.system) as target:
-            return target.rclone("test", *words)
-
-    def files(self, pattern: str = "**") -> set[str]:
-        with backup_target.attached(self.system) as target:
-            return {f"{target.path().removeprefix('target:')}/{name}" for name in target.find(pattern)}
-
-    def warnings(self) -> str:
-        return "\n".join(status.state(self.system)[1])
-
-    @property
-    def repository(self) -> Repository:
-        return repository.of_keys(self.system)[-1]
+CHOICE_OF_0_4 = """
+import pathlib, sys
+from nodebake.agent.cli.restore import _choose_copy
+from nodebake.agent.host.system import System
+from nodebake.agent.volumes import catalog, repository
+system = System(pathlib.Path(sys.argv[1]))
+assert repository.names_at_target(system) == {repository.of_keys(system)[-1].name}, "it would refuse to write"
+print(_choose_copy(catalog.read(system), "shop/files", sys.argv[2]).id)
+"""
 
 
 def run(*command: str | Path) -> None:
     subprocess.run(command, check=True)
 
 
-def content(copy: Copy) -> bytes:
-    """Return the file `data` of a copy."""
-    with repository.read(copy) as stream:
-        archive = stream.read()
-    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        return (tar.extractfile("./data") or io.BytesIO()).read()
+def choose(site: Site, copy_id: str = "", system: System | None = None) -> str:
+    """Return the ID of the copy that a restore of shop/files takes."""
+    with restore_source.at_target(system or site.system, site.plane.admin, "shop/files", copy_id) as (copy, _):
+        return copy.id
+
+
+def changed(site: Site, name: str = "shop/files", size: int = 100_000) -> repository.Copy:
+    """Give a claim new data, and copy it."""
+    site.system.path(f"/volumes/{name}/data").write_bytes(os.urandom(size))
+    return site.save(name)
 
 
 @contextmanager
-def mounted(path: Path, size: str = "1200m") -> Iterator[BackupTarget]:
-    path.mkdir()
-    run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path)
+def detached(site: Site) -> Iterator[None]:
+    """Take the disk away, and attach it again afterwards."""
+    mount = site.folder / "mount"
+    away = site.folder / f"away-{uuid.uuid4().hex[:4]}"
+    away.mkdir()
+    run("mount", "--bind", "--make-private", mount, away)
+    run("umount", mount)
     try:
-        yield BackupTarget(str(path))
+        yield
     finally:
-        run("umount", "--lazy", path)
+        run("mount", "--bind", away, mount)
+        run("umount", away)
 
 
 @pytest.fixture(scope="module")
@@ -176,35 +103,10 @@ def programs(module_path: Path) -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def started(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
+def plane(binaries: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stand]:
     with begun(tmp_path_factory.mktemp("copies"), binaries, on_loopback(samples.single())) as (stand, server):
         server.until_true(lambda: is_ready(stand.admin) and bool(stand.found("/api/v1/namespaces/default")), "ready")
         yield stand
-
-
-@pytest.fixture
-def plane(started: Stand, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stand:
-    """An API server without claims. Clients have their real user names, which an admission policy checks."""
-
-    def connect(_: System, user: str) -> closing[Api]:
-        identity = Identity(started.authority, tmp_path / f"{uuid.uuid4()}.pem", user, "system:masters")
-        return closing(Api(started.server, started.authority.certificate, identity))
-
-    def pack(_: Api, volume: LocalVolume, *words: str) -> nullcontext[list[str]]:
-        return nullcontext(["tar", "-C", volume.path, "-c", "."])
-
-    monkeypatch.setattr("nodebake.agent.kube.masters.connect", connect)
-    monkeypatch.setattr(node, "KUBECTL", KUBECTL)
-    monkeypatch.setattr(node, "command", pack)
-    for kind in ("pods", "persistentvolumeclaims", "persistentvolumes"):
-        for item in started.admin.items(f"/api/v1/{kind}"):
-            namespace = f"namespaces/{item['metadata']['namespace']}/" if "namespace" in item["metadata"] else ""
-            path = f"/api/v1/{namespace}{kind}/{item['metadata']['name']}"
-            started.admin.call("PATCH", path, {"metadata": {"finalizers": None}}, kind=MERGE)
-            started.admin.call("DELETE", path)
-    if started.found(survey.RECORD):
-        started.control_plane.call("DELETE", survey.RECORD)
-    return started
 
 
 @pytest.fixture(scope="module")
@@ -214,62 +116,85 @@ def bucket(module_path: Path) -> Iterator[tuple[s3.Server, list[str]]]:
 
 
 @pytest.fixture
-def disk_site(plane: Stand, programs: dict[str, str], tmp_path: Path) -> Iterator[Site]:
+def disk_site(plane: Stand, programs: dict[str, str], tmp_path: Path, monkeypatch) -> Iterator[Site]:
     with mounted(tmp_path / "mount") as target:
-        yield Site(plane, tmp_path, programs, target)
+        yield Site(plane, tmp_path, programs, target, monkeypatch)
 
 
 @pytest.fixture
-def bucket_site(plane: Stand, programs: dict[str, str], bucket: tuple[s3.Server, list[str]], tmp_path: Path) -> Site:
+def bucket_site(plane: Stand, programs: dict[str, str], bucket, tmp_path: Path, monkeypatch) -> Site:
     server, prefix = bucket
     (tmp_path / "password").write_text(s3.PASSWORD)
     target = BackupTarget(None, server.url, "us-east-1", s3.USER, tmp_path / "password")
-    return Site(plane, tmp_path, programs, target, server, prefix)
+    return Site(plane, tmp_path, programs, target, monkeypatch, server, prefix)
 
 
 @pytest.fixture(params=["disk", "bucket"])
 def site(request: pytest.FixtureRequest) -> Site:
-    chosen: Site = request.getfixturevalue(f"{request.param}_site")
-    return chosen
+    return request.getfixturevalue(f"{request.param}_site")
 
 
-def test_each_copy_says_what_it_is_and_plain_restic_reads_it(disk_site: Site) -> None:
+def test_a_run_saves_a_namespace_as_one_moment_that_plain_programs_can_read(disk_site: Site) -> None:
     site = disk_site
-    database_directory = site.claim("shop/database", "tar -C {} -c .", is_local=False)
-    site.claim("shop/idle")
-    site.claim("shop/live")
-    site.pod("shop/live", {})
+    site.claim("shop/database", "tar -C {} -c .", is_local=False)
+    directory = site.claim("shop/files")
     site.claim("shop/remote", is_local=False)
     site.claim("shop/scratch")
     opt_out = {"metadata": {"annotations": {claims.ENABLED: "false"}}}
     site.plane.admin.call("PATCH", "/api/v1/namespaces/shop/persistentvolumeclaims/scratch", opt_out, kind=MERGE)
-    assert (
-        "no backup covers shop/database, shop/idle, shop/live, shop/remote: the cluster has no backup target"
-        in (status.state(System(site.folder / "without-target"))[1][0])
-    )
+    [warning] = status.state(System(site.folder / "without-target")).warnings
+    assert "no backup covers shop/database, shop/files, shop/remote: the cluster has no backup target" in warning
 
-    assert [outcome.problem for outcome in save.save_due(site.system)] == ["", "", ""]
+    assert site.scheduled_run() == {"shop/database": "", "shop/files": ""}
     assert list(save.save_due(site.system)) == []
-    application, idle, live = catalog.read(site.system).copies
-    assert (application.is_consistent, idle.is_consistent, live.is_consistent) == (True, True, False)
-    assert (application.directory, idle.directory, idle.node) == ("in, here", "", "worker-1")
-    line, [warning] = status.state(site.system)
-    assert line == "3 of 3 claims have a copy; not consistent: shop/live"
+    application, files = site.copies()
+    assert (application.directory, files.directory, files.node) == ("in, here", "", "worker-1")
+    line, [warning], problems = status.state(site.system)
+    assert (line, problems) == ("2 of 2 claims have a copy", [])
     assert warning.startswith("no backup covers shop/remote: the volume is not a local file system")
     text = exposition(metrics.samples(site.system))
-    assert f'copy_timestamp_seconds{{claim="shop/idle"}} {int(idle.time.timestamp())}' in text
+    assert f'copy_timestamp_seconds{{claim="shop/files"}} {int(files.time.timestamp())}' in text
     assert "nodebake_unprotected_claims 1" in text
 
-    [location] = (site.folder / "mount" / site.cluster).glob("restic-*")
-    options = [f"--repo={location}", f"--password-file={site.system.path(paths.ETCD_BACKUP_KEY)}", "--no-cache"]
-    selection = ["--tag=claim=shop/database", "latest", "shop_database.tar"]
-    archive = subprocess.check_output([site.programs["restic"], *options, "dump", *selection])
-    assert subprocess.check_output(["tar", "-xO"], input=archive) == (database_directory / "data").read_bytes()
+    [moment] = [moment for moment in site.index().moments if moment.namespace == "shop"]
+    assert moment.is_whole and [entry.claim for entry in moment.entries] == ["shop/database", "shop/files"]
+    with backup_target.attached(site.system) as target:
+        saved = objects.load(target, moment.objects).items
+    assert ("PersistentVolumeClaim", "files") in [(item["kind"], item["metadata"]["name"]) for item in saved]
+
+    page = (RUNBOOK / "back-up-volumes.md").read_text()
+    script = "".join(re.findall(r"```sh\n((?:age|export) .*?)```", page, re.DOTALL))
+    script = script.replace("/mnt/backups/CLUSTER", str(site.top)).replace("CLAIM-UID", files.uid)
+    environment = {"PATH": f"{site.system.path(paths.PROGRAMS)}:/usr/bin:/bin", "HOME": str(site.folder)}
+    keys = site.system.path(paths.ETCD_BACKUP_KEY).parent
+    assert files.snapshot in subprocess.check_output(["sh", "-ec", script], cwd=keys, env=environment, text=True)
+    assert (keys / "DIRECTORY/data").read_bytes() == (directory / "data").read_bytes()
 
 
-def test_the_commands_print_each_outcome_and_fail_with_any(
-    disk_site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_each_of_two_disks_gets_everything_and_status_speaks_of_the_attached_one(disk_site: Site) -> None:
+    site = disk_site
+    directory = site.claim("shop/files")
+    first = site.save("shop/files")
+    with detached(site):
+        assert "is not mounted" in site.fail("shop/files") and "is not mounted" in site.warnings()
+        assert list((site.folder / "mount").iterdir()) == []
+        with mounted(site.folder / "mount"):
+            site.claim("shop/later")
+            (directory / "data").write_text("newer")
+            assert site.scheduled_run() == {"shop/files": "", "shop/later": ""}
+            assert [site.content(copy) for copy in site.copies() if copy.name == "shop/files"] == [b"newer"]
+            assert site.warnings().startswith("the backup target was empty on")
+
+    with pytest.raises(AgentError, match=f"may be on another backup disk.*add: --copy {first.id}"):
+        choose(site)
+    site.let_pass(0)
+    assert status.state(site.system) == ("1 of 2 claims have a copy; none yet: shop/later", [], [])
+    assert site.scheduled_run() == {"shop/files": "", "shop/later": ""}
+    assert site.content(next(copy for copy in site.copies() if copy.id == choose(site))) == b"newer"
+
+
+@long
+def test_the_commands_print_each_outcome_and_fail_with_any(disk_site: Site, monkeypatch, capsys) -> None:
     monkeypatch.setattr(commands, "System", lambda: disk_site.system)
     monkeypatch.setattr(commands, "_save_images", lambda _: None)
     disk_site.claim("shop/broken", "false")
@@ -282,57 +207,122 @@ def test_the_commands_print_each_outcome_and_fail_with_any(
     output = capsys.readouterr().out
     assert "cannot copy shop/broken: the command has failed: exit code 1. No earlier copy is known" in output
     assert "shop/remote: not copied: the volume is not" in output and "shop/files: copy " in output
+    assert "shop: objects saved" in output
     assert commands.save_claims(["shop/files"], due=False) == ExitCode.OK
     commands.list_backups()
     commands.check()
     *_, heading, first, second, verdict = capsys.readouterr().out.splitlines()
     assert heading == "copies of shop/files" and verdict.endswith("is intact.")
-    assert [line.split()[0] for line in (first, second)] == [copy.id for copy in catalog.read(disk_site.system).copies]
+    assert [line.split()[0] for line in (first, second)] == [copy.id for copy in disk_site.copies()]
 
 
-def test_claims_and_then_etcd_are_saved_once_after_an_update(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+@long
+def test_a_namespace_chooses_its_interval(disk_site: Site) -> None:
+    site = disk_site
+    site.claim("blog/files")
+    site.claim("shop/files")
+    site.annotate("shop", {claims.INTERVAL: "15m"})
+    site.annotate("blog", {claims.INTERVAL: "often"})
+    assert len(site.scheduled_run()) == 2
+    assert f"blog: the annotation {claims.INTERVAL} of its namespace is not" in site.warnings()
+    assert 'copy_max_age_seconds{claim="shop/files"} 2700' in exposition(metrics.samples(site.system))
+    site.let_pass(0.25)
+    assert site.scheduled_run() == {"shop/files": ""}
+    site.annotate("blog", {claims.INTERVAL: None})
+    site.let_pass(5.75)
+    assert len(site.scheduled_run()) == 2 and site.warnings() == ""
+
+
+@long
+def test_claims_and_then_etcd_are_saved_after_an_update(disk_site: Site, monkeypatch) -> None:
     system = disk_site.system
-    written = {Backup(0, datetime.now(UTC), 1, is_before_update=True): Path()}
-    copies_before_etcd = []
-
-    def create(environment: object) -> None:
-        copies_before_etcd.append(len(disk_site.repository.copies()))
-        written[Backup(1, datetime.now(UTC), 1, is_before_update=False)] = Path()
-
-    monkeypatch.setattr(commands, "_save_images", lambda _: None)
-    monkeypatch.setattr(backups, "written_here", lambda _: written)
-    monkeypatch.setattr(backups, "create", create)
+    pairs = []
+    monkeypatch.setattr(commands, "_save_images", Mock())
+    monkeypatch.setattr(uploads, "complete_pair", lambda _, plan, further: pairs.append((plan, disk_site.copies())))
     disk_site.claim("shop/files")
-    save.save(system, before=2)
+    disk_site.outcome("shop/files", before=2)
     running = replace(target_after("2"), is_finished=False)
     generations.remember_target(system, running)
     commands._save_due(system)
-    assert len(disk_site.repository.copies()) == 1 and copies_before_etcd == []
-
     generations.remember_target(system, replace(running, is_finished=True))
-    for _ in range(2):
-        commands._save_due(system)
-        assert [copy.before for copy in disk_site.repository.copies()] == [2, None] and copies_before_etcd == [2]
+    commands._save_due(system)
+    commands._save_due(system)
+    facts = [(bool(plan), [copy.before for copy in copies]) for plan, copies in pairs]
+    assert facts == [(False, [2]), (True, [2, None]), (True, [2, None])]
 
 
-def test_retention_keeps_the_data_of_an_emptied_claim(disk_site: Site) -> None:
+@long
+def test_an_inconsistent_copy_is_a_problem_and_is_never_chosen_unasked(disk_site: Site) -> None:
     site = disk_site
     directory = site.claim("shop/files")
-    data = (directory / "data").read_bytes()
-    full = site.save("shop/files")
-    (directory / "data").unlink()
-    [outcome] = save.save(site.system, before=2)
-    assert outcome.copy and outcome.copy.is_empty and outcome.copy.before == 2
-    assert outcome.last_good == full.describe()
-    for _ in range(9):
-        site.repository.save([b"empty"], "shop_files.tar", {"claim": "shop/files", "empty": "true", "run": "3"})
-    other = site.repository.save([b"images"], "images.tar", {})
-    site.check()
-    remaining = catalog.read(site.system).copies
-    assert len(remaining) == 10 and remaining[:2] == [full, outcome.copy] and site.repository.snapshots(other)
-    assert repository.last_good(remaining, "shop/files") == full and content(full) == data
+    good = site.save("shop/files")
+    has_ended = threading.Event()
+
+    def write() -> None:  # no pause can stop a writer outside the containers
+        while not has_ended.wait(0.001):
+            (directory / "data").write_bytes(os.urandom(100))
+
+    prelude = "from nodebake.agent.volumes import headroom; headroom.is_short = lambda *_: True"
+    volume_nodes.install(site.monkeypatch, site.system.root, site.programs, prelude=prelude)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(write)
+        try:
+            outcome = site.outcome("shop/files")
+        finally:
+            has_ended.set()
+    assert outcome.copy and not outcome.copy.is_consistent and "backup command" in outcome.problem
+    [problem] = status.state(site.system).problems
+    assert problem.startswith("the last copy of shop/files is not consistent") and "backup command" in problem
+    with pytest.raises(AgentError, match=f"(?s)not consistent.*--copy {outcome.copy.id}.*--copy {good.id}"):
+        choose(site)
+    assert choose(site, outcome.copy.id) == outcome.copy.id
+    assert site.save("shop/files").id == choose(site) and status.state(site.system).problems == []
 
 
+@long
+def test_forged_snapshots_are_neither_restored_nor_kept(disk_site: Site) -> None:
+    site = disk_site
+    directory = site.claim("shop/files")
+    first = site.save("shop/files")
+    (directory / "data").write_text("forged")
+    site.restic(first, "backup", "--tag=claim=shop/files", "--time=2099-01-01 00:00:00", str(directory))
+    (site.top / first.repository.name / "snapshots" / ("f" * 64)).write_text("no snapshot")
+    assert site.copies() == [first]
+    assert save.check(site.system) == []
+    assert [snapshot["id"] for snapshot in json.loads(site.restic(first, "snapshots", "--json"))] == [first.snapshot]
+
+
+@long
+def test_a_nearly_full_target_frees_itself_and_keeps_the_reserve(disk_site: Site) -> None:
+    site = disk_site
+    mount = site.folder / "mount"
+    site.claim("shop/files")
+    copies = [changed(site, size=20 << 20) for _ in range(10)]
+    assert save.check(site.system) == [] and site.copies() == copies, "everything stays for 48 hours"
+    site.let_pass(49)
+    run("mount", "-o", f"remount,size={shutil.disk_usage(mount).used + (1 << 20)}", mount)
+    site.system.path("/volumes/shop/files/data").write_text("small")
+    assert "the backup target is full" in site.scheduled_run()["shop/files"]
+    assert [copy.id for copy in site.copies()] == [copy.id for copy in copies[2:]]
+    assert shutil.disk_usage(mount).free > 35 << 20
+
+
+@long
+def test_expired_copies_and_objects_leave_a_bucket(bucket_site: Site) -> None:
+    site = bucket_site
+    site.claim("shop/files")
+    copies = []
+    for number in range(9):
+        site.annotate("shop", {"version": str(number)})
+        copies.append(changed(site, size=2 << 20))
+    site.let_pass(49)
+    assert site.scheduled_run() == {"shop/files": ""}
+    assert [copy.id for copy in site.copies()] == [copy.id for copy in (*copies[2:], copies[-1])]
+    assert sum(site.sizes("claims-*/*/data/**").values()) < 15 << 20
+    assert {f"objects/{moment.objects}" for moment in site.index().moments} == site.sizes("objects/*").keys()
+
+
+@long
 def test_a_missing_or_full_target_loses_nothing(site: Site) -> None:
     directory = site.claim("shop/files")
     first = site.save("shop/files")
@@ -344,12 +334,7 @@ def test_a_missing_or_full_target_loses_nothing(site: Site) -> None:
             site.server.set_reachable(False)
             outage.callback(site.server.set_reachable, True)
         else:
-            away = site.folder / "away"
-            away.mkdir()
-            run("mount", "--bind", "--make-private", mount, away)
-            run("umount", mount)
-            outage.callback(run, "umount", away)
-            outage.callback(run, "mount", "--bind", away, mount)
+            outage.enter_context(detached(site))
         reason = "connection refused" if site.server else "is not mounted"
         message = site.fail("shop/files")
         assert reason in message and f"The last good copy is {first.id}" in message and reason in site.warnings()
@@ -360,93 +345,72 @@ def test_a_missing_or_full_target_loses_nothing(site: Site) -> None:
             site.server.set_full(True)
             shortage.callback(site.server.set_full, False)
         else:
-            (mount / "filler").write_bytes(bytes(200 << 20))
-            shortage.callback((mount / "filler").unlink)
-            assert "the backup target is full" in site.fail("shop/files")
             run("mount", "-o", f"remount,size={shutil.disk_usage(mount).used}", mount)
-            shortage.callback(run, "mount", "-o", "remount,size=1200m", mount)
-        assert ("restic backup failed" if site.server else "the backup target is full") in site.fail("shop/files")
+            shortage.callback(run, "mount", "-o", "remount,size=4g", mount)
+        assert ("cannot" if site.server else "the backup target is full") in site.fail("shop/files")
         assert "the last copy of shop/files has failed" in site.warnings()
-        assert catalog.read(site.system).copies == [first] and content(first) == data
-    assert content(site.save("shop/files")) == (directory / "data").read_bytes()
-    assert site.warnings() == ""
-    site.check()
+        assert site.copies() == [first] and site.content(first) == data
+    assert site.content(site.save("shop/files")) == (directory / "data").read_bytes()
+    assert site.warnings() == "" and save.check(site.system) == []
 
 
-@pytest.mark.parametrize("kills_restic", [False, True])
-def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(
-    site: Site, kills_restic: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(session, "_RENEWAL_S", 0.5)
-    monkeypatch.setattr(session, "_TAKEOVER_S", 5)
-    site.claim("shop/files")
-    first = site.save("shop/files")
-    directory = site.claim("shop/slow", "sh -c 'tar -C {0} -c . | head -c 3000000; touch {0}/sent; exec sleep 600'")
-    (directory / "data").write_bytes(os.urandom(4 << 20))
+@long
+def test_a_killed_backup_leaves_no_copy_and_blocks_nothing(site: Site, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(turn, "_RENEWAL_S", 0.5)
+    monkeypatch.setattr(turn, "_TAKEOVER_S", 5)
+    script = "tar -C {0} -c data | head -c 3000000; test -e {0}/sent || {{ touch {0}/sent; exec sleep 60; }}"
+    directory = site.claim("shop/slow", f"sh -c '{script}'")
+    (directory / "data").write_bytes(os.urandom(2 << 20))
 
     def back_up() -> None:
         os.setsid()
-        save.save(site.system, ["shop/slow"])
+        site.save("shop/slow")
 
     process = multiprocessing.get_context("fork").Process(target=back_up)
     process.start()
-    assert process.pid
     try:
         eventually((directory / "sent").exists, "restic reads the archive")
         time.sleep(6)  # longer than a turn lasts without renewals
-        assert site.files("*/locks/*")
-        assert session._try_to_take_turn(site.plane.control_plane, "control-2") == "control-1"
+        with pytest.raises(turn.TakenError):
+            site.scheduled_run()
         with monkeypatch.context() as patch:
-            patch.setattr(session, "_PATIENCE_S", 0)
-            assert "control-1 is still working there" in site.fail("shop/files")
-        (os.killpg if kills_restic else os.kill)(process.pid, signal.SIGKILL)
+            patch.setattr(turn, "_PATIENCE_S", 0)
+            assert "control-1 is still working there" in site.fail("shop/slow")
+        os.killpg(process.pid, signal.SIGKILL)
         process.join()
-        if not kills_restic:
-            find_restic = ["pgrep", "--pgroup", str(process.pid), "--full", "shop_slow.tar"]
-            eventually(lambda: subprocess.run(find_restic).returncode == 1, "restic has seen the end of its input", 30)
+        assert site.copies() == []
         with caplog.at_level("INFO"):
-            second = site.save("shop/files")
+            copy = site.save("shop/slow")
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
-    assert not kills_restic or "waiting until control-1 has finished" in caplog.text
-    site.check()  # needs an exclusive lock
-    assert catalog.read(site.system).copies == [first, second]
+    assert "waiting until control-1 has finished" in caplog.text
+    assert save.check(site.system) == [] and site.copies() == [copy]
 
 
-def test_damage_is_reported_until_a_new_start_and_nothing_expires(site: Site) -> None:
-    site.claim("shop/damaged")
-    damaged = site.save("shop/damaged")
-    sizes = site.rclone("lsf", "-R", "--files-only", "--format=sp", f"--include=/{site.cluster}/*/data/**", "target:")
-    size, pack = max((int(line.split(";")[0]), line.split(";")[1]) for line in sizes.split())
-    directory = site.claim("shop/intact")
-    intact = site.save("shop/intact")
-    for _ in range(9):
-        site.repository.save([b"old"], "shop_many.tar", {"claim": "shop/many"})
-    (site.folder / "garbage").write_bytes(os.urandom(size))
-    site.rclone("copyto", "--ignore-times", str(site.folder / "garbage"), f"target:{pack}")
-    before = site.files()
-
-    with pytest.raises(AgentError, match="is damaged"):
-        site.check()
-    session.note(site.plane.control_plane, checked=0)
-    with pytest.raises(AgentError, match="is damaged"):
-        list(save.save_due(site.system))
-    assert site.files() == before and "is damaged" in site.warnings()
-    with pytest.raises(AgentError, match="restic dump failed"):
-        content(damaged)
-    assert content(intact) == (directory / "data").read_bytes()
-    assert "is damaged" in site.fail("shop/damaged")
-
-    name = session.start_over(site.system)
-    assert len(site.rclone("lsf", "-R", "--files-only", f"target:{name}").split()) > len(before)
-    assert [outcome.problem for outcome in save.save_due(site.system)] == ["", ""]
-    assert len(catalog.read(site.system).copies) == 2 and site.warnings() == ""
-
-
-def test_a_hostile_tenant_stops_only_its_own_copies(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+@long
+def test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command(disk_site: Site, monkeypatch) -> None:
     site = disk_site
-    monkeypatch.setattr(transfer, "_START_S", 10)
+    monkeypatch.setattr(save, "_LONG_S", 2)
+    monkeypatch.setattr(save, "_SURVEY_S", 1)
+    monkeypatch.setattr(turn, "_RENEWAL_S", 0.5)
+    for namespace in ("evil", "evil-too"):
+        site.claim(f"{namespace}/silent", "sleep 600")
+    site.claim("shop/files")
+    with ThreadPoolExecutor() as pool:
+        scheduled = pool.submit(site.scheduled_run)
+        eventually(lambda: len(site.copies()) == 1, "the third namespace has its copy", 120)
+        site.claim("blog/files")
+        eventually(lambda: len(site.copies()) == 2, "a namespace that has become due has its copy", 120)
+        site.save("shop/files")
+        with pytest.raises(turn.TakenError, match="has given way"):
+            scheduled.result()
+    assert "has failed" not in site.warnings()
+
+
+@long
+def test_a_hostile_tenant_stops_only_its_own_copies(disk_site: Site) -> None:
+    site = disk_site
     attacks = {
         "binary": ("head -c 100000 /dev/urandom", "not a complete tar archive"),
         "cut": ("sh -c 'tar -C {} -c . | head -c 50000'", "not a complete tar archive"),
@@ -454,179 +418,178 @@ def test_a_hostile_tenant_stops_only_its_own_copies(disk_site: Site, monkeypatch
         "escape": (r"""sh -c 'printf "\033[2J\nforged" >&2; exit 1'""", "has failed: ?[2J forged"),
         "late": ("sh -c 'tar -C {} -c .; exit 3'", "exit code 3"),
         "noisy": ("sh -c 'yes | head -c 1000000 >&2; exit 1'", "y y y"),
-        "silent": ("sleep 600", "has not finished within"),
     }
     for name, (command, _) in attacks.items():
         site.claim(f"evil/{name}", command, limit="60Mi")
     site.claim("invalid/limit", limit="plenty")
     site.claim("shop/files")
-    *failures, invalid, success = save.save(site.system)
-    for outcome, (_, reason) in zip(failures, attacks.values(), strict=True):
-        assert reason in outcome.problem and outcome.problem.isprintable() and len(outcome.problem) < 500
-    assert "is not a size" in invalid.problem
-    assert catalog.read(site.system).copies == [success.copy]
-    assert json.loads(site.rclone("size", "--json", f"target:{site.cluster}"))["bytes"] < 1 << 20
+    outcomes = {outcome.name: outcome for outcome in save.save(site.system) if isinstance(outcome, Outcome)}
+    for name, (_, reason) in attacks.items():
+        problem = outcomes[f"evil/{name}"].problem
+        assert reason in problem and problem.isprintable() and len(problem) < 500
+    assert "is not a size" in outcomes["invalid/limit"].problem
+    assert site.copies() == [outcomes["shop/files"].copy]
+    assert sum(site.sizes().values()) < 1 << 20
     assert "the last copy of evil/binary, evil/cut" in site.warnings()
     assert 'nodebake_claim_copy_failed{claim="evil/cut"} 1' in exposition(metrics.samples(site.system))
 
-    monkeypatch.setattr(save, "_NAMESPACE_SHARE", 0.5)
-    site.claim("evil/waiting", "sleep 600", limit="60Mi")
-    _, skipped, success = save.save(site.system, ["evil/silent", "evil/waiting", "shop/files"])
-    assert "used up the time" in skipped.problem and success.copy
+
+@long
+def test_damage_is_repaired_and_only_unhealed_copies_become_inconsistent(site: Site) -> None:
+    directory = site.claim("shop/files")
+    site.claim("blog/files")
+    lost = site.save("shop/files")
+    healed = changed(site)
+    intact = site.save("blog/files")
+    first_pack, second_pack = [
+        name for name, size in site.sizes(f"{lost.repository.name}/data/**").items() if size > 100_000
+    ]
+    site.overwrite(first_pack)
+    site.delete(second_pack)  # as when restic has written it below an unmounted disk
+    with pytest.raises(AgentError, match="restic dump failed"):
+        site.content(healed)
+
+    [problem] = save.check(site.system)
+
+    salvaged, *others = site.copies()
+    assert problem.startswith(f"shop/files: copy {salvaged.id}") and catalog.DAMAGED in problem
+    assert (salvaged.time, salvaged.is_consistent) == (lost.time, False)
+    assert others[:2] == [healed, intact] and site.content(healed) == (directory / "data").read_bytes()
+    assert site.warnings() == "" and save.check(site.system) == []
 
 
-def test_a_claim_that_ends_the_run_comes_last_in_the_next_run(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    disk_site.claim("evil/files")
-    disk_site.claim("shop/files")
+@long
+def test_the_scheduled_runs_repair_a_repository_by_themselves(disk_site: Site) -> None:
+    site = disk_site
+    directory = site.claim("shop/files")
+    first = site.save("shop/files")
+    site.delete(*site.sizes("claims-*/*/data/**"))
+    site.let_pass(25)
+    assert site.scheduled_run() == {"shop/files": ""}
+    assert "the backup of shop/files is damaged" in site.warnings()
+    assert site.scheduled_run() == {"shop/files": ""} and site.warnings() == ""
+    assert site.content(site.copies()[-1]) == (directory / "data").read_bytes()
+    assert site.scheduled_run() == {}
 
-    def end_the_run(*_: object) -> None:
-        raise SystemExit
-
-    with monkeypatch.context() as patch, pytest.raises(SystemExit):
-        patch.setattr(transfer, "store", end_the_run)
-        list(save.save_due(disk_site.system))
-    assert [outcome.name for outcome in save.save_due(disk_site.system)] == ["shop/files", "evil/files"]
-
-
-def test_a_pod_that_starts_during_a_copy_of_idle_files_fails_the_copy(
-    disk_site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    directory = disk_site.claim("shop/files")
-
-    def pack(*_: object) -> nullcontext[list[str]]:
-        disk_site.pod("shop/files", {})
-        return nullcontext(["tar", "-C", str(directory), "-c", "."])
-
-    monkeypatch.setattr(node, "command", pack)
-    assert "a pod has begun to use the claim" in disk_site.fail("shop/files")
-    assert catalog.read(disk_site.system).copies == []
+    site.overwrite(f"{first.repository.name}/config")
+    (directory / "data").write_text("newer")
+    site.fail("shop/files")
+    assert site.content(site.save("shop/files")) == b"newer"
+    assert len(site.sizes("claims-*/*.unreadable-*/config")) == 1
 
 
-def test_an_application_on_a_lost_volume_makes_no_copy(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    disk_site.claim("shop/database", "tar -C {} -c .")
-    declared = {"metadata": {"annotations": {save._PROVISIONER: None}}}
-    disk_site.plane.admin.call("PATCH", f"{survey.VOLUMES}/shop.database", declared, kind=MERGE)
-    answers = iter([False, True])
-    monkeypatch.setattr(node, "run", lambda *_: {"is_lost": next(answers)})
-    first = disk_site.save("shop/database")
-    assert "data is gone" in disk_site.fail("shop/database")
-    assert catalog.read(disk_site.system).copies == [first]
+@long
+def test_a_damaged_or_lost_index_loses_no_copy(disk_site: Site) -> None:
+    site = disk_site
+    site.claim("shop/files")
+    older = site.save("shop/files")
+    newer = changed(site)
+    site.overwrite(max(site.sizes("index/*")))
+    with pytest.raises(AgentError, match=f"cannot be read.*add: --copy {older.id}"):
+        choose(site)
+
+    site.delete(*site.sizes("index/*"))
+    assert [(copy.id, copy.is_consistent) for copy in site.copies()] == [(older.id, False), (newer.id, False)]
+    assert site.scheduled_run() == {"shop/files": ""} and save.check(site.system) == []
+    *recovered, newest = site.copies()
+    assert [copy.id for copy in recovered] == [older.id, newer.id] and choose(site) == newest.id
 
 
-def test_only_the_known_repository_of_this_installation_is_written(disk_site: Site) -> None:
+@long
+def test_another_installation_and_an_earlier_key_write_nothing(disk_site: Site) -> None:
     site = disk_site
     site.claim("shop/files")
     first = site.save("shop/files")
-    top = site.folder / "mount" / site.cluster
-
-    with mounted(site.folder / "second-disk") as other_disk:
-        other = site.machine("control-2", other_disk)
-        message = site.fail("shop/files", other)
-        assert "cannot find the cluster's repository" in message and "control-1 can use the target" in message
-        assert list((site.folder / "second-disk").iterdir()) == [] and site.warnings() == ""
-        replace(site.repository, system=other).run("init")
-        assert "is not the repository that the cluster has used" in site.fail("shop/files", other)
+    other = site.machine("control-2", BackupTarget(str(site.folder / "elsewhere")))
+    assert "control-1 can use the target" in site.fail("shop/files", other) and site.warnings() == ""
 
     # The machines were installed again, and have bootstrapped an empty cluster.
-    record = site.plane.admin.call("GET", survey.RECORD)["data"]
-    site.plane.control_plane.call("DELETE", survey.RECORD)
-    uid = (top / "installation").read_text()
-    (top / "installation").write_text(f"{uuid.uuid4()}\n")
-    before = site.files()
+    uid = (site.top / "installation").read_text()
+    (site.top / "installation").write_text(f"{uuid.uuid4()}\n")
+    before = site.sizes()
     with pytest.raises(AgentError, match="earlier installation"):
-        list(save.save_due(site.system))
-    assert site.files() == before and "the site can be restored with `sudo nodebake restore site`" in site.warnings()
-    assert catalog.read(site.system).copies == [first]
-    (top / "installation").write_text(uid)
-    site.plane.control_plane.call("PATCH", survey.RECORD, {"data": record}, kind=MERGE)
+        site.scheduled_run()
+    assert site.sizes() == before and "the site can be restored with `sudo nodebake restore site`" in site.warnings()
+    (site.top / "installation").write_text(uid)
 
     old_iso = site.machine("control-3", site.target)
-    write_atomic(site.system.path(paths.RETIRED_BACKUP_KEYS), KEY)
-    write_atomic(site.system.path(paths.ETCD_BACKUP_KEY), "AGE-SECRET-KEY-1SECOND\n")
-    second = site.save("shop/files")
-    retired, current = catalog.read(site.system).copies
-    assert current == second and "retired key" in retired.remarks and content(retired) == content(second)
-    assert len(list(top.glob("restic-*"))) == 2
-    assert "lacks the key of the repository" in site.fail("shop/files", old_iso)
-    with pytest.raises(AgentError, match=f"add: --copy {first.id}"):
-        restore_command._choose_copy(catalog.read(old_iso), "shop/files", "")
+    site.rekey()
+    assert site.scheduled_run() == {"shop/files": ""}
+    retired, current = site.copies()
+    assert retired.id == first.id and "retired key" in retired.remarks and choose(site) == current.id
+    assert site.content(retired) == site.content(current) and retired.repository.password != current.repository.password
+    assert "lacks its key" in site.fail("shop/files", old_iso)
+    with pytest.raises(AgentError, match=r"no readable copy|cannot be read"):
+        choose(site, system=old_iso)
 
 
-def test_damage_hides_no_other_copy_and_no_older_copy_is_chosen_silently(
-    disk_site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+@long
+def test_the_copies_of_0_4_keep_their_place_also_after_a_rollback(disk_site: Site) -> None:
     site = disk_site
+    directory = site.claim("shop/files")
 
-    def choose(copy_id: str = "") -> str:
-        return restore_command._choose_copy(catalog.read(site.system), "shop/files", copy_id).id
+    def copy_as_0_4(number: int) -> str:
+        with backup_target.attached(site.system) as target:
+            destination = repository.keys(site.system)[-1].of_cluster(target)
+            if number == 1:
+                destination.run("init")
+            archive = subprocess.check_output(["tar", "-C", directory, "-c", "."])
+            tags = {"claim": "shop/files", "kind": "idle-files", "run": str(number)}
+            return destination.save([archive], "shop_files.tar", tags)
 
-    monkeypatch.setattr(commands, "System", lambda: site.system)
-    top = site.folder / "mount" / site.cluster
+    def choice_of_0_4(copy_id: str = "") -> str:
+        command = [sys.executable, "-P", "-c", CHOICE_OF_0_4, site.system.root, copy_id]
+        result = subprocess.run(command, env={"PYTHONPATH": str(site.folder / "0.4/recipes")}, capture_output=True)
+        return (result.stdout + result.stderr).decode().strip()
+
+    PREVIOUS.extract(site.folder / "0.4")
+    before_update = copy_as_0_4(1)
+    assert choose(site) == choice_of_0_4() == before_update
+    after_update = changed(site)
+    assert choose(site) == after_update.id
+    assert "may be among those that cannot be read" in choice_of_0_4()
+    assert choice_of_0_4(before_update).startswith(before_update)
+
+    after_rollback = copy_as_0_4(2)
+    assert choose(site) == after_rollback
+    newest = changed(site)
+    assert save.check(site.system) == []
+    assert [copy.id for copy in site.copies()] == [before_update, after_update.id, after_rollback, newest.id]
+    assert site.content(site.copies()[2]) == site.content(after_update)
+
+
+@long
+def test_the_runbook_removes_copies(disk_site: Site) -> None:
+    site = disk_site
+    site.claim("shop/old")
     site.claim("shop/files")
-    retired = site.save("shop/files")
-    write_atomic(site.system.path(paths.RETIRED_BACKUP_KEYS), KEY)
-    write_atomic(site.system.path(paths.ETCD_BACKUP_KEY), "AGE-SECRET-KEY-1SECOND\n")
-    older = site.save("shop/files")
-    newest = site.save("shop/files")
-
-    config = top / retired.repository.name / "config"
-    intact = config.read_bytes()
-    config.write_bytes(intact[::-1])
-    assert choose() == newest.id
-    with pytest.raises(AgentError, match=retired.repository.name):
-        commands.list_backups()
-    assert newest.id in capsys.readouterr().out
-    config.write_bytes(intact)
-
-    [snapshot] = top.glob(f"*/snapshots/{newest.id}*")
-    snapshot.write_bytes(snapshot.read_bytes()[::-1])
-    with pytest.raises(AgentError, match=f"add: --copy {older.id}"):
-        choose()
-    assert choose(older.id) == older.id
-    snapshot.unlink()
-    assert choose() == older.id
-
-    (top / newest.repository.name / "config").unlink()
-    with pytest.raises(AgentError, match=f"add: --copy {retired.id}"):
-        choose()
+    old = changed(site, "shop/old", 4 << 20)
+    unwanted = changed(site, size=4 << 20)
+    needed = changed(site)
+    shutil.rmtree(site.top / old.repository.name)
+    site.restic(unwanted, "forget", unwanted.id)
+    assert save.check(site.system) == [] and site.copies() == [needed]
+    assert shutil.disk_usage(site.folder / "mount").used < 1 << 20
 
 
-def test_a_copy_from_a_wrong_clock_does_not_stay_the_newest(disk_site: Site) -> None:
-    directory = disk_site.claim("shop/files")
-    first = disk_site.save("shop/files")
-    disk_site.repository.run("rewrite", "--forget", "--new-time=2099-01-01 00:00:00", first.id)
-    (directory / "data").write_text("newer")
-    second = disk_site.save("shop/files")
-    found = catalog.read(disk_site.system)
-    assert found.copies[0].time.year == 2099 and found.last_good_copies() == [second]
-
-
-def test_the_runbook_removes_the_copies_of_one_claim(disk_site: Site) -> None:
-    (disk_site.claim("shop/old") / "data").write_bytes(os.urandom(4 << 20))
-    disk_site.claim("shop/old-but-needed")
-    disk_site.save("shop/old")
-    needed = disk_site.save("shop/old-but-needed")
-    [line] = re.findall(r"^restic (forget .*)", (RUNBOOK / "back-up-volumes.md").read_text(), re.MULTILINE)
-    disk_site.repository.run(*line.replace("NAMESPACE/CLAIM", "shop/old").split())
-    disk_site.check()
-    assert catalog.read(disk_site.system).copies == [needed]
-    assert shutil.disk_usage(disk_site.folder / "mount").used < 1 << 20
-
-
-def test_a_restored_claim_stays_due_until_it_has_a_new_copy(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+@long
+def test_a_restored_claim_stays_due_until_it_has_a_new_copy(disk_site: Site, monkeypatch) -> None:
     disk_site.claim("shop/files")
     disk_site.save("shop/files")
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
-        patch.setattr(transfer, "store", Mock(side_effect=SystemExit))
-        save.save_restored(disk_site.system, "shop/files")
-    assert [outcome.problem for outcome in save.save_due(disk_site.system)] == [""]
+        patch.setattr(transfer, "take", Mock(side_effect=SystemExit))
+        list(save.save_restored(disk_site.system, "shop/files"))
+    assert disk_site.scheduled_run() == {"shop/files": ""}
 
 
-def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    def upload(system: System, further: Callable[[backup_target.Target, str, Path], None]) -> None:
+@long
+def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, monkeypatch) -> None:
+    def upload(system: System, further: uploads.Further) -> None:
         with backup_target.attached(system) as target:
             further(target, "uid", disk_site.folder)
 
+    disk_site.claim("shop/files")
+    disk_site.save("shop/files")
     write_atomic(disk_site.system.path(paths.UPDATE_KEY), "key")
     monkeypatch.setattr(commands, "System", lambda: disk_site.system)
     monkeypatch.setattr(backups, "create", Mock())
@@ -634,9 +597,11 @@ def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, mo
     monkeypatch.setattr(bundles, "local_client", lambda seconds: Mock(send=Mock(return_value=b"{}")))
     commands.start_over(yes=True)
     assert bundles.read_index(disk_site.system).installation == "uid"
+    assert disk_site.copies() == [] and survey.Record.read(disk_site.plane.admin).targets == {}
+    assert disk_site.scheduled_run() == {"shop/files": ""} and disk_site.warnings() == ""
 
 
-def test_a_backup_of_etcd_names_its_installation(started: Stand) -> None:
-    uid = started.admin.call("GET", "/api/v1/namespaces/kube-system")["metadata"]["uid"]
-    file = started.machine.path("/var/lib/etcd/member/snap/db")
-    eventually(lambda: database.installation(Path(shutil.copy(file, started.folder))) == uid, "the UID is found", 10)
+def test_a_backup_of_etcd_names_its_installation(plane: Stand) -> None:
+    uid = plane.admin.call("GET", "/api/v1/namespaces/kube-system")["metadata"]["uid"]
+    file = plane.machine.path("/var/lib/etcd/member/snap/db")
+    eventually(lambda: database.installation(Path(shutil.copy(file, plane.folder))) == uid, "the UID is found", 10)
