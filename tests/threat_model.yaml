@@ -64,8 +64,8 @@ A site reads or changes the blobs that it shares with other sites:
 
 The backup target or its key is compromised:
   - integration/test_backup_target.py::test_a_bucket_loses_nothing_to_faults_or_to_a_new_cluster
-  - integration/test_volume_copies.py::test_damage_is_reported_until_a_new_start_and_nothing_expires
-  - integration/test_volume_copies.py::test_only_the_known_repository_of_this_installation_is_written
+  - integration/test_volume_copies.py::test_damage_is_repaired_and_only_unhealed_copies_become_inconsistent
+  - integration/test_volume_copies.py::test_another_installation_and_an_earlier_key_write_nothing
   - unit/builder/render/test_backup_target.py::test_only_machines_with_backups_get_the_client_and_the_password
 
 A site is restored from a hostile target:
@@ -153,9 +153,19 @@ A user abuses the kubectl plug-in:
 A tenant attacks the backup of volumes:
   - integration/test_volume_copies.py::test_a_hostile_tenant_stops_only_its_own_copies
   - unit/agent/volumes/test_archive.py::test_anything_else_is_refused
-  - unit/protocol/test_claims.py::test_an_unusable_command_is_ignored
+  - unit/protocol/test_claims.py::test_an_unusable_command_is_named
+  - integration/test_volume_copies.py::test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command
+  - integration/test_volume_transport.py::test_a_large_claim_leaves_room_for_a_small_one
+
+A worker attacks the backup of volumes:
+  - integration/test_volume_transport.py::test_a_node_can_only_add_to_its_own_repository
+  - integration/test_volume_transport.py::test_a_node_cannot_name_a_copy_that_it_has_not_written
+  - integration/test_volume_copies.py::test_forged_snapshots_are_neither_restored_nor_kept
 
 A tenant attacks the node through its volume:
+  - integration/test_volume_transport.py::test_restic_sees_only_the_volume
+  - integration/test_volume_transport.py::test_a_forged_snapshot_writes_nothing_outside_of_the_volume
+  - unit/agent/volumes/test_still.py::test_a_link_in_place_of_a_directory_leads_nowhere
   - unit/agent/volumes/test_tree.py::test_a_pod_that_swaps_entries_for_links_gets_no_file_of_the_node
   - unit/agent/volumes/test_tree.py::test_dangerous_entries_are_left_out
   - unit/agent/volumes/test_tree.py::test_nothing_is_written_through_a_link
