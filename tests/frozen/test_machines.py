@@ -136,7 +136,7 @@ def check_keys(sample: Sample, system: System) -> None:
     """The machine has the keys of the site's store."""
     store = sample.unpack("site") / f"plain/{CLUSTER}.yaml.secrets"
     assert rotation.read(system.path(paths.KEY_STATE)).number == 0
-    assert [item.key for item in repository.of_keys(system)] == (store / "backup.key").read_text().split()
+    assert [key.text for key in repository.keys(system)] == (store / "backup.key").read_text().split()
     assert system.read(paths.UPDATE_KEY) == (store / "update/control-1.key").read_bytes()
     assert system.read(paths.WORKERS_KEY) == (store / "update/_workers.key").read_bytes()
     assert (store / "encryption.key").read_text().strip() in (system.text(paths.ENCRYPTION_CONFIGURATION) or "")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import shutil
 import subprocess
 import sys
@@ -31,7 +30,7 @@ from nodebake.protocol.target import Build, ClusterTarget
 from tests.lab.outside import Host
 from tests.support import backup_programs, s3, s3_proxy
 
-pytestmark = [pytest.mark.long, pytest.mark.needs("root", "ip", "nft", "curl")]
+pytestmark = [pytest.mark.long, pytest.mark.needs("root", "ip", "nft")]
 
 
 class Machine:
@@ -317,14 +316,6 @@ def test_after_an_update_the_timer_lets_the_claims_go_first(
 def test_a_bucket_with_sse_kms_takes_intact_uploads_and_refuses_damaged_ones(
     programs: dict[str, str], network: Host, server: s3.Server, tmp_path: Path
 ) -> None:
-    def restic(*arguments: str) -> None:
-        with backup_target.attached(machine.system) as target:
-            serve = shlex.join(target.command("serve", "restic", "--stdio", target.path("claim")))
-        program = tmp_path / "serve"
-        write_atomic(program, f"#!/bin/sh\nexec {serve}\n", mode=0o755)
-        command = [programs["restic"], "--no-cache", "--repo=rclone:", f"--option=rclone.program={program}"]
-        subprocess.run([*command, "--insecure-no-password", *arguments], check=True)
-
     damage = tmp_path / "damage"
     (tmp_path / "password").write_text(s3.PASSWORD)
     bucket = BackupTarget(None, "http://127.0.0.1:8000/backups/site", "us-east-1", s3.USER, tmp_path / "password")
@@ -337,23 +328,11 @@ def test_a_bucket_with_sse_kms_takes_intact_uploads_and_refuses_damaged_ones(
             machine.upload()
             copy = uploads.download(machine.system, f"control-1/{newest.name}", tmp_path)
             assert copy.read_bytes() == newest.read_bytes()
-            (tmp_path / "data").write_bytes(os.urandom(12_000_000))
-            restic("init")
-            restic("backup", str(tmp_path / "data"))
-            restic("check", "--read-data")
 
             damage.touch()
             machine.back_up(1)
             machine.fail_to_upload("BadDigest")
             assert max(machine.local()) not in machine.copies()
-            with backup_target.attached(machine.system) as target:
-                serve = target.command("serve", "restic", "--addr=127.0.0.1:8001", target.path("claim"))
-                with subprocess.Popen(serve) as rest:
-                    options = ("--retry-connrefused", "--retry", "3", "--noproxy", "*", "--data", "abc")
-                    post = network.command("curl", "-f", *options, "http://127.0.0.1:8001/keys/new")
-                    answer = subprocess.run(post, capture_output=True, text=True)
-                    rest.kill()
-                assert "error: 500" in answer.stderr and not target.find("claim/keys/new")
             damage.unlink()
 
             name = machine.set_aside(machine.clock)

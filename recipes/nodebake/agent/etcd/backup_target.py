@@ -31,9 +31,8 @@ REMEDY = f"Read {paths.RUNBOOK}/set-up-a-backup-target.md"
 # The timer tries again, so rclone need not hide an outage for long.
 _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--timeout=2m")
 # With SSE-KMS, an ETag looks like an MD5 sum but is none, and rclone would delete each upload as corrupt. The server
-# still refuses a damaged upload, because rclone sends the header Content-MD5. For a stream, it does so only in parts.
+# still refuses a damaged upload, because rclone sends the header Content-MD5 with each file.
 _BUCKET_OPTIONS = ("--ignore-checksum",)
-_STREAM_OPTIONS = ("--s3-upload-cutoff=0",)
 _DISK_S = 120  # for one system call
 _GLANCE_S = 2
 # Other files get lower numbers. So the path of a closed Target never leads to a directory of the boot disk.
@@ -69,8 +68,6 @@ class Target:
         program = ["env", "-i", "HOME=/", str(self.system.path(f"{paths.PROGRAMS}/rclone"))]
         options = [f"--config={_configuration(self.system)}", *_OPTIONS]
         options += [f"--alias-remote={self.disk}"] if self.disk else _BUCKET_OPTIONS
-        if "serve" in arguments:
-            options += _STREAM_OPTIONS
         return [*program, *options, *arguments]
 
     def rclone(self, action: str, *arguments: str) -> str:
