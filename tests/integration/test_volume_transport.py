@@ -42,6 +42,7 @@ OLD_VERSION = """
 if sys.argv[-1] in ("copy-volumes", "fill-volume"):
     sys.argv[-1] += "-of-a-later-version"
 """
+NO_RESTIC = "import importlib; importlib.reload(confined); confined.paths.PROGRAMS = Path('/none')"
 
 
 @pytest.fixture(scope="module")
@@ -258,11 +259,25 @@ def test_a_node_cannot_name_a_copy_that_it_has_not_written(volume: Volume, nodes
         volume.take()
 
 
-def test_an_older_node_makes_no_copy_but_gets_its_data_back(volume: Volume, nodes: Callable[..., None]) -> None:
+@pytest.mark.parametrize(
+    ("prelude", "reason"),
+    [(OLD_VERSION, "worker-1 still runs an older version of Nodebake"), (NO_RESTIC, "the node lacks restic")],
+    ids=["older", "without restic"],
+)
+def test_an_older_node_makes_no_copy_but_gets_its_data_back(
+    volume: Volume, nodes: Callable[..., None], prelude: str, reason: str
+) -> None:
     taken = volume.take()
     (volume.path / "file").write_text("changed")
-    nodes(prelude=OLD_VERSION)
-    with pytest.raises(AgentError, match="worker-1 still runs an older version of Nodebake"):
+    nodes(prelude=prelude)
+    with pytest.raises(AgentError, match=reason):
         volume.take(taken)
     volume.restore(taken)
     assert (volume.path / "file").read_text() == "saved"
+
+
+def test_endless_holes_end_the_copy(volume: Volume, nodes: Callable[..., None]) -> None:
+    nodes(prelude="copier.MAX_UNSTORED_BYTES = 8 << 20")
+    os.truncate(volume.path / "file", 1 << 40)
+    with pytest.raises(AgentError, match="GiB of holes"):
+        volume.take()

@@ -24,6 +24,24 @@ _MAX_OUTPUT = 64 << 20  # bytes
 _KEPT_ERRORS = 4000  # bytes
 
 
+class Activity:
+    """The progress of a process, judged by the bytes that it reads and writes."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._moved = 0
+        self._progressed_at = time.monotonic()
+
+    def check(self) -> None:
+        """Raise TimeoutError if the process hangs. Call this regularly."""
+        total = _moved_bytes(self._pid)
+        if total is None or total - self._moved >= _LEAST_PROGRESS:
+            self._moved = total or 0
+            self._progressed_at = time.monotonic()
+        if time.monotonic() - self._progressed_at > _STALL_S:
+            raise TimeoutError(f"no progress for {_STALL_S} s")
+
+
 def call(function: Callable[[], _T], seconds: float) -> _T:
     """Return the result of a function, or raise TimeoutError. A system call that hangs stays behind in its thread."""
     future: Future[_T] = Future()
@@ -61,8 +79,7 @@ def run(command: Sequence[str]) -> str:
 
 def _watch(process: subprocess.Popen[bytes], files: Sequence[IO[bytes]]) -> None:
     """Return when the process has ended."""
-    moved = 0
-    progressed_at = time.monotonic()
+    activity = Activity(process.pid)
     while True:
         with suppress(subprocess.TimeoutExpired):
             process.wait(0.5)
@@ -70,12 +87,7 @@ def _watch(process: subprocess.Popen[bytes], files: Sequence[IO[bytes]]) -> None
             raise OSError(f"the answer has more than {_MAX_OUTPUT >> 20} MiB")
         if process.returncode is not None:
             return
-        total = _moved_bytes(process.pid)
-        if total is None or total - moved >= _LEAST_PROGRESS:
-            moved = total or 0
-            progressed_at = time.monotonic()
-        if time.monotonic() - progressed_at > _STALL_S:
-            raise TimeoutError(f"no progress for {_STALL_S} s")
+        activity.check()
 
 
 def _moved_bytes(pid: int) -> int | None:

@@ -18,7 +18,7 @@ from ..kube.client import Api
 from . import channel, entrance, gateway, node, recall, repository, tree
 from .confined import Access
 from .directory import LocalVolume
-from .filler import Request
+from .filler import LACKS_RESTIC, Request
 from .recall import Kept
 from .repository import Copy
 
@@ -31,7 +31,9 @@ def deliver(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
     """Replace the data of a volume, and return the result of on_node.replace_data()."""
     try:
         if isinstance(source, Copy) and not source.is_archive:
-            return _deliver_snapshot(api, volume, source)
+            if (result := _deliver_snapshot(api, volume, source)) != LACKS_RESTIC:
+                return result
+            log.info("%s lacks restic, so the restore is slower and fills holes", volume.node)
         return _deliver_archive(api, volume, source)
     except channel.OutdatedNode:
         # A worker may still run 0.4.0 during an update, or after its installation from an older ISO.

@@ -16,6 +16,7 @@ from .channel import Link
 from .confined import Access
 from .directory import LocalVolume
 
+LACKS_RESTIC = {"lacks_restic": True}  # the result if nothing was done
 _MAX_NAMES = 1000  # of those that were left out
 
 
@@ -47,7 +48,10 @@ def main() -> None:
 
 def _replace(system: System, link: Link, request: Request) -> Json:
     if request.snapshot:
-        confined.program(system)  # before the volume is held
+        try:
+            confined.program(system)
+        except AgentError:  # the node was installed from an ISO that had no backup target
+            return LACKS_RESTIC
 
     def fill(new: Path) -> list[str]:
         with link.interruptible():  # a swap that has begun is finished

@@ -15,12 +15,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from typing import Any, cast
 
 from nodebake.protocol.errors import AgentError
 
+from ..etcd import watchdog
 from ..host.log import printable
 from . import entrance, storage, tree
 from .confined import Access
@@ -30,6 +32,7 @@ from .storage import Disconnected, Storage
 log = logging.getLogger(__name__)
 
 OUTAGE_S = 180.0  # for which a bucket may fail
+_UNLOCK_S = 15
 _FILE = re.compile(r"/(data|index|keys|locks|snapshots)/([0-9a-f]{64})")
 _DIRECTORY = re.compile(r"/(data|index|keys|locks|snapshots)/")
 _MAX_BYTES = {"data": 256 << 20, "index": 64 << 20, "snapshots": 1 << 16, "locks": 1 << 12}  # of one new file
@@ -74,6 +77,7 @@ class Gateway:
             if self.fault:
                 raise _Refusal(HTTPStatus.FORBIDDEN)
             self._route(request)
+            self._failing_since.pop(request.command, None)
         except _Refusal as refusal:
             request.fail(refusal.status)
         except Disconnected:
@@ -85,9 +89,9 @@ class Gateway:
     def remove_locks(self) -> None:
         """Delete the locks of a restic that was killed. The next run does so too, if the target has failed."""
         if not self._failing_since:
-            for name in self._locks.copy():
-                with suppress(AgentError, OSError):
-                    self._files.remove(name)
+            with suppress(AgentError, OSError):
+                for name in self._locks.copy():
+                    watchdog.call(partial(self._files.remove, name), _UNLOCK_S)
 
     def _route(self, request: _Handler) -> None:
         if request.command == "GET" and (directory := _DIRECTORY.fullmatch(request.path)):
@@ -120,43 +124,39 @@ class Gateway:
                 self.moved += count
             if missing:
                 raise AgentError(f"{name} is shorter than its listed size")
-            self._failing_since.pop("GET", None)
 
     def _add(self, request: _Handler, kind: str, name: str) -> None:
-        length = request.headers.get("Content-Length", "")
-        if not self._admit or not re.fullmatch("[0-9]{1,12}", length) or not 0 < int(length) <= _MAX_BYTES.get(kind, 0):
+        length = request.unread
+        if not self._admit or not 0 < length <= _MAX_BYTES.get(kind, 0):
             raise _Refusal(HTTPStatus.FORBIDDEN)
         if max(len(self._locks), len(self.snapshots)) >= _MAX_SNAPSHOTS:
             raise _Refusal(HTTPStatus.FORBIDDEN)
         try:
             with self._admitting:
-                self._admit(int(length))
+                self._admit(length)
         except AgentError as error:
             self.fault = self.fault or error
             raise _Refusal(HTTPStatus.FORBIDDEN) from None
         is_new = self._files.size(name) is None  # restic repeats a request whose answer was lost
-        self._files.add(name, request.body(int(length)))
-        self._failing_since.pop("POST", None)
+        self._files.add(name, request.body())
         if kind == "locks" and is_new:
             self._locks.add(name)
         elif kind == "snapshots" and is_new:
             self.snapshots.add(name.rpartition("/")[2])
         if kind != "locks":  # a restic that hangs still renews its lock
-            self.moved += int(length)
+            self.moved += length
         request.reply(HTTPStatus.OK)
 
     def _remove(self, request: _Handler, name: str) -> None:
         if name not in self._locks:
             raise _Refusal(HTTPStatus.FORBIDDEN)
         self._files.remove(name)
-        self._failing_since.pop("DELETE", None)
         self._locks.discard(name)
         request.reply(HTTPStatus.OK)
 
     def _note_failure(self, method: str, error: AgentError | OSError) -> None:
         """Give up at once for a disk. For a bucket, restic tries again until the outage has lasted too long."""
         log.debug("the target has failed: %s", error)
-        method = "GET" if method == "HEAD" else method
         since = self._failing_since.setdefault(method, time.monotonic())
         if isinstance(error, OSError) or time.monotonic() - since > OUTAGE_S:
             self.fault = self.fault or _unusable(self._repository, error)
@@ -200,24 +200,27 @@ class _Handler(BaseHTTPRequestHandler):
     """One connection. Its `server` is the Gateway."""
 
     protocol_version = "HTTP/1.1"
+    unread = 0  # bytes of the request's body
     _has_replied = False
 
     def do_GET(self) -> None:
         self._has_replied = False
+        length = self.headers.get("Content-Length", "")
+        self.unread = int(length) if re.fullmatch("[0-9]{1,12}", length) else 0
         cast(Gateway, self.server).answer(self)
 
     do_HEAD = do_POST = do_DELETE = do_GET
 
-    def body(self, length: int) -> Iterator[bytes]:
+    def body(self) -> Iterator[bytes]:
         """Yield the body of the request, or raise Disconnected."""
-        while length:
+        while self.unread:
             try:
-                chunk = self.rfile.read(min(length, tree.CHUNK_BYTES))
+                chunk = self.rfile.read(min(self.unread, tree.CHUNK_BYTES))
             except OSError as error:
                 raise Disconnected from error
             if not chunk:
                 raise Disconnected
-            length -= len(chunk)
+            self.unread -= len(chunk)
             yield chunk
 
     def reply(
@@ -235,10 +238,12 @@ class _Handler(BaseHTTPRequestHandler):
             raise Disconnected from error
 
     def fail(self, status: HTTPStatus) -> None:
-        """Send an error if the answer has not begun, and end the connection, which may have unread bytes."""
+        """Send an error if the answer has not begun, and end the connection."""
         self.close_connection = True
         if not self._has_replied:
             with suppress(Disconnected):
+                for _ in self.body():  # otherwise restic would see only a broken connection, and try again
+                    pass
                 self.reply(status, headers={"Connection": "close"})
 
     def log_message(self, format: str, *arguments: Any) -> None:

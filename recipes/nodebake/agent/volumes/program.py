@@ -7,17 +7,14 @@ import re
 import subprocess
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import IO, cast
 
+from ..etcd.watchdog import Activity
 from ..host.log import printable
 
 log = logging.getLogger(__name__)
 
-IDLE_S = 360.0  # restic repeats a request that has hung for five minutes
 _KEPT_ERRORS = 2000  # bytes
-_IDLE_BYTES = 1 << 16  # a restic that hangs still renews its lock
 
 
 class Program:
@@ -29,7 +26,7 @@ class Program:
         descriptors: Open files that the program inherits.
         fatal: The program is ended when its standard error matches.
         has_input: Standard input is a pipe.
-        must_progress: The program is ended when it has read and written almost nothing for IDLE_S.
+        must_progress: The program is ended when it has read and written almost nothing for ten minutes.
 
     Attributes:
         input: Standard input, with `has_input`.
@@ -98,16 +95,13 @@ class Program:
         self.wait()
 
     def _watch(self) -> None:
-        done = 0
-        with suppress(OSError):  # the program has ended
-            while not self._is_closed.wait(IDLE_S):
-                counters = Path(f"/proc/{self._process.pid}/io").read_text()
-                before = done
-                done = sum(map(int, re.findall(r"^[rw]char: (\d+)", counters, re.MULTILINE)))
-                if done - before < _IDLE_BYTES and self._process.poll() is None:
-                    self._errors += f" (ended after {IDLE_S / 60:.0f} minutes without progress)".encode()
-                    self.kill()
-                    return
+        activity = Activity(self._process.pid)
+        try:
+            while not self._is_closed.wait(1) and self._process.poll() is None:
+                activity.check()
+        except TimeoutError as error:
+            self._errors += f" ({error})".encode()
+            self.kill()
 
     def _read_errors(self, fatal: re.Pattern[bytes] | None) -> None:
         with cast(IO[bytes], self._process.stderr) as errors:

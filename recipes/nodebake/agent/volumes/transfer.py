@@ -110,6 +110,8 @@ def _take_on(
     def check() -> int:
         if stop.is_set():
             raise AgentError("the backup was interrupted")
+        if all(gate.fault for gate in gates.values()):
+            raise AgentError("no copy can succeed")
         return sum(gate.moved for gate in gates.values())
 
     try:

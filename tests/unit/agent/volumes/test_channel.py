@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from nodebake.agent.etcd import watchdog
 from nodebake.agent.volumes import channel, program
 from nodebake.protocol.errors import AgentError
 
@@ -56,7 +57,7 @@ def test_a_program_whose_control_plane_is_gone_cleans_up_and_ends(ending: str) -
     [
         ("exec cat >/dev/null", "the connection has ended"),
         ("cat >/dev/null; true", "has not answered"),
-        ("head -c 5M /dev/zero; cat >/dev/null", "it is too long"),
+        ("head -c 4200000 /dev/zero; cat >/dev/null", "it is too long"),
         ("""echo '{"result": 1}'; cat >/dev/null""", "cannot read the node's answer"),
         ("""printf '%s\\n' '{"error": "\\u001b[2J"}'; cat >/dev/null""", r"on worker-1: \?\[2J"),
     ],
@@ -68,8 +69,8 @@ def test_a_faulty_node_gets_one_error(script: str, reason: str, monkeypatch: pyt
 
 
 def test_a_program_is_ended_only_without_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(program, "IDLE_S", 1)
-    script = "for n in $(seq 25); do head -c 1M /dev/zero >/dev/null; sleep 0.1; done; echo done; exec sleep 60"
+    monkeypatch.setattr(watchdog, "_STALL_S", 1.5)
+    script = "for n in $(seq 35); do head -c 1M /dev/zero >/dev/null; sleep 0.1; done; echo done; exec sleep 60"
     with closing(program.Program(["sh", "-c", script], must_progress=True)) as hanging:
         assert hanging.output.read() == b"done\n"
-        assert hanging.wait() == -signal.SIGKILL and "without progress" in hanging.last_errors()
+        assert hanging.wait() == -signal.SIGKILL and "no progress" in hanging.last_errors()
