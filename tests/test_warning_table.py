@@ -12,7 +12,7 @@ from tests.support import warning_reference
 # A name of each kind of 0.4.0, and the names of the same problem today. "-" stands for a deleted warning.
 NAMES = """
 advisories:runc-v1.5.1
-changing-secret:Secret/shop/db  changing-secret:Secret/shop/db  regenerated-secret:Secret/shop/db
+changing-secret:Secret/shop/db
 cni-configuration:DaemonSet/net/agent
 endorsement-after-rotation:0a1b2c3d
 endorsement-outdated:kubernetes  endorsement-unusable:kubernetes
@@ -132,7 +132,6 @@ def test_an_old_name_acknowledges_its_problem_and_no_other_stop(old):
         ("missing-port", "missing-object:Secret/shop/db/password"),
         ("no-storage-class", "unserved-object:NetworkPolicy/shop/deny"),
         ("remote-schema", "skipped-check:security-fixes"),
-        ("regenerated-secret", "changing-secret:Secret/shop/db"),
     ],
 )
 def test_a_name_does_not_acknowledge_a_related_problem(old, new):

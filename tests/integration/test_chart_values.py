@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import upstream
-from tests.support.chart_site import Site, claim, deployment, item, only_if
+from tests.support.chart_site import Site, item, only_if
 from tests.support.progress import by_name
 
 pytestmark = pytest.mark.built  # they need helm
@@ -161,16 +161,5 @@ def test_only_a_password_that_each_upgrade_replaces_is_a_warning(site: Site) -> 
     )
     warnings = by_name(site.check().warnings)
     names = ("random", "signing-key", "each-time", "forgotten")
-    assert set(warnings) == {f"regenerated-secret:Secret/app/{name}" for name in names}
-    assert "0.yaml: Secret app/random gets a new password in each" in warnings["regenerated-secret:Secret/app/random"]
-
-
-def test_a_changing_password_stops_the_build_only_beside_a_claim(site: Site) -> None:
-    mounted = "volumes: [{name: data, persistentVolumeClaim: {claimName: elsewhere}}]"
-    site.chart("database", secret("database"), claim("data"))
-    site.chart("mounting", secret("mounting"), deployment("mounting", pod=mounted))
-    site.chart("supplier", secret("supplied"), secret("session"))
-    site.objects = [deployment("user, namespace: app", "envFrom: [{secretRef: {name: supplied}}]", mounted)]
-    names = {name for name in by_name(site.check().warnings) if "-secret:" in name}
-    stops = {f"changing-secret:Secret/app/{name}" for name in ("database", "mounting", "supplied")}
-    assert names == {*stops, "regenerated-secret:Secret/app/session"}
+    assert set(warnings) == {f"changing-secret:Secret/app/{name}" for name in names}
+    assert "0.yaml: Secret app/random gets a new password in each" in warnings["changing-secret:Secret/app/random"]

@@ -116,7 +116,7 @@ def test_an_edit_reaches_the_parts_that_can_see_it_and_no_others(site: NotingSit
         "pod-security:Deployment/app/curious",
         "pod-security:Deployment/app/bystander",
         "rejected-upgrade:Deployment/app/bystander",
-        "regenerated-secret:Secret/app/generated",
+        "changing-secret:Secret/app/generated",
         "unused-value:app/bystander/obsolete",
         "hook:1",
     )

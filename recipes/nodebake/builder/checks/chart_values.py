@@ -16,7 +16,7 @@ import yaml
 from nodebake.builder.checks.effect import Problem
 from nodebake.builder.checks.helm import Release
 from nodebake.builder.formats.kubeyaml import Manifest, read_values
-from nodebake.builder.model.settings import leaves, merge
+from nodebake.builder.model.settings import merge
 from nodebake.builder.render import kinds
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import Location
@@ -29,7 +29,6 @@ _OF_HELM: Final = ("global", "tags")  # sites give the same ones to all charts
 # These differ in each rendering without being another password: salted bcrypt hashes, dates, and seconds since 1970.
 _HARMLESS: Final = re.compile(rb"\$2[aby]\$\d\d\$[./\w]{53}|\d{4}-\d\d-\d\d[ T][\d:.]+( \S+ \S+ m=\S+)?|\b\d{10}\b")
 _PEM: Final = re.compile(rb"(?s)-----BEGIN .*?-----END ")
-_SECRET_FIELDS: Final = frozenset({"secret", "secretKeyRef", "secretRef"})
 
 
 class _Key(NamedTuple):
@@ -172,14 +171,13 @@ def _paths(values: object, parent: KeyPath = ()) -> Iterator[KeyPath]:
 
 
 def changing_secrets(
-    release: Release, installed: Sequence[Manifest], upgraded: Sequence[Manifest], others: Sequence[Manifest]
+    release: Release, installed: Sequence[Manifest], upgraded: Sequence[Manifest]
 ) -> Iterator[Problem]:
     """Yield each Secret that differs between two upgrades with the same values.
 
     Args:
         installed: The result of release.objects().
         upgraded: The result of release.objects_of_upgrade().
-        others: The objects of extraObjects and of all releases.
     """
     secrets = {kinds.title(item.content): item for item in upgraded if kinds.group_kind(item.content) == ("", "Secret")}
     existing = {kinds.title(item.content) for item in installed if release.record and not item.is_hook}
@@ -193,24 +191,7 @@ def changing_secrets(
         if keys := sorted({key for key, _ in _passwords(first.content) - _passwords(second.content)}):
             remedy = "Set the value in a values file that git ignores, or let the chart use an existing Secret"
             problem = f"gets a new {', '.join(keys)} in each upgrade of its release"
-            users = [item for item in others if _names(item.content, first.content)]
-            if any(_has_claim(item.content) for item in (*installed, *upgraded, *users)):
-                yield first, Kind.CHANGING_SECRET, f"{problem}, but the data in a claim may need the old one", remedy
-            else:
-                yield first, Kind.REGENERATED_SECRET, problem, remedy
-
-
-def _names(workload: Object, secret: Object) -> bool:
-    """Return whether the pods of a workload refer to a Secret."""
-    names = [value for path, value in leaves(kinds.pod_template(workload)) if _SECRET_FIELDS.intersection(path)]
-    return kinds.namespace(workload) == kinds.namespace(secret) and secret["metadata"]["name"] in names
-
-
-def _has_claim(item: Object) -> bool:
-    """Return whether an object is a claim, creates claims, or mounts one."""
-    mounted = kinds.values_at(kinds.pod_template(item), ("spec", "volumes", "persistentVolumeClaim"))
-    templates = kinds.values_at(item, ("spec", "volumeClaimTemplates"))
-    return item["kind"] == "PersistentVolumeClaim" or any(mounted) or any(templates)
+            yield first, Kind.CHANGING_SECRET, f"{problem}, but stored data may need the old one", remedy
 
 
 def _passwords(secret: Object) -> set[tuple[str, bytes]]:

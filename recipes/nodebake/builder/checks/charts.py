@@ -239,8 +239,7 @@ def _examine(
     warnings += names.warnings(own, everything)
     warnings += chart_values.unused(list(outcome.rendered))
     secrets = (
-        chart_values.changing_secrets(item, outcome.rendered[item], outcome.upgraded[item], everything)
-        for item in outcome.rendered
+        chart_values.changing_secrets(item, outcome.rendered[item], outcome.upgraded[item]) for item in outcome.rendered
     )
     warnings += effect.as_warnings(cluster, chain(*secrets))
     return Examination(images, warnings)

@@ -21,10 +21,12 @@ from nodebake.builder.model.cluster import Cluster, Node
 from nodebake.builder.site import handover, history, last_build, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources.binaries import with_sources
+from nodebake.builder.tasks import stops
 from nodebake.builder.tasks.steps.admin import kubeconfigs
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.builder.util.progress import warning_line
+from nodebake.builder.util.warnings import WarningLog
 from nodebake.protocol.rotation import CA, KINDS
 
 
@@ -43,6 +45,9 @@ def diff(build: Build, file: str | None) -> Result:
     old_cluster = with_sources(validation.load(Path(file), now=build.now), build.host) if file else None
     result = describe(build, old_cluster)
     try:
+        # The next step is often a commit, which takes the edit to the host of the rehearsal.
+        if leaks := WarningLog(build.cluster.acknowledged_warnings, secret_files.warnings(build)).stops():
+            raise BakeErrors(stops.as_errors(build.cluster, leaks))
         if not build.cluster.helm_charts:  # objects may depend on charts, which only a build and validate render
             prerequisites.check(build.cluster)
         history.check_changes(build)

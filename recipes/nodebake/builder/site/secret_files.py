@@ -23,14 +23,16 @@ _NO_REPOSITORY = 128  # also for a file outside the repository, or in a submodul
 
 
 def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
-    """Return a warning for each secret file that git tracks or does not ignore. Return none without git.
+    """Return a warning for each secret file that git tracks or does not ignore.
 
     Args:
         may_download: See written_secrets.in_values().
     """
     # A rehearsal is root, and git runs commands from the repository's configuration.
-    if build.scratch or not shutil.which("git"):
+    if build.scratch:
         return []
+    if not shutil.which("git"):
+        return _unchecked_repository(build)
     tracked = _tracked_files(build.cluster.file.resolve().parent)
     in_charts = written_secrets.in_charts(build)
     in_values = written_secrets.in_values(build, may_download=may_download)
@@ -54,6 +56,13 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
         text = f"{problem}. {remedy}, and save a copy elsewhere, because a clone will lack it"
         found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
     return found + _ignored_store(build) + _refused_repository(build)
+
+
+def _unchecked_repository(build: Build) -> list[BakeWarning]:
+    """Return a warning if the site is in a repository. Somebody then commits it with the git of another computer."""
+    if not any((folder / ".git").exists() for folder in build.cluster.file.resolve().parents):
+        return []
+    return [BakeWarning(Kind.SKIPPED_CHECK, "cannot check whether git tracks a secret: install git", "git")]
 
 
 def _refused_repository(build: Build) -> list[BakeWarning]:
@@ -98,6 +107,8 @@ def check_image_folders(build: Build) -> None:
     """Raise BakeError if a directory in `images` contains secrets, which bundles and pods would then reveal."""
     cluster = build.cluster
     secrets = {build.store_dir: "the secret store", build.host.build: "the build directory", **_secret_files(build)}
+    if cluster.image_folders:
+        secrets |= written_secrets.in_manifests(build) | written_secrets.in_values(build, may_download=False)
     for source, folder in cluster.image_folders:
         for path, content in secrets.items():
             if Path(os.path.realpath(path)).is_relative_to(folder.path.resolve()):

@@ -78,8 +78,8 @@ class Kind(StrEnum):
         "changing-secret",
         Group.STOP,
         "object",
-        "each upgrade [generates another password](helm-charts.md#generated-secrets), while a claim keeps data that "
-        "may need the old one",
+        "each upgrade [generates another password](helm-charts.md#generated-secrets), and stored data may need the "
+        "old one",
     )
     REJECTED_UPGRADE = (
         "rejected-upgrade",
@@ -253,12 +253,6 @@ class Kind(StrEnum):
         "release and key",
         "[the chart ignores the key](helm-charts.md#values-without-effect)",
     )
-    REGENERATED_SECRET = (
-        "regenerated-secret",
-        Group.OBJECTS,
-        "object",
-        "each upgrade [generates another password](helm-charts.md#generated-secrets), but no claim is involved",
-    )
     MISSING_OBJECT = (
         "missing-object",
         Group.OBJECTS,
@@ -386,7 +380,6 @@ class Successor(NamedTuple):
 
 # A kind of 0.4 -> its warnings that have another kind now. The old name still acknowledges these warnings.
 FORMER_KINDS: Final = {
-    "changing-secret": Successor(Kind.REGENERATED_SECRET),
     "endorsement-outdated": Successor(Kind.ENDORSEMENT_UNUSABLE),
     "even-etcd": Successor(Kind.LOW_REDUNDANCY, "even-etcd"),
     "flannel-load": Successor(Kind.CLUSTER_SIZE, "flannel-load"),

@@ -166,3 +166,31 @@ def test_a_packaged_charts_default_password_is_no_secret(host: Host, password: s
     host.file("values.yaml", f"adminPassword: {password}")
     file = host.file("ha.yaml", FILE + "helmCharts: [{name: db, chart: db.tgz, valuesFile: values.yaml}]\n")
     assert len(secret_files.warnings(host.create_build(file))) == stops
+
+
+@pytest.mark.slow
+def test_diff_fails_for_a_secret_before_the_edit_is_committed(host: Host) -> None:
+    subprocess.run(["git", "init", "--quiet", host.root], check=True)
+    host.build(host.file("ha.yaml"))
+    earlier = str(host.file("earlier.yaml"))
+    host.file("password", "hunter2")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY))
+    [error] = main.diff(build, earlier).errors
+    assert "git does not ignore" in str(error)
+    host.file(".gitignore", "/password\n")
+    assert not main.diff(build, earlier).errors
+
+
+def test_a_repository_that_no_git_can_check_is_named(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    build = host.create_build(host.file("ha.yaml", FILE))
+    (host.root / ".git").mkdir()
+    monkeypatch.setenv("PATH", "")
+    assert [warning.name for warning in secret_files.warnings(build)] == ["skipped-check:git"]
+
+
+def test_an_image_does_not_get_the_manifest_of_a_secret(host: Host) -> None:
+    (host.root / "files").mkdir()
+    host.file("files/secret.yaml", "{apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {a: hunter2}}")
+    settings = "extraObjects: [files/secret.yaml]\nimages: [{image: files, name: 'example.internal/files:1'}]\n"
+    with pytest.raises(BakeError, match="cannot pack"):
+        secret_files.check_image_folders(host.create_build(host.file("ha.yaml", FILE + settings)))
