@@ -36,7 +36,7 @@ from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
 from nodebake.agent.restore import bundles
 from nodebake.agent.status import copies as status
-from nodebake.agent.volumes import catalog, objects, repository, save, survey, transfer, turn
+from nodebake.agent.volumes import catalog, objects, repository, save, session, survey, transfer, turn
 from nodebake.agent.volumes.moment import Outcome
 from nodebake.builder.model.cluster import BackupTarget
 from nodebake.protocol import claims, paths
@@ -165,7 +165,7 @@ def test_a_run_saves_a_namespace_as_one_moment_that_plain_programs_can_read(disk
     page = (RUNBOOK / "back-up-volumes.md").read_text()
     script = "".join(re.findall(r"```sh\n((?:age|export) .*?)```", page, re.DOTALL))
     script = script.replace("/mnt/backups/CLUSTER", str(site.top)).replace("CLAIM-UID", files.uid)
-    environment = {"PATH": f"{site.system.path(paths.PROGRAMS)}:/usr/bin:/bin", "HOME": str(site.folder)}
+    environment = {"PATH": f"{site.system.path(str(paths.PROGRAMS))}:/usr/bin:/bin", "HOME": str(site.folder)}
     keys = site.system.path(paths.ETCD_BACKUP_KEY).parent
     assert files.snapshot in subprocess.check_output(["sh", "-ec", script], cwd=keys, env=environment, text=True)
     assert (keys / "DIRECTORY/data").read_bytes() == (directory / "data").read_bytes()
@@ -290,6 +290,49 @@ def test_forged_snapshots_are_neither_restored_nor_kept(disk_site: Site) -> None
     assert site.copies() == [first]
     assert save.check(site.system) == []
     assert [snapshot["id"] for snapshot in json.loads(site.restic(first, "snapshots", "--json"))] == [first.snapshot]
+
+
+@long
+def test_a_node_gains_nothing_by_forging_the_first_snapshot(disk_site: Site) -> None:
+    site = disk_site
+    directory = site.claim("evil/files", "false")
+    site.claim("shop/files")
+    good = site.save("shop/files")
+    site.fail("evil/files")
+    [name] = site.index().awaited
+    forged = replace(good, repository=repository.Key(site.key.strip()).of_claim(Mock(), name.partition("/")[2]))
+    site.restic(forged, "backup", "--tag=claim=shop/files", "--time=0000-01-01 00:00:00", str(directory))
+    assert site.copies() == [good] and choose(site) == good.id
+    site.delete(*site.sizes("index/*"))
+    assert [copy.time.year for copy in site.copies()] == [1970, good.time.year]
+
+
+@long
+def test_a_process_that_has_lost_its_turn_changes_nothing(disk_site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(turn, "_TAKEOVER_S", 2)
+    monkeypatch.setattr(turn, "_RENEWAL_S", 600)  # as if the API server were out of reach
+    with session.writing(disk_site.system) as first, session.writing(disk_site.system) as second:
+        with pytest.raises(turn.TakenError, match="taken over"):
+            first.contents.change(lambda index: index)
+        second.contents.change(lambda index: index)
+
+
+@long
+def test_a_deleted_claim_that_nothing_can_open_does_not_keep_others_from_expiring(disk_site: Site) -> None:
+    site = disk_site
+    site.claim("shop/deleted")
+    site.claim("shop/files")
+    deleted = site.save("shop/deleted")
+    for _ in range(9):
+        site.save("shop/files")
+    site.plane.admin.call("PATCH", f"{survey.VOLUMES}/shop.deleted", {"metadata": {"finalizers": None}}, kind=MERGE)
+    site.plane.admin.call("DELETE", f"{survey.VOLUMES}/shop.deleted")
+    site.overwrite(f"{deleted.repository.name}/config")
+    site.let_pass(49)
+    assert site.scheduled_run() == {"shop/files": ""}
+    assert "the backup of shop/deleted is damaged" in site.warnings()
+    assert sum(copy.name == "shop/files" for copy in site.copies()) == 8 and site.copies()[0].id == deleted.id
+    assert list(save.save_due(site.system)) == []
 
 
 @long
@@ -475,7 +518,7 @@ def test_the_scheduled_runs_repair_a_repository_by_themselves(disk_site: Site) -
     (directory / "data").write_text("newer")
     site.fail("shop/files")
     assert site.content(site.save("shop/files")) == b"newer"
-    assert len(site.sizes("claims-*/*.unreadable-*/config")) == 1
+    assert len(site.sizes("claims-*/*.unreadable-*/config")) == 1 and "unreadable" in site.warnings()
 
 
 @long

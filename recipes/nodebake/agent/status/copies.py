@@ -25,6 +25,7 @@ from ..volumes.survey import Claim, Record
 log = logging.getLogger(__name__)
 
 _NEW_TARGET_S = 48 * 3600  # for so long, status says that a target was found empty
+_CHECK = "To try again: sudo nodebake backup check"
 _RETRY = "To try again, and to see each reason: sudo nodebake backup volumes"
 
 
@@ -96,6 +97,9 @@ def _of_target(record: Record) -> list[str]:
     if names := sorted(record.unsaved):
         reason = f"{names[0]}: {record.unsaved[names[0]]}"
         warnings.append(f"the objects of {abbreviate(names)} are not saved as they should be. {reason}. {_RETRY}")
+    if names := sorted(record.untended):
+        reason = record.untended[names[0]]
+        warnings.append(f"the daily upkeep of the backup target has failed: {reason}. {_CHECK}")
     return warnings
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from nodebake.protocol.claims import Kind
@@ -87,11 +88,9 @@ def read(contents: Contents) -> Catalog:
     catalog = Catalog(target=contents.index.id)
     copies = listed_copies(contents)
     unread_ids: set[str] = set()
-    for name in unlisted(contents):
-        try:
-            copies += [copy_of(contents, moment, *moment.entries) for moment in recovered(contents, name)]
-        except RepositoryError as error:
-            catalog.problems.append(error.problem)
+    moments, errors = recovered(contents)
+    copies += [copy_of(contents, moment, *moment.entries) for moment in moments]
+    catalog.problems += [error.problem for error in errors]
     for key in contents.keys:
         repository = key.of_cluster(contents.target)
         if repository.name in contents.files:
@@ -151,28 +150,37 @@ def copy_of(contents: Contents, moment: Moment, entry: Entry) -> Copy:
 def repository_named(contents: Contents, name: str) -> Repository:
     """Return the repository of a claim. This machine has its key."""
     [key] = [key for key in contents.keys if key.digest == digest_in(name)]
-    return key.of_claim(contents.target, name.partition("/")[2])
+    repository = key.of_claim(contents.target, name.partition("/")[2])
+    return replace(repository, stop=contents.turn.should_end if contents.turn else None)
 
 
-def unlisted(contents: Contents) -> list[str]:
-    """Return the names of the claims' repositories that have snapshots, although the index has none of them."""
-    listed = {entry.repository for _, entry in contents.index.entries()}
-    readable = [name for name in contents.files if "/" in name and digest_in(name) not in contents.unknown_keys]
-    return sorted(name for name in readable if name not in listed and contents.snapshots(name))
+def recovered(contents: Contents) -> tuple[list[Moment], list[RepositoryError]]:
+    """Return a moment for each snapshot of the repositories that the index has lost, and the errors of reading them."""
+    known = {entry.repository for _, entry in contents.index.entries()} | set(contents.index.awaited)
+    entries = []
+    errors = []
+    for name in sorted(contents.files.keys() - known):
+        is_readable = "/" in name and digest_in(name) not in contents.unknown_keys and "config" in contents.files[name]
+        if is_readable and contents.snapshots(name):
+            try:
+                entries += [_entry_of(name, snapshot) for snapshot in repository_named(contents, name).snapshots()]
+            except RepositoryError as error:
+                errors.append(error)
+    entries.sort(key=lambda entry: entry.time)
+    moments = [Moment(contents.next_run(), item.claim.partition("/")[0], item.time, entries=[item]) for item in entries]
+    return moments, errors
 
 
-def recovered(contents: Contents, name: str) -> list[Moment]:
-    """Return a moment for each snapshot of an unlisted repository. Its node has written all these facts."""
-    moments = []
-    for snapshot in sorted(repository_named(contents, name).snapshots(), key=_time_of):
-        tags = tags_of(snapshot)
-        claim = printable(tags.get("claim", ""), 400)
-        kind = Kind.LIVE_FILES if snapshot["paths"] == [VOLUME] else Kind.APPLICATION
-        taken = Taken(snapshot["id"], kind, _size_of(snapshot), False, tags.get("directory", ""), "", "", UNLISTED)
-        seconds = _time_of(snapshot).timestamp()
-        entry = Entry(claim, name.partition("/")[2], printable(tags.get("node", "")), name, seconds, taken)
-        moments.append(Moment(contents.next_run(), claim.partition("/")[0], seconds, entries=[entry]))
-    return moments
+def _entry_of(name: str, snapshot: Json) -> Entry:
+    """Return the entry for a snapshot. Its node has written all these facts."""
+    tags = tags_of(snapshot)
+    kind = Kind.LIVE_FILES if snapshot.get("paths") == [VOLUME] else Kind.APPLICATION
+    taken = Taken(snapshot["id"], kind, _size_of(snapshot), False, tags.get("directory", ""), "", "", UNLISTED)
+    seconds = 0.0
+    with suppress(ValueError, OverflowError):
+        seconds = min(max(seconds, _time_of(snapshot).timestamp()), time.time())
+    claim = printable(tags.get("claim", ""), 400)
+    return Entry(claim, name.partition("/")[2], printable(tags.get("node", "")), name, seconds, taken)
 
 
 def _read_earlier(catalog: Catalog, contents: Contents, repository: Repository) -> tuple[list[Copy], set[str]]:

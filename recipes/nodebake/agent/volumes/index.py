@@ -31,11 +31,12 @@ from ..host.log import printable
 from . import repository
 from .repository import REMEDY, Key
 from .transfer import Taken
+from .turn import Turn
 
 _FILE = re.compile(r"index/([0-9a-f]{8})-([0-9]{10})")
-_KEPT_FILES = 3
 _SNAPSHOT = re.compile(r"snapshots/([0-9a-f]{64})")  # files with other names are unfinished uploads
 _OF_REPOSITORY = re.compile(r"(restic-[0-9a-f]{8}|claims-[0-9a-f]{8}/[0-9a-f-]{36})/(.+)")
+UNREADABLE = ".unreadable-"  # in the new name of a repository that nothing could open
 # Version 0.4.0 takes this for a repository that it cannot read. After a rollback, it therefore does not offer its own
 # last copy as the newest one. Without a file `config`, the directory does not keep that version from writing copies.
 _SIGNPOST = "restic-of-version-0.5/snapshots/README"
@@ -101,6 +102,7 @@ class Index:
         damaged: The name of each repository that has failed its last check -> the time of the first such check.
         earlier: The ID of each snapshot in the cluster's repositories -> `run` when it was first seen. This orders
             the copies that version 0.4.0 has written before an update, and after a rollback.
+        awaited: The repositories whose first copy has not arrived. No control plane vouches for their snapshots.
     """
 
     id: str
@@ -110,6 +112,7 @@ class Index:
     checked: dict[str, float] = field(default_factory=dict)
     damaged: dict[str, float] = field(default_factory=dict)
     earlier: dict[str, int] = field(default_factory=dict)
+    awaited: list[str] = field(default_factory=list)
 
     def entries(self) -> Iterator[tuple[Moment, Entry]]:
         """Yield all copies, the oldest first."""
@@ -143,10 +146,13 @@ class Contents:
         problems: One line for each newer index, which cannot be read.
         unknown_keys: The digests of backup keys that have written here, and that this machine lacks.
         files: The name of each repository -> its `config`, `locks/*` and `snapshots/*`.
+        unreadable: The directories of the repositories that were renamed because nothing could open them.
+        turn: The turn of a writer, or None.
     """
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, turn: Turn | None = None) -> None:
         self.target = target
+        self.turn = turn
         self.keys = repository.keys(target.system)
         self.problems: list[str] = []
         self.files: dict[str, set[str]] = defaultdict(set)
@@ -155,12 +161,14 @@ class Contents:
         names = target.find("index/*", *(f"{top}/{part}" for top in ("restic-*", "claims-*/*") for part in parts))
         for match in filter(None, map(_OF_REPOSITORY.fullmatch, names)):
             self.files[match[1]].add(match[2])
+        self.unreadable = {"/".join(name.split("/")[:2]) for name in names if UNREADABLE in name}
         self._has_signpost = _SIGNPOST in names
         versions = sorted(filter(None, map(_FILE.fullmatch, names)), key=lambda match: match[2])
         digests = {match[1] for match in versions} | set(map(repository.digest_in, self.files))
         self.unknown_keys = sorted(digests - {key.digest for key in self.keys})
         # The files of a retired key count as older, because a thief could forge them.
         self._versions = [(key, match[0]) for key in self.keys for match in versions if match[1] == key.digest]
+        self._first_file = ""
         self.index = self._read_newest() or Index(str(uuid.uuid4()), time.time())
         self._last_run = self.index.run
 
@@ -184,9 +192,16 @@ class Contents:
             self._last_run += 1
             return self._last_run
 
+    def require_turn(self) -> None:
+        """Raise AgentError unless this process may change the target."""
+        if self.turn is None:
+            raise AgentError("cannot change the backup target without a turn")
+        self.turn.require()
+
     def change(self, changed: Callable[[Index], Index]) -> None:
-        """Store the index that a function makes of the present one. The caller has its turn at the target."""
+        """Store the index that a function makes of the present one."""
         with self._lock:
+            self.require_turn()
             index = changed(self.index)
             if not self._has_signpost:
                 self.target.write(_SIGNPOST, _SIGNPOST_TEXT)
@@ -194,12 +209,18 @@ class Contents:
             key = self.keys[-1]
             number = int(self._versions[-1][1][-10:]) + 1 if self._versions else 1
             name = f"index/{key.digest}-{number:010}"
-            packed = gzip.compress(json.dumps(index, default=vars).encode(), 3)
-            self._upload(name, self._age("--encrypt", key, packed))
+            with tempfile.TemporaryDirectory() as folder:
+                file = Path(folder, "index")
+                file.write_bytes(
+                    self._age("--encrypt", key, gzip.compress(json.dumps(index, default=vars).encode(), 3))
+                )
+                self.target.upload(file, name)
             self.index = index
             self._versions.append((key, name))
-            self.target.delete([outdated for _, outdated in self._versions[:-_KEPT_FILES]])
-            del self._versions[:-_KEPT_FILES]
+            # A disk that is unplugged can lose the last writes. So the file of an earlier turn stays too.
+            outdated = [version for version in self._versions[:-2] if version[1] != self._first_file]
+            self.target.delete([name for _, name in outdated])
+            self._versions = [version for version in self._versions if version not in outdated]
 
     def _read_newest(self) -> Index | None:
         with tempfile.TemporaryDirectory() as folder:
@@ -211,15 +232,9 @@ class Contents:
                 except AgentError:
                     self.problems.append(f"cannot read the list of copies in {name}: the file is damaged")
                 else:
+                    self._first_file = name
                     return _INDEX.parse(gzip.decompress(packed))
         return None
-
-    def _upload(self, name: str, data: bytes) -> None:
-        with tempfile.NamedTemporaryFile() as file:
-            file.write(data)
-            file.flush()
-            # If two machines both believe that it is their turn, the second one fails here.
-            self.target.rclone("write to", "copyto", "--immutable", file.name, self.target.path(name))
 
     def _age(self, action: str, key: Key, data: bytes) -> bytes:
         system = self.target.system

@@ -16,6 +16,7 @@ from nodebake.protocol.types import Json
 from ..host import generations
 from ..kube.client import Api
 from . import catalog, objects, repair, schedule, survey, transfer, upkeep
+from .collector import Collector
 from .directory import LocalVolume
 from .index import Entry, Index, Moment
 from .repository import Copy, Repository, RepositoryError
@@ -85,15 +86,11 @@ class Saver:
         plan = generations.completed_plan(session.system)
         self._moment = Moment(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
 
-    def run(self, collect: Callable[[str], objects.Objects]) -> Iterator[Outcome | ObjectsOutcome]:
-        """Yield each outcome. A claim whose copy has given way to a command has none.
-
-        Args:
-            collect: Returns the objects of a namespace.
-        """
+    def run(self) -> Iterator[Outcome | ObjectsOutcome]:
+        """Yield each outcome. A claim whose copy has given way to a command has none."""
         if self._job.saves_objects:
             try:
-                collected = collect(self._job.namespace)
+                collected = Collector(self._api).collect(self._job.namespace)
                 self._moment = replace(self._moment, objects=objects.save(self._contents.target, collected))
                 self._objects_problem = "; ".join(collected.gaps)
             except (AgentError, OSError) as error:
@@ -116,7 +113,8 @@ class Saver:
             try:
                 orders.append(self._order(claim))
             except (AgentError, OSError) as error:
-                yield self._failed(claim, error)
+                if not self._session.should_end.is_set():
+                    yield self._failed(claim, error)
         if not orders:
             return
         began = time.time()
@@ -138,7 +136,8 @@ class Saver:
     def _order(self, claim: Claim) -> Order:
         limit = _setting(claims.limit, self._job.manifest)
         claim = survey.refreshed(self._api, claim)  # the other claims, or the wait for the turn, may have taken hours
-        repository = self._contents.keys[-1].of_claim(self._contents.target, claim.uid)
+        name = self._contents.keys[-1].of_claim(self._contents.target, claim.uid).name
+        repository = catalog.repository_named(self._contents, name)
         repair.prepare(self._contents, repository, is_unfinished=bool(claim.result.unfinished_since))
         unfinished = replace(claim.result, unfinished_since=claim.result.unfinished_since or time.time())
         survey.record(self._api, claim, unfinished)  # this process may be killed
@@ -164,9 +163,9 @@ class Saver:
             checked = {moment.namespace: time.time(), **index.checked}
             if any(entry.repository in index.damaged for entry in entries):
                 checked[moment.namespace] = 0  # the next check finishes the repair
-            return replace(
-                index.without_memos({entry.repository for entry in entries}).with_moment(moment), checked=checked
-            )
+            names = {entry.repository for entry in entries}
+            awaited = [name for name in index.awaited if name not in names]
+            return replace(index.without_memos(names).with_moment(moment), checked=checked, awaited=awaited)
 
         self._contents.change(changed)
         self._moment = moment
@@ -175,7 +174,7 @@ class Saver:
 
     def _succeeded(self, claim: Claim) -> Outcome:
         copies = self._copies(claim)
-        result = result_for(self._contents, copies)
+        result = result_for(copies)
         last_good = result.last_good
         if not last_good or (copies[-1].is_empty and claim.result.last_good):  # version 0.4.0 may have written it
             last_good = claim.result.last_good
@@ -189,7 +188,6 @@ class Saver:
         if repository and (is_garbage or upkeep.is_short(self._contents.target)):
             with suppress(AgentError, OSError):  # the next claim may need the space
                 self._contents.list_again(repository.name)
-                repair.unlock(self._contents, repository)
                 if repository.name not in self._contents.index.damaged:
                     upkeep.prune(self._contents, repository)
         result = replace(claim.result, attempted=time.time(), problem=str(error), unfinished_since=unfinished_since)

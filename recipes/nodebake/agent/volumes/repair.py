@@ -10,7 +10,6 @@ All functions raise AgentError or OSError. The caller has its turn at the target
 from __future__ import annotations
 
 import logging
-import re
 import tempfile
 import time
 from dataclasses import replace
@@ -18,31 +17,31 @@ from datetime import UTC, datetime
 from functools import partial
 
 from .catalog import DAMAGED
-from .index import Contents, Entry, Index, Moment
+from .index import UNREADABLE, Contents, Entry, Index, Moment
 from .repository import Repository, RepositoryError
 
 log = logging.getLogger(__name__)
-
-_CANNOT_OPEN = re.compile("wrong password or no key found|config or key .* is damaged|maximum number of keys")
 
 
 def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) -> None:
     """Make a repository ready for a copy. After an unfinished copy, let restic find the data that has arrived."""
     files = contents.files.get(repository.name, set())
     if "config" in files:
-        if not is_unfinished and not _is_locked(contents, repository):
+        if not (is_unfinished or _is_locked(contents, repository) or repository.name in contents.index.damaged):
             return
         try:
             unlock(contents, repository)
             repository.run("repair", "index", "--quiet")
         except RepositoryError as error:
-            if not _CANNOT_OPEN.search(error.problem):
+            if not error.cannot_open:
                 raise
         else:
             return
     if files or is_unfinished:
         _set_aside(contents, repository)
     log.debug("creating the repository %s", repository.name)
+    if repository.is_of_claim and repository.name not in contents.index.awaited:
+        contents.change(lambda index: replace(index, awaited=[*index.awaited, repository.name]))
     repository.run("init", "--quiet")
     contents.files[repository.name] = {"config"}
 
@@ -50,6 +49,7 @@ def prepare(contents: Contents, repository: Repository, *, is_unfinished: bool) 
 def unlock(contents: Contents, repository: Repository) -> None:
     """Remove the locks of killed processes. restic cannot tell that a process on another machine has ended."""
     if _is_locked(contents, repository):
+        contents.require_turn()
         repository.run("unlock", "--remove-all")
         contents.list_again(repository.name)
 
@@ -59,13 +59,22 @@ def check(contents: Contents, repository: Repository, subset: str) -> None:
     was_damaged = repository.name in contents.index.damaged
     subset = "1/1" if was_damaged else subset  # another part would hide the damage
     log.info("checking the repository %s, and reading part %s of its data", repository.name, subset)
-    broken_packs = repository.check(subset)
+    try:
+        broken_packs = repository.check(subset)
+    except RepositoryError as error:
+        if not error.cannot_open:
+            raise
+        if not was_damaged:
+            contents.change(partial(_marked, repository.name, True))  # the claim's next copy begins a new repository
+        return
     if broken_packs is not None:
         log.warning("the repository %s is damaged. Removing the data that cannot be read", repository.name)
         if not was_damaged:
             contents.change(partial(_marked, repository.name, True))
         if subset != "1/1":
             broken_packs = repository.check("1/1") or []
+        contents.require_turn()
+        unlock(contents, repository)
         _drop_unreadable_data(repository, broken_packs)
         if not was_damaged:
             return
@@ -84,9 +93,10 @@ def _set_aside(contents: Contents, repository: Repository) -> None:
     """Rename a repository that nothing can open, if it has any files. An expert may still get data out of it."""
     target = contents.target
     if target.find(f"{repository.name}/**"):
-        name = f"{repository.name}.unreadable-{datetime.now(UTC):%Y%m%d-%H%M%S}"
+        name = f"{repository.name}{UNREADABLE}{datetime.now(UTC):%Y%m%d-%H%M%S}"
         log.warning("cannot open the repository %s. Renaming it to %s, and beginning a new one", repository.name, name)
         target.rclone("rename at", "move", target.path(repository.name), target.path(name))
+        contents.unreadable.add(name)
 
 
 def _drop_unreadable_data(repository: Repository, broken_packs: list[str]) -> None:
@@ -113,7 +123,11 @@ def _salvage_snapshots(contents: Contents, repository: Repository) -> None:
         entries = list(map(salvaged, moment.entries))
         return replace(moment, entries=entries, is_whole=moment.is_whole and entries == moment.entries)
 
-    contents.change(lambda index: replace(index, moments=list(map(with_salvaged, index.moments))))
+    def changed(index: Index) -> Index:
+        earlier = {old if old in present else new_ids.get(old, old): run for old, run in index.earlier.items()}
+        return replace(index, moments=list(map(with_salvaged, index.moments)), earlier=earlier)
+
+    contents.change(changed)
 
 
 def _marked(name: str, is_damaged: bool, index: Index) -> Index:

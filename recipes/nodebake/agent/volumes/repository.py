@@ -15,6 +15,7 @@ import hashlib
 import json
 import os
 import re
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -35,12 +36,18 @@ REMEDY = f"Read {paths.RUNBOOK}/back-up-volumes.md"
 VOLUME = "/volume"  # the place of a claim's files in a snapshot
 # restic repeats a failed request for 15 minutes, with growing pauses. A pause of 10 s means a lasting fault.
 _LASTING_FAULT = re.compile(rb"retrying after (\d\d[\d.]*s|\d+m\d)")
+_CANNOT_OPEN = re.compile("wrong password or no key found|config or key .* is damaged|maximum number of keys")
 # restic stores a snapshot only if this program succeeds. The second pipe confirms that the first one had all data.
 _CONFIRMED_INPUT = ("/bin/sh", "-c", 'cat "/dev/fd/$0" && read -r _ < "/dev/fd/$1"')
 
 
 class RepositoryError(AgentError):
     """restic has failed. The reason is in the target or the repository, and not in the data."""
+
+    @property
+    def cannot_open(self) -> bool:
+        """True if the repository's configuration or its keys are damaged."""
+        return bool(_CANNOT_OPEN.search(self.problem))
 
 
 @dataclass(frozen=True)
@@ -73,12 +80,14 @@ class Repository:
         name: The directory below that of the cluster.
         password: The password.
         is_retired: Its backup key is retired.
+        stop: Ends a running restic, which loses nothing by that.
     """
 
     target: Target = field(compare=False)
     name: str
     password: str = field(repr=False)
     is_retired: bool = False
+    stop: threading.Event | None = field(default=None, compare=False)
 
     @property
     def is_of_claim(self) -> bool:
@@ -158,7 +167,7 @@ class Repository:
         command = ["env", f"--chdir={directory}", program, "--no-cache", *arguments]
         variables = self._environment()
         restic = Program(command, variables, descriptors=descriptors, fatal=_LASTING_FAULT, must_progress=True)
-        with closing(restic):
+        with closing(restic), _killed_by(self.stop, restic):
             yield restic
             self._check(arguments[0], restic)
 
@@ -278,6 +287,23 @@ def tags_of(snapshot: Json) -> dict[str, str]:
 
 def _sha256(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
+
+
+@contextmanager
+def _killed_by(stop: threading.Event | None, program: Program) -> Iterator[None]:
+    has_ended = threading.Event()
+
+    def watch(event: threading.Event) -> None:
+        while not has_ended.wait(1):
+            if event.is_set():
+                program.kill()
+
+    if stop:
+        threading.Thread(target=watch, args=(stop,), daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
 
 
 @contextmanager

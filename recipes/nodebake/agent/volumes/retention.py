@@ -7,7 +7,7 @@ for months still has its last copies.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -43,7 +43,9 @@ def expired(copies: Sequence[Copy], way_back: int, now: datetime) -> list[Copy]:
     return [copy for copy in copies if copy in dispensable and (copy.before or 0) <= way_back]
 
 
-def remaining(moments: Sequence[Moment], copies: Sequence[Copy], way_back: int, now: datetime) -> list[Moment]:
+def remaining(
+    moments: Sequence[Moment], copies: Sequence[Copy], way_back: int, now: datetime, damaged: Container[str] = ()
+) -> list[Moment]:
     """Return what stays of one namespace's moments.
 
     A namespace keeps whole moments by the same rules as a claim. Any other moment keeps its objects for as long as it
@@ -54,6 +56,7 @@ def remaining(moments: Sequence[Moment], copies: Sequence[Copy], way_back: int, 
         copies: Their copies whose snapshots exist.
         way_back: See expired().
         now: The present time.
+        damaged: The names of the damaged repositories, whose older copies may be the only usable ones.
     """
     whole = {moment.run for moment in moments if (moment.before or 0) > way_back}
     whole |= {moment.run for moment in moments if _time_of(moment) > now - _RECENT}
@@ -64,7 +67,9 @@ def remaining(moments: Sequence[Moment], copies: Sequence[Copy], way_back: int, 
     needed = {(copy.run, copy.name) for copy in set(copies) - set(expired(copies, way_back, now))}
     kept = []
     for moment in moments:
-        entries = [entry for entry in moment.entries if (moment.run, entry.claim) in needed]
+        entries = [
+            entry for entry in moment.entries if (moment.run, entry.claim) in needed or entry.repository in damaged
+        ]
         if moment.run in whole or (entries and entries == moment.entries):
             kept.append(moment)
         elif entries:

@@ -9,17 +9,15 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 
 from nodebake.protocol.errors import AgentError
 
-from ..host.identity import identity
 from ..host.system import System
 from ..kube import masters
+from ..kube.client import Api
 from . import catalog, proofs, schedule, session, survey, turn, upkeep
-from .collector import Collector
 from .moment import ObjectsOutcome, Outcome, Saver
-from .objects import Objects
 from .schedule import Job
 from .session import Session
 from .survey import Claim, Record
@@ -114,7 +112,9 @@ def check(system: System) -> list[str]:
             _look_after_cluster(opened, is_thorough=True)
         lost = [copy for copy in catalog.listed_copies(contents) if copy.doubt == catalog.DAMAGED]
         problems = [f"{copy.name}: copy {copy.describe()}: {copy.doubt}" for copy in lost if copy not in before]
-        return list(filter(None, [Record.read(opened.api).problem, session.damage(contents), *problems]))
+        problems += upkeep.read_the_rest(contents)
+        contents.require_turn()  # otherwise some jobs have not run
+        return list(filter(None, [*Record.read(opened.api).untended.values(), session.damage(contents), *problems]))
 
 
 def _is_chosen(claim: Claim, names: Collection[str] | None) -> bool:
@@ -123,17 +123,30 @@ def _is_chosen(claim: Claim, names: Collection[str] | None) -> bool:
 
 def _look_after_cluster(opened: Session, *, is_thorough: bool) -> None:
     uids = {claim.uid for claim in survey.read(opened.api, True)}
+    work = partial(upkeep.of_cluster, opened.contents, uids, is_thorough=is_thorough)
+    _look_after(opened, opened.api, upkeep.CLUSTER, work)
+
+
+def _look_after(opened: Session, api: Api, namespace: str, work: Callable[[], None]) -> None:
+    """Do the upkeep of a namespace. Status shows a failure until the next upkeep succeeds."""
+    problem = ""
     try:
-        upkeep.of_cluster(opened.contents, uids, is_thorough=is_thorough)
+        work()
     except AgentError as error:
-        _report(opened.system, error)
+        if opened.should_end.is_set():
+            return
+        log.warning("%s", error)
+        problem = error.problem
+    _note_problem(api, "untended", namespace, problem)
 
 
-def _report(system: System, error: Exception) -> None:
-    """Let status show why the upkeep has failed. The next run tries again."""
-    log.warning("%s", error)
-    with masters.connect(system, turn.USER) as api:
-        survey.note(api, problem=f"{identity(system).node} {error}")
+def _note_problem(api: Api, field: str, namespace: str, problem: str) -> None:
+    """Change a namespace's entry in a field of the record. "" removes the entry."""
+    with _NOTING:
+        earlier = getattr(Record.read(api), field)
+        problems = {name: text for name, text in {**earlier, namespace: problem[:500]}.items() if text}
+        if problems != earlier:
+            survey.note(api, **{field: problems})
 
 
 @dataclass(frozen=True)
@@ -151,31 +164,26 @@ def _run(opened: Session, jobs: Sequence[Job], due: Callable[[], list[Job]] = li
     outcomes: queue.SimpleQueue[AnyOutcome] = queue.SimpleQueue()
     waiting = list(jobs)
     running: dict[str, _Running] = {}
-    long_namespaces: set[str] = set()  # they run only once, so that the run ends
+    first_jobs = {job.namespace for job in jobs}
+    slow_namespaces: set[str] = set()
     surveyed_at = time.monotonic()
-    with masters.connect(opened.system, turn.USER) as api, ThreadPoolExecutor(_MAX_JOBS) as pool:
-        collector = cache(partial(Collector, api))
-        collecting = threading.Lock()
-
-        def collect(namespace: str) -> Objects:
-            with collecting:
-                return collector().collect(namespace)
-
+    with ThreadPoolExecutor(_MAX_JOBS) as pool:
         try:
             while running or waiting or not outcomes.empty():
                 if opened.should_end.is_set():
                     waiting.clear()
                 elif running and not waiting and time.monotonic() - surveyed_at > _SURVEY_S:
-                    waiting = [job for job in due() if job.namespace not in {*running, *long_namespaces}]
+                    # After the first jobs, slow namespaces wait for the next run. Otherwise this one might never end.
+                    left_out = {*running, *(() if first_jobs else slow_namespaces)}
+                    waiting = [job for job in due() if job.namespace not in left_out]
                     surveyed_at = time.monotonic()
-                    collector.cache_clear()
                 while waiting and _has_slot(running.values()):
                     job = waiting.pop(0)
-                    future = pool.submit(_work, opened, job, collect, outcomes.put)
-                    running[job.namespace] = _Running(future, time.monotonic())
+                    running[job.namespace] = _Running(pool.submit(_work, opened, job, outcomes.put), time.monotonic())
                 for namespace in [name for name, started in running.items() if started.future.done()]:
                     if running[namespace].is_long:
-                        long_namespaces.add(namespace)
+                        slow_namespaces.add(namespace)
+                    first_jobs.discard(namespace)
                     running.pop(namespace).future.result()
                 try:
                     outcome = outcomes.get(timeout=_POLL_S)
@@ -191,23 +199,18 @@ def _has_slot(running: Collection[_Running]) -> bool:
     return len(running) < _MAX_JOBS and sum(not started.is_long for started in running) < _SLOTS
 
 
-def _work(opened: Session, job: Job, collect: Callable[[str], Objects], report: Callable[[AnyOutcome], None]) -> None:
+def _work(opened: Session, job: Job, report: Callable[[AnyOutcome], None]) -> None:
     with masters.connect(opened.system, turn.USER) as api:
         if job.chosen or job.saves_objects:
             problem = job.mistake
-            for outcome in Saver(opened, api, job).run(collect):
+            for outcome in Saver(opened, api, job).run():
                 report(outcome)
                 if isinstance(outcome, ObjectsOutcome):
                     problem = outcome.problem or problem
-            with _NOTING:
-                earlier = Record.read(api).unsaved
-                unsaved = {name: text for name, text in {**earlier, job.namespace: problem[:500]}.items() if text}
-                if unsaved != earlier:
-                    survey.note(api, unsaved=unsaved)
+            _note_problem(api, "unsaved", job.namespace, problem)
         is_due = job.is_thorough or (job.has_upkeep and upkeep.is_due(opened.contents, job.namespace))
         if is_due and not opened.should_end.is_set():
-            unfinished = {claim.uid: survey.refreshed(api, claim).result.unfinished_since for claim in job.covered}
-            try:
-                upkeep.of_namespace(opened.contents, job.namespace, unfinished, is_thorough=job.is_thorough)
-            except AgentError as error:
-                _report(opened.system, error)
+            present = [claim for claim in survey.read(api, True) if claim.namespace == job.namespace]
+            unfinished = {claim.uid: claim.result.unfinished_since for claim in present}
+            work = partial(upkeep.of_namespace, opened.contents, job.namespace, unfinished, is_thorough=job.is_thorough)
+            _look_after(opened, api, job.namespace, work)

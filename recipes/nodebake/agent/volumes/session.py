@@ -27,7 +27,7 @@ from ..kube.client import Api
 from ..kube.resources import NAMESPACE
 from . import catalog, proofs, survey, turn
 from .index import Contents, Index, Moment
-from .repository import REMEDY, Copy, last_good
+from .repository import REMEDY, Copy, digest_in, last_good
 from .survey import Record, Result, note
 
 log = logging.getLogger(__name__)
@@ -63,11 +63,11 @@ def writing(system: System, *, is_scheduled: bool = False) -> Iterator[Session]:
     """
     with ExitStack() as stack:
         api = stack.enter_context(masters.connect(system, turn.USER))
-        should_end = stack.enter_context(turn.taken(system, api, is_scheduled=is_scheduled))
+        own_turn = stack.enter_context(turn.taken(system, api, is_scheduled=is_scheduled))
         node = identity(system).node
         record = Record.read(api)
         try:
-            contents = _opened(stack.enter_context(backup_target.attached(system)), api)
+            contents = _opened(stack.enter_context(backup_target.attached(system)), api, own_turn)
         except AgentError as error:
             if record.writer not in ("", node) and abs(time.time() - record.written) < _WRITER_S:
                 remedy = f"{record.writer} can use the target, so run the command there"
@@ -75,7 +75,7 @@ def writing(system: System, *, is_scheduled: bool = False) -> Iterator[Session]:
             note(api, problem=f"{node} {error}")
             raise
         _publish(api, contents, record)
-        yield Session(system, api, contents, should_end)
+        yield Session(system, api, contents, own_turn.should_end)
         note(api, written=time.time(), targets=_with_attached(record, contents), damage=damage(contents))
 
 
@@ -85,7 +85,7 @@ def start_over(system: System) -> str:
         proofs.withdraw(api)
         with backup_target.attached(system) as target:
             name = target_owner.set_aside(target, datetime.now(UTC))
-        note(api, repositories={}, problem="", damage="", targets={}, begun_again=0)
+        note(api, repositories={}, problem="", damage="", targets={}, begun_again=0, untended={})
         for claim in survey.read(api, True):
             survey.record(api, claim, Result())
     return name
@@ -94,14 +94,19 @@ def start_over(system: System) -> str:
 def damage(contents: Contents) -> str:
     """Return a warning about the damaged repositories, or ""."""
     claims = {entry.repository: entry.claim for _, entry in contents.index.entries()}
-    names = sorted(claims.get(name, name) for name in contents.index.damaged if contents.snapshots(name))
-    return f"the backup of {abbreviate(names)} is damaged, so copies may be unusable. {REMEDY}" if names else ""
+    current = [name for name in contents.index.damaged if digest_in(name) == contents.keys[-1].digest]
+    findings = []
+    if names := sorted(claims.get(name, name) for name in current if contents.snapshots(name)):
+        findings.append(f"the backup of {abbreviate(names)} is damaged, so copies may be unusable")
+    if names := sorted(contents.unreadable):
+        findings.append(f"damage has made the copies in {abbreviate(names)} unreadable")
+    return ". ".join([*findings, REMEDY]) if findings else ""
 
 
-def result_for(contents: Contents, copies: list[Copy]) -> Result:
+def result_for(copies: list[Copy]) -> Result:
     """Return the result that the copies of one claim stand for. `copies` begin with the oldest."""
     if not copies:
-        return Result(target=contents.index.id)
+        return Result()
     last = copies[-1]
     good = last_good([copy for copy in copies if copy.is_consistent], last.name)
     return Result(
@@ -109,15 +114,14 @@ def result_for(contents: Contents, copies: list[Copy]) -> Result:
         copied=last.time.timestamp(),
         is_consistent=last.is_consistent,
         last_good=good.describe() if good else "",
-        target=contents.index.id,
         doubt=last.doubt,
     )
 
 
-def _opened(target: Target, api: Api) -> Contents:
+def _opened(target: Target, api: Api, own_turn: turn.Turn) -> Contents:
     """Return the contents of the target, after giving it an index that has all its copies."""
     target_owner.require_own(target, api.call("GET", f"/api/v1/namespaces/{NAMESPACE}")["metadata"]["uid"])
-    contents = Contents(target)
+    contents = Contents(target, own_turn)
     if contents.unknown_keys:
         problem = f"cannot write to the backup target: this machine lacks its key {contents.unknown_keys[0]}"
         raise AgentError(problem, "Update the cluster with the newest bundle")
@@ -125,12 +129,11 @@ def _opened(target: Target, api: Api) -> Contents:
         log.warning("%s. Going on with an earlier list", problem)
     names = [key.of_cluster(target).name for key in contents.keys]
     earlier = {snapshot for name in names for snapshot in contents.snapshots(name)}
-    moments = []
-    for name in catalog.unlisted(contents):
-        try:
-            moments += catalog.recovered(contents, name)
-        except AgentError as error:  # the claim's next copy sets that repository aside
-            log.warning("%s", error)
+    moments, errors = catalog.recovered(contents)
+    for error in errors:
+        if not error.cannot_open:  # once the repository has a listed copy, its other snapshots would count as forged
+            raise error
+        log.warning("%s", error)
     if moments or earlier != contents.index.earlier.keys() or not contents.is_stored:
         contents.change(partial(_completed, moments, earlier))
     return contents
@@ -154,11 +157,15 @@ def _publish(api: Api, contents: Contents, record: Record) -> None:
     if has_changed:
         log.info("another backup target is attached")
         proofs.withdraw(api)
+        note(api, untended={})
         copies = catalog.listed_copies(contents)
         for claim in survey.read(api, True):
-            result = result_for(contents, [copy for copy in copies if copy.uid == claim.uid])
+            result = result_for([copy for copy in copies if copy.uid == claim.uid])
             survey.record(api, claim, replace(result, interval_s=claim.result.interval_s))
         begun_again = 0 if index.moments or index.earlier else index.begun
+    if record.unsaved:
+        names = {namespace["metadata"]["name"] for namespace in api.items("/api/v1/namespaces")}
+        note(api, unsaved={name: text for name, text in record.unsaved.items() if name in names})
     writer = identity(contents.target.system).node
     targets = _with_attached(record, contents)
     facts = {"targets": targets, "begun_again": begun_again, "damage": damage(contents)}

@@ -31,7 +31,8 @@ class Record:
     Attributes:
         repositories: Name -> ID, for each repository that version 0.4.0 has written to.
         holder: The machine that has taken the last turn to write.
-        renewed: The time at which the holder was last at work.
+        token: Tells the holder's process from others on that machine.
+        renewed: The time at which the holder was last at work, or 0 after its turn.
         wanted: The time at which a command last asked a scheduled run for the turn.
         writer: The last machine that could open the target.
         written: The time at which that machine last used the target.
@@ -40,10 +41,12 @@ class Record:
         targets: Index.id -> the time of the last use, for the last targets. The attached one comes last.
         begun_again: The time at which the attached target was found empty, although the cluster had used another one.
         unsaved: Namespace -> why its objects are not saved as it wishes.
+        untended: Namespace -> why its last upkeep has failed.
     """
 
     repositories: dict[str, str] = field(default_factory=dict)
     holder: str = ""
+    token: str = ""
     renewed: float = 0
     wanted: float = 0
     writer: str = ""
@@ -53,6 +56,7 @@ class Record:
     targets: dict[str, float] = field(default_factory=dict)
     begun_again: float = 0
     unsaved: dict[str, str] = field(default_factory=dict)
+    untended: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, config_map: Json) -> Record:
@@ -75,8 +79,7 @@ class Result:
         copied: The time of the last copy.
         is_consistent: Whether that copy is consistent.
         last_good: The description of the last good copy, or "".
-        plan: ClusterTarget.completed_plan at the beginning of the last copy.
-        target: The Index.id of the target that all these facts are about, or "" if version 0.4.0 has written them.
+        plan: ClusterTarget.completed_plan at the beginning of the last copy. Version 0.4.0 needs it after a rollback.
         doubt: Why the last copy is not consistent, with the remedies, or "".
         unfinished_since: The beginning of the attempts whose data the next attempt can use, or 0.
         interval_s: The seconds between the copies of the claim's namespace, or 0 if they are unknown.
@@ -88,7 +91,6 @@ class Result:
     is_consistent: bool = True
     last_good: str = ""
     plan: int = 0
-    target: str = ""
     doubt: str = ""
     unfinished_since: float = 0
     interval_s: float = 0

@@ -1,4 +1,4 @@
-"""Check the repositories, repair them, and delete what has expired. Nothing expires beside a damaged repository.
+"""Check the repositories, repair them, and delete what has expired. Nothing expires in a damaged repository.
 
 All functions raise AgentError or OSError. The caller has its turn at the target, and no node writes to the namespace.
 """
@@ -18,6 +18,7 @@ from ..etcd.backup_target import Target
 from ..host import generations
 from ..host.system import System
 from . import catalog, objects, repair, retention
+from .allowance import RESERVE
 from .index import Contents, Index, Moment
 from .repository import Repository, digest_in
 
@@ -26,7 +27,6 @@ log = logging.getLogger(__name__)
 CLUSTER = ""  # instead of a namespace: the cluster's repository, and all that no namespace refers to any more
 _DAY_S = 24 * 3600
 _PARTS = 28  # a daily check reads one of them
-_RESERVE = 1 << 30  # bytes on a mounted target that belong to etcd's backups
 _SHORT = 0.15  # of a mounted target. With less free space beside the reserve, copies expire at once and not daily
 _UNFINISHED_S = 3 * _DAY_S  # for so long, the data of an unfinished copy waits for the next attempt
 
@@ -40,15 +40,13 @@ def is_due(contents: Contents, namespace: str) -> bool:
     """Return whether a check is due, or the target needs the space of a namespace's expired copies."""
     if is_check_due(contents, namespace):
         return True
-    if not is_short(contents.target) or _repositories(contents, namespace).keys() & contents.index.damaged.keys():
-        return False
-    return _remaining(contents, namespace) != _moments(contents.index, namespace)
+    return is_short(contents.target) and _remaining(contents, namespace) != _moments(contents.index, namespace)
 
 
 def is_short(target: Target) -> bool:
     """Return whether a mounted target is nearly full."""
     space = target.space()
-    return space is not None and space.free < _RESERVE + _SHORT * space.total
+    return space is not None and space.free < RESERVE + _SHORT * space.total
 
 
 def of_namespace(contents: Contents, namespace: str, unfinished: dict[str, float], *, is_thorough: bool) -> None:
@@ -61,25 +59,33 @@ def of_namespace(contents: Contents, namespace: str, unfinished: dict[str, float
         is_thorough: Read all data, and not only today's part.
     """
     repositories = _repositories(contents, namespace)
-    for repository in repositories.values():
-        repair.unlock(contents, repository)
-        if repository.name not in contents.index.damaged:
-            _delete_unlisted(contents, repository)
-    if is_thorough or is_check_due(contents, namespace):
-        for repository in repositories.values():
-            repair.check(contents, repository, _subset(is_thorough))
-        contents.change(partial(_checked, namespace))
-    if repositories.keys() & contents.index.damaged.keys():
-        return
-    kept = _remaining(contents, namespace)
-    if kept != _moments(contents.index, namespace):
-        log.info("deleting the expired copies of the namespace %s", namespace)
-        contents.change(partial(_with_moments, namespace, kept))
+    errors: dict[str, AgentError] = {}
+    is_checked = is_thorough or is_check_due(contents, namespace)
     for name, repository in repositories.items():
-        _delete_snapshots(contents, name, contents.snapshots(name) - _listed_snapshots(contents, name))
+        try:
+            _delete_unlisted(contents, repository)
+            if is_checked:
+                repair.check(contents, repository, _subset(is_thorough))
+        except AgentError as error:  # the other claims need their upkeep all the same
+            errors[name] = error
+    if errors and contents.turn and contents.turn.should_end.is_set():
+        return
+    kept = _remaining(contents, namespace, errors)
+    listed = {(entry.repository, entry.taken.snapshot) for moment in kept for entry in moment.entries}
+    intact = [name for name in repositories if name not in errors and name not in contents.index.damaged]
+    for name in intact:  # first, because a snapshot without an entry could be taken for a lost one
+        expired = [snapshot for snapshot in contents.snapshots(name) if (name, snapshot) not in listed]
+        _delete_snapshots(contents, name, expired)
+    contents.change(partial(_with_moments, namespace, kept, is_checked))
+    for name in intact:
         is_awaited = time.time() - unfinished.get(name.partition("/")[2], 0) < _UNFINISHED_S
-        if is_short(contents.target) or not is_awaited:
-            prune(contents, repository)
+        try:
+            if is_short(contents.target) or not is_awaited:
+                prune(contents, repositories[name])
+        except AgentError as error:
+            errors[name] = error
+    for error in errors.values():
+        raise error
 
 
 def of_cluster(contents: Contents, claim_uids: Collection[str], *, is_thorough: bool) -> None:
@@ -90,36 +96,62 @@ def of_cluster(contents: Contents, claim_uids: Collection[str], *, is_thorough: 
         claim_uids: The claims that exist.
         is_thorough: Read all data, and not only today's part.
     """
+    listed = {entry.repository for _, entry in contents.index.entries()}
+    for name in [name for name in contents.files if "/" in name and contents.files[name]]:
+        has_no_copy = name in contents.index.awaited or not contents.snapshots(name)
+        if has_no_copy and name not in listed and name.partition("/")[2] not in claim_uids:
+            contents.require_turn()
+            contents.target.rclone("delete from", "purge", contents.target.path(name))
+            del contents.files[name]
+    awaited = [name for name in contents.index.awaited if contents.files.get(name)]
+    contents.change(lambda index: replace(index, awaited=awaited, checked={**index.checked, CLUSTER: time.time()}))
+    # After the loss of an index, any file may belong to one of the recovered copies.
+    if all(entry.taken.doubt != catalog.UNLISTED for _, entry in contents.index.entries()):
+        objects.delete_except(contents.target, {moment.objects for moment in contents.index.moments})
     repository = contents.keys[-1].of_cluster(contents.target)
     if "config" in contents.files.get(repository.name, ()):
-        repair.unlock(contents, repository)
+        repository = replace(repository, stop=contents.turn.should_end if contents.turn else None)
         repair.check(contents, repository, _subset(is_thorough))
         if repository.name not in contents.index.damaged:
             expired = retention.expired(catalog.read(contents).copies, _way_back(contents.target.system), _now())
             snapshots = [copy.snapshot for copy in expired if copy.repository == repository]
             _delete_snapshots(contents, repository.name, snapshots)
             prune(contents, repository)
-    listed = {entry.repository for _, entry in contents.index.entries()}
-    for name in [name for name in contents.files if "/" in name and contents.files[name]]:
-        if name not in listed and not contents.snapshots(name) and name.partition("/")[2] not in claim_uids:
-            contents.target.rclone("delete from", "purge", contents.target.path(name))
-            del contents.files[name]
-    contents.change(partial(_checked, CLUSTER))
-    objects.delete_except(contents.target, {moment.objects for moment in contents.index.moments})
+
+
+def read_the_rest(contents: Contents) -> list[str]:
+    """Read what no upkeep changes: the saved objects, and the copies of retired keys. Return a line for each fault."""
+    found = catalog.read(contents)
+    problems = found.problems
+    retired = {copy.repository for copy in found.copies if copy.repository.is_retired}
+    for repository in sorted(retired, key=lambda repository: repository.name):
+        try:
+            if repository.check("1/1") is not None:
+                problems.append(f"the repository {repository.name} of a retired key is damaged")
+        except AgentError as error:
+            problems.append(error.problem)
+    for name in sorted({moment.objects for moment in contents.index.moments} - {""}):
+        try:
+            objects.load(contents.target, name)
+        except AgentError as error:
+            problems.append(error.problem)
+    return problems
 
 
 def prune(contents: Contents, repository: Repository) -> None:
     """Delete the data that no snapshot needs. Repacking writes before it deletes, so that comes second."""
+    repair.unlock(contents, repository)
     # Of data that is stored twice, restic keeps either copy. A node could have forged one, to destroy the other.
     if "duplicates:" in repository.run("prune", "--dry-run", "--verbose", "--max-repack-size=0"):
         repair.check(contents, repository, "1/1")
     if repository.name in contents.index.damaged:
         return
+    contents.require_turn()
     repository.run("prune", "--quiet", "--max-repack-size=0")
     space = repository.target.space()
     if space is None:
         repository.run("prune", "--quiet")
-    elif (spare_mib := (space.free - _RESERVE) // 2 >> 20) > 0:
+    elif (spare_mib := (space.free - RESERVE) // 2 >> 20) > 0:
         repository.run("prune", "--quiet", f"--max-repack-size={spare_mib}M")
 
 
@@ -132,6 +164,8 @@ def _repositories(contents: Contents, namespace: str) -> dict[str, Repository]:
 
 def _delete_unlisted(contents: Contents, repository: Repository) -> None:
     """Delete the snapshots that no control plane has recorded: those of interrupted runs, and forged ones."""
+    if repository.name in contents.index.damaged:  # an interrupted repair may have written new snapshots
+        return
     contents.list_again(repository.name)
     listed = _listed_snapshots(contents, repository.name)
     if not listed & contents.snapshots(repository.name):
@@ -146,26 +180,26 @@ def _listed_snapshots(contents: Contents, name: str) -> set[str]:
 def _delete_snapshots(contents: Contents, name: str, ids: Iterable[str]) -> None:
     """Delete files, as `restic forget` does. That command needs room for a lock, and cannot delete a damaged file."""
     files = {f"snapshots/{snapshot}" for snapshot in ids}
+    contents.require_turn()
     contents.target.delete([f"{name}/{file}" for file in files])
     contents.files[name] = contents.files[name] - files
 
 
-def _remaining(contents: Contents, namespace: str) -> list[Moment]:
+def _remaining(contents: Contents, namespace: str, unchecked: Iterable[str] = ()) -> list[Moment]:
+    moments = _moments(contents.index, namespace)
     copies = catalog.listed_copies(contents, namespace)
-    return retention.remaining(_moments(contents.index, namespace), copies, _way_back(contents.target.system), _now())
+    damaged = {*unchecked, *(name for name in contents.index.damaged if contents.snapshots(name))}
+    return retention.remaining(moments, copies, _way_back(contents.target.system), _now(), damaged)
 
 
 def _moments(index: Index, namespace: str) -> list[Moment]:
     return [moment for moment in index.moments if moment.namespace == namespace]
 
 
-def _with_moments(namespace: str, kept: list[Moment], index: Index) -> Index:
+def _with_moments(namespace: str, kept: list[Moment], is_checked: bool, index: Index) -> Index:
     others = [moment for moment in index.moments if moment.namespace != namespace]
-    return replace(index, moments=sorted([*others, *kept], key=lambda moment: moment.run))
-
-
-def _checked(namespace: str, index: Index) -> Index:
-    return replace(index, checked={**index.checked, namespace: time.time()})
+    checked = {**index.checked, namespace: time.time()} if is_checked else index.checked
+    return replace(index, moments=sorted([*others, *kept], key=lambda moment: moment.run), checked=checked)
 
 
 def _subset(is_thorough: bool) -> str:
