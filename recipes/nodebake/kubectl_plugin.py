@@ -302,7 +302,7 @@ def choose_nodes(kubectl: Kubectl, name: str | None, *, prefers_leader: bool) ->
     return sorted(nodes, key=drawbacks)
 
 
-def job(name: str, node: Any, image: str) -> dict[str, Any]:
+def job(name: str, node: Any, image: str, *, is_restore: bool = False) -> dict[str, Any]:
     """Return a Job that ends after the unit `name`. Kubernetes then deletes the Job, even if the plug-in was killed."""
     mounts = {"usr": "/usr", "lib": "/usr/lib"}  # the pause image has neither nsenter nor libraries
     if node["status"]["nodeInfo"]["architecture"] == "amd64":
@@ -331,19 +331,22 @@ def job(name: str, node: Any, image: str) -> dict[str, Any]:
     }
     if condition(node, "DiskPressure") == "True":  # not always, because a critical pod may displace a workload
         pod["priorityClassName"] = "system-node-critical"
-    spec = {"backoffLimit": 0, "activeDeadlineSeconds": JOB_S, "ttlSecondsAfterFinished": 0, "template": {"spec": pod}}
+    spec = {"backoffLimit": 0, "ttlSecondsAfterFinished": 0, "template": {"spec": pod}}
+    if not is_restore:  # a large one can take days, and would begin anew each time
+        spec["activeDeadlineSeconds"] = JOB_S
     metadata = {"name": name, "labels": {"job-name": name}}
     return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec}
 
 
 @contextmanager
-def running_pod(kubectl: Kubectl, name: str, node: Any) -> Iterator[str]:
+def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool) -> Iterator[str]:
     """Create the Job `name`, yield the name of its pod, and delete both."""
     image = kubectl.get("daemonset/nodebake-probe")["spec"]["template"]["spec"]["containers"][0]["image"]
     selector = f"--selector=job-name={name}"
     running = ("pods", selector, "--field-selector=status.phase=Running")
+    manifest = job(name, node, image, is_restore=is_restore)
     try:
-        kubectl.run("create a Job", "create", "--validate=false", "-f-", stdin=json.dumps(job(name, node, image)))
+        kubectl.run("create a Job", "create", "--validate=false", "-f-", stdin=json.dumps(manifest))
         deadline = time.monotonic() + START_S
         while not (pods := kubectl.get(*running)["items"]):
             if time.monotonic() > deadline:
@@ -366,7 +369,7 @@ def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Cha
     unit += [PYTHON, "-BIc", f"import sys; __name__ = 'machine'; exec(sys.stdin.buffer.read({len(source)})); serve()"]
     unit += [word.replace("$", "$$") for word in words]  # systemd expands variables
     log(f"running on {node['metadata']['name']}")
-    with running_pod(kubectl, name, node) as pod:
+    with running_pod(kubectl, name, node, is_restore=words[0] == "restore") as pod:
         command = [*kubectl.command, "exec", "--stdin", pod, "--", *ON_HOST, *unit]
         process: Any = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         try:

@@ -19,7 +19,6 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from typing import Any, TypeVar
 
-from nodebake import kubectl_plugin
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
@@ -76,9 +75,8 @@ def call(command: Sequence[str], node_name: str, request: Any, check: Callable[[
 
 
 def _follow(messages: Iterator[_Message], node_name: str, check: Callable[[], int]) -> Json:
-    started = time.monotonic()
-    shown_at = started
-    progressed_at = started
+    shown_at = time.monotonic()
+    progressed_at = shown_at
     progress = (0, 0)
     while (message := next(messages)).result is None:
         if message.error:
@@ -90,8 +88,6 @@ def _follow(messages: Iterator[_Message], node_name: str, check: Callable[[], in
         if now - progressed_at > STALL_S:
             remedy = "Check the disks of its volumes, and the backup target"
             raise AgentError(f"{node_name} has made no progress for {STALL_S / 60:.0f} minutes", remedy)
-        if now - started > kubectl_plugin.JOB_S:
-            raise AgentError(f"{node_name} has not finished within a day")
         if message.note and now - shown_at > _PROGRESS_S:
             log.info("%s", printable(message.note, 400))
             shown_at = now

@@ -35,11 +35,12 @@ KUBECTL = (
     "--cache-dir=/run/nodebake-kubectl",
 )
 SYSTEMD_RUN = ("/usr/bin/systemd-run",)
+_RESTORING = ("fill-volume", "replace-volume", "send-set-aside-data")
 _ANSWER_S = 120  # for all programs except `replace`
 
 
 def command(api: Api, volume: LocalVolume, program: str, *options: str) -> AbstractContextManager[list[str]]:
-    """Return started() for a program that works on a volume: "inspect", "hold", "pack" or "replace"."""
+    """Return started() for a program that works on a volume: "inspect", "hold" or "replace"."""
     words = [f"{program}-volume", *options, "--", volume.name, volume.path, str(volume.bound_at)]
     return started(api, volume.node, words)
 
@@ -68,7 +69,8 @@ def started(api: Api, node_name: str, words: Sequence[str], stop: threading.Even
         return
     node = require_ready(api, node_name)
     running = {"labelSelector": f"job-name={name}", "fieldSelector": "status.phase=Running"}
-    with job(api, NAMESPACE, kubectl_plugin.job(name, node, pause_image(api))):
+    manifest = kubectl_plugin.job(name, node, pause_image(api), is_restore=words[0] in _RESTORING)
+    with job(api, NAMESPACE, manifest):
         pod = wait_for(lambda: next(api.items(f"/api/v1/namespaces/{NAMESPACE}/pods", **running), {}), stop)
         if not pod:
             raise AgentError(f"no pod has started on {node_name}", f"See: kubectl -n {NAMESPACE} events | grep {name}")

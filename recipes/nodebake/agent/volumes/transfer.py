@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from urllib.parse import quote
 
+from nodebake import kubectl_plugin
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import Reader
@@ -106,10 +108,13 @@ def _take_on(
     api: Api, node_name: str, orders: Sequence[Order], pause_s: float, stop: threading.Event
 ) -> list[Taken | AgentError]:
     gates: dict[str, Gateway] = {}
+    deadline = time.monotonic() + kubectl_plugin.JOB_S
 
     def check() -> int:
         if stop.is_set():
             raise AgentError("the backup was interrupted")
+        if time.monotonic() > deadline:
+            raise AgentError(f"{node_name} has not finished within a day")
         if all(gate.fault for gate in gates.values()):
             raise AgentError("no copy can succeed")
         return sum(gate.moved for gate in gates.values())

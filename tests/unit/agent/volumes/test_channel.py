@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import subprocess
 import sys
 from contextlib import closing
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
@@ -74,3 +76,9 @@ def test_a_program_is_ended_only_without_progress(monkeypatch: pytest.MonkeyPatc
     with closing(program.Program(["sh", "-c", script], must_progress=True)) as hanging:
         assert hanging.output.read() == b"done\n"
         assert hanging.wait() == -signal.SIGKILL and "no progress" in hanging.last_errors()
+
+
+def test_a_job_that_progresses_has_no_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channel, "time", SimpleNamespace(monotonic=itertools.count(step=3600).__next__))
+    messages = [*(channel._Message(work=hour) for hour in range(1, 100)), channel._Message(result={"is_done": True})]
+    assert channel._follow(iter(messages), "worker-1", int) == {"is_done": True}
