@@ -179,7 +179,7 @@ class Clone:
             file = _new_file(directory, name)
         try:
             if self.shares_data:
-                file_copy.share_data(original, file)
+                file_copy.share_data(original, file, status, self._check)
             else:
                 file_copy.update_data(original, file, status.st_size, self._check)
             file_copy.update_metadata(original, file, status)
@@ -217,7 +217,7 @@ def _can_share(directory: int) -> bool:
             files.append(_new_file(directory, name))
             stack.callback(os.close, files[-1])
         try:
-            file_copy.share_data(*files)
+            file_copy.share_range(files[0], files[1], 0, 0)
         except OSError as error:
             if error.errno not in _CANNOT_SHARE:
                 raise

@@ -19,6 +19,7 @@ from .directory import BusyError, Directory, pinned
 log = logging.getLogger(__name__)
 
 _NAME = "clone"  # in Directory.work, and of the lock
+_TEMPORARY = "trusted.nodebake.temporary"  # marks a lost+found that exists only for a clone
 _WATCH_S = 0.5
 _SWEEP_S = 30
 
@@ -26,7 +27,7 @@ _SWEEP_S = 30
 @contextmanager
 def reserved(directory: Directory) -> Iterator[int]:
     """Yield an open, empty directory on a volume's disk, and delete it afterwards. Raise AgentError or OSError."""
-    with directory.locked(_NAME), pinned(directory.work, create=True) as work:
+    with directory.locked(_NAME), _tidied(directory), pinned(directory.work, create=True) as work:
         _delete(work)
         (work / _NAME).mkdir(mode=0o700)
         try:
@@ -62,9 +63,29 @@ def sweep(system: System) -> float:
     """Delete the clones that a killed process or a power cut has left. Return the seconds until the next call."""
     for volume in set_aside.volumes_with(system, _NAME):
         directory = Directory(system, volume)
-        with suppress(BusyError, OSError), directory.locked(_NAME), pinned(directory.work) as work:
+        with suppress(BusyError, OSError), directory.locked(_NAME), _tidied(directory), pinned(directory.work) as work:
             _try_to_delete(work)
     return _SWEEP_S
+
+
+@contextmanager
+def _tidied(directory: Directory) -> Iterator[None]:
+    """Leave no empty directories in a mount point. XFS has no lost+found, and Kafka does not start if it finds one."""
+    if not directory.is_mount:
+        yield
+        return
+    lost_and_found = directory.work.parent
+    with suppress(OSError):  # ext4 has one already
+        lost_and_found.mkdir(mode=0o700)
+        os.setxattr(lost_and_found, _TEMPORARY, b"", follow_symlinks=False)
+    try:
+        yield
+    finally:
+        with suppress(OSError), pinned(lost_and_found) as parent:  # they stay if they have set-aside data
+            with suppress(FileNotFoundError):
+                (parent / directory.work.name).rmdir()
+            if _TEMPORARY in os.listxattr(parent):
+                lost_and_found.rmdir()
 
 
 def _truncate_files(clone: Path) -> None:

@@ -11,9 +11,11 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
 
 from ..host.system import System, run_checked
 from . import clone_space, containers, freezer, headroom, scan
@@ -30,7 +32,8 @@ _HOPELESS = 4  # times the limit: such a trial is not merely unlucky
 _FASTEST = 10e9  # bytes per second that a machine may be able to compare
 _PAUSES = 3
 _UPDATES_IN_PAUSE = 4  # the second one finds no change, unless somebody else writes
-_RECOVERY_S = 11  # between two pauses, so that a probe with the default period succeeds
+_RECOVERY_S = 11  # between two pauses, unless a probe needs longer
+_LONGEST_RECOVERY_S = 600  # the control plane ends a copy that makes no progress
 _UNPAUSED_S = 3600  # the time limit if no container has to wait
 _CHECK_S = 0.05
 _PROGRESS_S = 10
@@ -38,21 +41,34 @@ _BLOCK_BYTES = 4096  # for each entry, even if it shares its data
 _COMMAND = "give the pod a backup command"
 
 
+@dataclass
+class Pauses:
+    """The pauses of one copy.
+
+    Attributes:
+        limit_s: The longest pause that the namespace allows.
+        next_at: The monotonic time before which no further pause may begin.
+    """
+
+    limit_s: float
+    next_at: float = 0.0
+
+
 def clone_all(
-    system: System, originals: Sequence[tuple[Directory, Scan]], pause_s: float, stack: ExitStack
+    system: System, originals: Sequence[tuple[Directory, Scan]], pauses: Pauses, stack: ExitStack
 ) -> list[tuple[Clone, Scan]]:
     """Return a clone of each directory, and the directory's summary at that moment.
 
     Args:
         system: This machine.
         originals: The directories, each with a recent summary.
-        pause_s: The longest pause that the namespace allows.
+        pauses: The same object for all clones of one copy.
         stack: Deletes the clones.
 
     Raises:
         AgentError: No clone is possible. The error has the reason and the remedies.
     """
-    job = _Job(system, [directory for directory, _ in originals], pause_s)
+    job = _Job(system, [directory for directory, _ in originals], pauses)
     try:
         job.prepare([summary for _, summary in originals], stack)
         return list(zip(job.clones, job.finish(), strict=True))
@@ -68,10 +84,10 @@ def write_back(directory: Directory) -> None:
 class _Job:
     """The clones of volumes that share a pause."""
 
-    def __init__(self, system: System, directories: Sequence[Directory], pause_s: float) -> None:
+    def __init__(self, system: System, directories: Sequence[Directory], pauses: Pauses) -> None:
         self._system = system
         self._directories = directories
-        self._pause_s = pause_s
+        self._pauses = pauses
         self._checked_at = 0.0
         self._logged_at = time.monotonic()
         self._listing_s = 0.0
@@ -86,7 +102,7 @@ class _Job:
         if any(summary.count > scan.MAX_FILES for summary in summaries):
             raise AgentError(f"the volume has more than {scan.MAX_FILES} files", _COMMAND.capitalize())
         self._listing_s = sum(summary.duration_s for summary in summaries)
-        limit_s, remedy = self._limit(self._writers())
+        limit_s, remedy = self._limit(self._pods_of(self._writers()))
         if 2 * self._listing_s > limit_s:
             raise _too_slow(2 * self._listing_s, limit_s, remedy)
         for directory, summary in zip(self._directories, summaries, strict=True):
@@ -109,8 +125,10 @@ class _Job:
         self._update(_LONGEST_WRITE_S, self._check_space)
         pauses = 0
         for _ in range(_TRIALS):
+            self._let_pods_recover()
             writers = self._writers()
-            limit_s, remedy = self._limit(writers)
+            pods = self._pods_of(writers)
+            limit_s, remedy = self._limit(pods)
             began_at = time.monotonic()
             self._update(_LONGEST_WRITE_S, self._check_space)
             expected_s = time.monotonic() - began_at + self._listing_s
@@ -127,12 +145,26 @@ class _Job:
                 )
             except freezer.TimeIsUp as error:
                 failure = AgentError(error.problem, self._with_xfs(remedy))
+            finally:
+                if pods is not None:
+                    self._pauses.next_at = time.monotonic() + max([_RECOVERY_S, *map(containers.recovery_s, pods)])
             pauses += 1
             if pauses == _PAUSES:
                 break
             log.info("%s; trying again", failure.problem)
-            time.sleep(_RECOVERY_S if writers else 0)
         raise failure
+
+    def _let_pods_recover(self) -> None:
+        """Wait until the probes have succeeded since the last pause. Otherwise their failures would add up."""
+        wait_s = self._pauses.next_at - time.monotonic()
+        if wait_s > _LONGEST_RECOVERY_S:
+            raise AgentError(
+                f"a clone needs another pause, which the probes allow only after {wait_s:.0f} s",
+                f"Lower periodSeconds in the probes, or {_COMMAND}",
+            )
+        while time.monotonic() < self._pauses.next_at:
+            self._check_space()
+            time.sleep(_CHECK_S)
 
     def _catch_up(self, writers: Sequence[Container], limit_s: float) -> list[Scan]:
         """Return the summaries once an update has found no change, or [] if the changes do not end."""
@@ -159,17 +191,20 @@ class _Job:
     def _writers(self) -> list[Container]:
         return containers.writing_to(self._system, [directory.path for directory in self._directories])
 
-    def _limit(self, writers: Sequence[Container]) -> tuple[float, str]:
-        """Return the longest pause, and the remedies if that is too short."""
-        if not writers:
+    def _pods_of(self, writers: Sequence[Container]) -> list[Json] | None:
+        return containers.pods_of(self._system, writers) if writers else None
+
+    def _limit(self, pods: Sequence[Json] | None) -> tuple[float, str]:
+        """Return the longest pause, and the remedies if that is too short. None means that no container writes."""
+        if pods is None:
             return _UNPAUSED_S, _COMMAND.capitalize()
-        pods = containers.pods_of(self._system, writers)
         tolerated_s, name = min(
             ((containers.tolerated_s(pod), claims.name_of(pod)) for pod in pods), default=(math.inf, "")
         )
-        if tolerated_s < self._pause_s:
+        if tolerated_s < self._pauses.limit_s:
             return tolerated_s, f"Raise failureThreshold in the probes of {name}, or {_COMMAND}"
-        return self._pause_s, f"Allow a longer pause with the annotation {claims.PAUSE} on the namespace, or {_COMMAND}"
+        remedy = f"Allow a longer pause with the annotation {claims.PAUSE} on the namespace, or {_COMMAND}"
+        return self._pauses.limit_s, remedy
 
     def _update(self, margin_s: float, check: Callable[[], None]) -> list[Scan]:
         return [clone.update(margin_s, check) for clone in self.clones]

@@ -80,7 +80,19 @@ def pods_of(system: System, containers: Iterable[Container]) -> list[Json]:
 
 
 def tolerated_s(pod: Json) -> float:
-    """Return the longest pause after which the kubelet restarts none of a pod's containers.
+    """Return the longest pause after which the kubelet restarts none of a pod's containers."""
+    return _SAFETY * min(map(_fails_after_s, _restarting_probes(pod)), default=math.inf)
+
+
+def recovery_s(pod: Json) -> float:
+    """Return the time after a pause in which each probe succeeds once, and so forgets its failures."""
+    return float(
+        max((probe["periodSeconds"] + probe["timeoutSeconds"] for probe in _restarting_probes(pod)), default=0)
+    )
+
+
+def _restarting_probes(pod: Json) -> list[Json]:
+    """Return the probes that can restart a container.
 
     All containers count, because one may answer its probes only while another one runs. A readiness probe restarts
     nothing, and a paused pod is not ready in any case.
@@ -91,7 +103,7 @@ def tolerated_s(pod: Json) -> float:
     started = {state["name"] for state in states if state.get("started")}
     probes = [container.get("livenessProbe") for container in containers]
     probes += [container.get("startupProbe") for container in containers if container["name"] not in started]
-    return _SAFETY * min((_fails_after_s(probe) for probe in probes if probe), default=math.inf)
+    return [probe for probe in probes if probe]
 
 
 def _fails_after_s(probe: Json) -> float:

@@ -7,20 +7,47 @@ import errno
 import fcntl
 import os
 import stat
+import struct
 from collections.abc import Callable
 
 from .scan import attributes
 
-_FICLONE = 0x40049409  # ioctl_ficlone(2)
+_FICLONERANGE = 0x4020940D  # ioctl_ficlonerange(2)
+_PIECE_BYTES = 64 << 20  # at most 16,384 extents
 _WRITE_AND_WAIT = 7  # all flags of sync_file_range(2)
 _CHUNK_BYTES = 1 << 17  # two chunks fit into the processor's cache
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _LIBC.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
-def share_data(source: int, copy: int) -> None:
-    """Let an empty file share the blocks of another, as XFS can. The kernel first writes the dirty pages back."""
-    fcntl.ioctl(copy, _FICLONE, source)
+def share_data(source: int, copy: int, status: os.stat_result, check: Callable[[], None]) -> None:
+    """Let an empty file share the blocks of `source`, whose earlier status is `status`.
+
+    The kernel blocks all writes to `source` while it works, for a time that grows with the number of extents. So the
+    file is shared in pieces, and `check` is called for each piece.
+    """
+    size = status.st_size
+    if size > _PIECE_BYTES:
+        _write_back(source)  # at once, and without blocking the writers
+    end = 0
+    while (data := _seek(source, end, os.SEEK_DATA, size)) < size:
+        check()
+        start = data - data % _PIECE_BYTES
+        end = start + _PIECE_BYTES
+        try:
+            share_range(source, copy, start, _PIECE_BYTES if end < size else 0)
+        except OSError as error:
+            current = os.fstat(source)
+            if error.errno != errno.EINVAL or (current.st_size, current.st_ctime_ns) == (size, status.st_ctime_ns):
+                raise
+            return  # the file was truncated, so the next update copies it again
+    if os.fstat(copy).st_size < size:  # the file ends with a hole
+        os.ftruncate(copy, size)
+
+
+def share_range(source: int, copy: int, start: int, length: int) -> None:
+    """Share blocks, as XFS can. Length 0 means the rest of the file. The kernel first writes the dirty pages back."""
+    fcntl.ioctl(copy, _FICLONERANGE, struct.pack("qQQQ", source, start, length, start))
 
 
 def update_data(source: int, copy: int, size: int, check: Callable[[], None]) -> None:
@@ -28,9 +55,7 @@ def update_data(source: int, copy: int, size: int, check: Callable[[], None]) ->
 
     Comparing is faster than writing, and leaves few dirty pages. `check` is called for each chunk.
     """
-    # The next write through mmap then changes the file's ctime. fdatasync would also wait for the journal.
-    if _LIBC.sync_file_range(source, 0, 0, _WRITE_AND_WAIT):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    _write_back(source)
     os.ftruncate(copy, size)
     end = 0
     while (start := min(_seek(file, end, os.SEEK_DATA, size) for file in (source, copy))) < size:
@@ -52,6 +77,12 @@ def update_metadata(source: int, copy: int, status: os.stat_result) -> None:
         os.setxattr(copy, name, value)
     os.chmod(copy, stat.S_IMODE(status.st_mode))
     os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def _write_back(file: int) -> None:
+    """Write the dirty pages, so that the next write through mmap changes the ctime. fdatasync would take longer."""
+    if _LIBC.sync_file_range(file, 0, 0, _WRITE_AND_WAIT):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _seek(file: int, offset: int, whence: int, size: int) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodebake.protocol.claims import Kind
@@ -104,14 +104,15 @@ def read_all(
     for item in items:
         with item.step():
             item.begin()
+    pauses = cloning.Pauses(pause_s)
     try:
-        while not _read_one_moment(system, _usable(items), pause_s):
+        while not _read_one_moment(system, _usable(items), pauses):
             log.info("files have changed during the copy, so their volume is cloned")
     except AgentError as obstacle:
         log.info("copying the live files, because %s", obstacle.problem)
-        for item in _usable(items):
-            with item.step():
-                item.read_changing(f"files have changed during the copy, and {obstacle}")
+        if not _read_without_clones(_usable(items)):
+            for item in _usable(items):
+                item.distrust(f"files have changed during the copy, and {obstacle}")
     for item in _usable(items):
         with item.step():
             item.end()
@@ -130,7 +131,7 @@ def _usable(items: Sequence[_Item]) -> list[_Item]:
     return [item for item in items if not item.has_failed]
 
 
-def _read_one_moment(system: System, items: Sequence[_Item], pause_s: float) -> bool:
+def _read_one_moment(system: System, items: Sequence[_Item], pauses: cloning.Pauses) -> bool:
     """Read all volumes, and return False if a quiet one has become busy. Raise AgentError if no clone is possible."""
     busy = [item for item in items if item.is_busy]
     quiet = [item for item in items if not item.is_busy]
@@ -139,7 +140,7 @@ def _read_one_moment(system: System, items: Sequence[_Item], pause_s: float) -> 
             item.settle()
     with ExitStack() as stack:
         originals = [(item.volume.directory, item.summary) for item in busy]
-        clones = cloning.clone_all(system, originals, pause_s, stack) if busy else []
+        clones = cloning.clone_all(system, originals, pauses, stack) if busy else []
         for clone, _ in clones:
             stack.enter_context(clone_space.watched(system, clone.path))
         for item, (clone, summary) in zip(busy, clones, strict=True):
@@ -152,6 +153,33 @@ def _read_one_moment(system: System, items: Sequence[_Item], pause_s: float) -> 
             with item.step():
                 item.is_busy = item.has_changed()
     return not any(item.is_busy for item in _usable(quiet))
+
+
+def _read_without_clones(items: Sequence[_Item]) -> bool:
+    """Read the live files of all volumes, and return True if no volume has changed meanwhile."""
+    for item in items:
+        with item.step():
+            item.has_changed()
+            item.settle()
+    # Reading everything would be too much for a copy that will probably not be consistent.
+    hasty = [item for item in items if item.volume.memo == _CHANGING]
+    for item in _usable(items):
+        with item.step():
+            item.read_live(is_thorough=item not in hasty)
+    if _has_any_changed(items):
+        return False
+    for item in _usable(hasty):
+        with item.step():
+            item.read_live(is_thorough=True)
+    return not (hasty and _has_any_changed(items))
+
+
+def _has_any_changed(items: Sequence[_Item]) -> bool:
+    for item in _usable(items):
+        with item.step():
+            if item.has_changed():
+                return True
+    return False
 
 
 class _Item:
@@ -215,9 +243,18 @@ class _Item:
         return self.summary.fingerprint != earlier
 
     def read_quiet(self) -> None:
-        """Read the live files. The outcome counts only if they do not change."""
-        result = "" if self.is_unchanged else self._read_live(self._options())
-        self._record(result, Kind.IDLE_FILES)
+        """Read the live files, unless the last copy has them. The outcome counts only if they do not change."""
+        if self.is_unchanged:
+            self._record("", Kind.IDLE_FILES)
+        else:
+            self.read_live(is_thorough=True)
+
+    def read_live(self, *, is_thorough: bool) -> None:
+        """Read the live files. Without `is_thorough`, the reader may keep outdated files of the last copy."""
+        directory = self.volume.directory
+        options = self._options() if is_thorough else ()
+        image = Image(self.volume, directory.path, directory.excluded, options, self.summary.size)
+        self._record(self._read(image), Kind.IDLE_FILES)
 
     def read_clone(self, clone: Clone, summary: Scan) -> None:
         """Read a clone of the files in `summary`. Raise AgentError if the clone was damaged meanwhile."""
@@ -235,26 +272,10 @@ class _Item:
             "Free space on the node, or give the pod a backup command",
         )
 
-    def read_changing(self, doubt: str) -> None:
-        """Read the live files, although they will probably change."""
-        self.has_changed()
-        if self.is_unchanged:
-            self._record("", Kind.IDLE_FILES)
-            return
-        self.settle()
-        # Reading everything would be too much for a copy that will probably not be consistent.
-        is_thorough = self.volume.memo != _CHANGING
-        result = self._read_live(self._options() if is_thorough else ())
-        has_changed = self.has_changed()
-        if not has_changed and not is_thorough:
-            result = self._read_live(self._options())
-            has_changed = self.has_changed()
-        if has_changed:
-            self.outcome = Reading(
-                result, Kind.LIVE_FILES, self.summary.size, self.summary.is_empty, "", _CHANGING, doubt
-            )
-        else:
-            self._record(result, Kind.IDLE_FILES)
+    def distrust(self, doubt: str) -> None:
+        """Mark what has been read as not consistent."""
+        if isinstance(self.outcome, Reading):
+            self.outcome = replace(self.outcome, kind=Kind.LIVE_FILES, fingerprint="", memo=_CHANGING, doubt=doubt)
 
     def end(self) -> None:
         """Check that no restore has begun meanwhile, and prepare the next copy."""
@@ -266,10 +287,6 @@ class _Item:
         if self.volume.directory.is_lost(self.volume.bound_at):
             remedy = "Run: kubectl nodebake restore NAMESPACE/CLAIM"
             raise AgentError(f"the data of the volume {self.volume.name} is gone", remedy)
-
-    def _read_live(self, options: tuple[str, ...]) -> str:
-        directory = self.volume.directory
-        return self._read(Image(self.volume, directory.path, directory.excluded, options, self.summary.size))
 
     def _options(self) -> tuple[str, ...]:
         """Return the options with which restic reads every file that has changed, and few others."""

@@ -137,6 +137,16 @@ def test_a_busy_volume_is_copied_as_of_one_moment(any_node, caplog, name):
     assert not any_node.clones()
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_clone_leaves_a_mount_point_as_it_was(any_node, monkeypatch, is_killed):
+    before = set(any_node.disk.rglob("*"))
+    with monkeypatch.context() as patch, clone_space.reserved(any_node.volume(".").directory):
+        if is_killed:
+            patch.setattr(clone_space, "_delete", lambda _: None)
+    clone_space.sweep(any_node.system)
+    assert set(any_node.disk.rglob("*")) == before
+
+
 def test_a_container_with_a_subpath_is_paused_and_others_are_not(node):
     (node.disk / "data/part").mkdir()
     (node.disk / "database").mkdir()
@@ -253,6 +263,33 @@ def test_without_a_pause_the_live_files_are_read_and_trusted_only_after_a_full_r
         assert node.copy(parent=second, pause_s=0).kind == Kind.IDLE_FILES
     assert [image.restic_options for image in node.images] == [("--force",), (), (), ("--force",)]
     assert not pauses(caplog)
+
+
+def test_without_a_pause_volumes_that_are_read_at_different_moments_are_not_consistent(node):
+    def write_to_the_other_volume(image):
+        other = "log" if image.volume.name == "pv-data" else "data"
+        (node.disk / other / "note").write_text(str(len(node.images)))
+
+    volumes = [node.volume("data"), node.volume("log")]
+    node.during_read = write_to_the_other_volume
+    with container(node.system, node.disk / "data", IDLE):
+        readings = still.read_all(node.system, volumes, 0, node.read)
+    assert [(reading.kind, reading.fingerprint) for reading in readings] == [(Kind.LIVE_FILES, "")] * 2
+
+
+def test_a_second_pause_waits_until_the_probes_have_succeeded(node, monkeypatch):
+    probe = {"exec": {}, "failureThreshold": 30, "periodSeconds": 2, "timeoutSeconds": 1}
+    node.pod["spec"]["containers"][0]["livenessProbe"] = probe
+    began_at = []
+    paused = freezer.paused
+    monkeypatch.setattr(freezer, "paused", lambda *words: began_at.append(time.monotonic()) or paused(*words))
+    volumes = [node.volume("data"), node.volume("log")]
+    node.during_read = lambda _: (node.disk / "log/note").touch()  # so the quiet volume needs a clone too
+    with container(node.system, node.disk / "data", IDLE):
+        (node.disk / "data/note").touch()
+        readings = still.read_all(node.system, volumes, 20, node.read)
+    assert [reading.kind for reading in readings] == [Kind.PAUSED_FILES] * 2
+    assert began_at[1] - began_at[0] > 3
 
 
 def test_a_strict_probe_prevents_the_pause(node):
@@ -384,6 +421,20 @@ def test_an_interrupted_update_is_repeated(node):
 
 def raise_timeout():
     raise TimeoutError
+
+
+@pytest.mark.parametrize("any_node", ["xfs"], indirect=True)
+def test_a_large_file_is_shared_in_pieces_and_may_shrink_meanwhile(any_node, monkeypatch):
+    monkeypatch.setattr(file_copy, "_PIECE_BYTES", 1 << 16)
+    big = any_node.disk / "data/big"
+    big.write_bytes(os.urandom(1_000_000))
+    calls = iter(range(100))
+    with ExitStack() as stack:
+        clone = new_clone(any_node, stack)
+        clone.update(0, lambda: next(calls) == 5 and os.truncate(big, 200_001))
+        assert big.stat().st_size == 200_001
+        settle(clone)
+        assert described(clone.path) == described(any_node.disk / "data")
 
 
 def test_holes_take_no_space(any_node):
