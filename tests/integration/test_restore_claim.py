@@ -109,7 +109,7 @@ class Site:
             assert not outcome.problem, outcome.describe()
 
     def save_as_0_4(self, name: str, uid: str, directory: Path) -> None:
-        archive = subprocess.check_output(tree.pack_command(directory, ()))
+        archive = subprocess.check_output(tree.pack_command(directory))
         tags = {"claim": f"shop/{name}", "kind": "idle-files", "node": NODE, "uid": uid}
         repository.keys(self.system)[-1].of_cluster(self.target).save(
             [archive], repository.file_name(f"shop/{name}"), tags

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import stat
 import sys
 import time
 from collections.abc import Callable
@@ -18,7 +20,7 @@ from nodebake.protocol.types import Json
 
 from ..host.log import abbreviate, printable
 from ..host.system import System, run_checked
-from . import entrance, expiry, set_aside, swap, tree
+from . import containers, entrance, expiry, set_aside, swap, tree
 from .channel import Link
 from .directory import EXISTING, BusyError, Directory, LocalVolume, declared, pods_with, without_links
 from .entrance import Entrance
@@ -104,7 +106,7 @@ def _send(system: System, link: Link, request: Sending) -> Json:
         link.interruptible(),
         set_aside.taken(system, entry) as data,
         entrance.connect(system, request.entrance) as connection,
-        closing(Program(tree.pack_command(data, ()))) as tar,
+        closing(Program(tree.pack_command(data))) as tar,
     ):
         connection.settimeout(None)
         while chunk := tar.output.read(tree.CHUNK_BYTES):
@@ -160,7 +162,7 @@ def replace_data(
             set_aside.hand_over(system, Entry(origin, earlier), volume.path)
         if earlier != EXISTING:
             subdirectory = swap.subdirectory_of(earlier) or subdirectory
-            replaced = _replace(directory, volume.name, volume.bound_at, subdirectory, earlier, create)
+            replaced = _replace(system, directory, volume, subdirectory, earlier, create)
         elif directory.is_inherited:
             directory.release(volume.bound_at)
             replaced = []
@@ -179,16 +181,22 @@ def adopted(system: System, path: str, bound_at: int) -> Directory:
 
 
 def _replace(
-    directory: Directory, name: str, bound_at: int, subdirectory: str, earlier: str, create: Callable[[Path], None]
+    system: System,
+    directory: Directory,
+    volume: LocalVolume,
+    subdirectory: str,
+    earlier: str,
+    create: Callable[[Path], None],
 ) -> list[str]:
     """Put new data in place while the volume is held. Return the paths of the data that was set aside, in order."""
+    bound_at = volume.bound_at
     was_lost = directory.is_lost(bound_at)
     if directory.is_inherited:
         directory.hide()  # after a failed transfer, the data must still return to its claim
     else:
         directory.hold()
     try:
-        _wait_until_unmounted(name)  # from here on, no pod can change what has been checked
+        _wait_until_unmounted(system, directory, volume.name)  # from here on, no pod can change what has been checked
         unfinished = swap.Swap.read(directory) if was_lost else None
         replaced = unfinished.finish(directory) if unfinished else []
         if unfinished and unfinished.source == earlier:
@@ -213,11 +221,13 @@ def _release(directory: Directory, bound_at: int) -> None:
     swap.forget(directory)
 
 
-def _wait_until_unmounted(name: str) -> None:
+def _wait_until_unmounted(system: System, directory: Directory, name: str) -> None:
+    """Wait for the volume's pods, and for those that write to its directory through a hostPath or another volume."""
     deadline = time.monotonic() + _UNMOUNT_S
-    while pods_with(name):
+    while (writers := containers.writing_to(system, [directory.content])) or pods_with(name):
         if time.monotonic() > deadline:
-            raise AgentError("a pod still has the volume mounted", "Run the command again when the pod has ended")
+            pod = f"the pod {writers[0].namespace}/{writers[0].pod}" if writers else "a pod"
+            raise AgentError(f"{pod} still has the volume mounted", "Run the command again when the pod has ended")
         time.sleep(0.5)
 
 
@@ -233,7 +243,9 @@ def _prepare(directory: Directory, target: Path, earlier: str, create: Callable[
     try:
         if directory.entries(target):  # for an archive without an entry for its top
             new.mkdir()
-            swap.copy_permissions(target, new)
+            status = target.stat()
+            os.chown(new, status.st_uid, status.st_gid)
+            new.chmod(stat.S_IMODE(status.st_mode))
         create(new)
     except BaseException:
         run_checked(*remove)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +17,7 @@ from nodebake.protocol.errors import AgentError
 
 from ..host import files
 from ..host.system import run_checked
+from . import file_copy, scan
 from .directory import RESERVED, Directory, without_links
 
 REPLACED = "replaced-"  # followed by a time, and by "+DIRECTORY" if only that directory was replaced
@@ -101,13 +101,6 @@ def target(directory: Directory, subdirectory: str) -> Path:
     return place
 
 
-def copy_permissions(source: Path, destination: Path) -> None:
-    """Give a directory the owner and the mode of another one."""
-    status = source.stat()
-    os.chown(destination, status.st_uid, status.st_gid)
-    destination.chmod(stat.S_IMODE(status.st_mode))
-
-
 def _name_for(subdirectory: str) -> str:
     suffix = f"+{quote(subdirectory, safe='')}" if subdirectory else ""
     return f"{REPLACED}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{suffix}"
@@ -125,7 +118,8 @@ def _swap_entries(directory: Directory, source: Path, aside: Path) -> None:
 
 
 def _move_entries(directory: Directory, source: Path, destination: Path) -> None:
-    copy_permissions(source, destination)
+    with scan.opened(source) as original, scan.opened(destination) as copy:
+        file_copy.update_metadata(original, copy, os.fstat(original))
     for entry in directory.entries(source):
         if entry.name == RESERVED:  # in a copy from another volume
             entry.rename(destination / f"{RESERVED}.restored")

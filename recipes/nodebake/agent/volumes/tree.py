@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import stat
 import tarfile
-from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import IO, cast
@@ -18,23 +17,21 @@ from ..host.system import run_checked
 from .program import Program
 
 CHUNK_BYTES = 1 << 20
+_ZEROS = bytes(CHUNK_BYTES)
 _RESERVE_BYTES = 1 << 30  # volumes may share their disk with etcd
 _SET_ID = stat.S_ISUID | stat.S_ISGID
 ATTRIBUTES = ("user.", "system.posix_acl_")  # an unprivileged pod can set these; others grant rights or hold our marks
 _ATTRIBUTE_KEYWORD = "SCHILY.xattr."  # in a pax header, as GNU tar 1.27 and later write it
 
 
-def pack_command(directory: Path, excluded: Sequence[str]) -> list[str]:
-    """Return the command that writes a directory to standard output, without the top-level entries in `excluded`.
+def pack_command(directory: Path) -> list[str]:
+    """Return the command that writes a directory to standard output.
 
     GNU tar opens each entry relative to its open parent, and with O_NOFOLLOW. So a pod cannot make it leave the
     directory, even by replacing an entry with a link meanwhile. Exit code 1 means only that files have changed.
     """
     options = ["--format=pax", "--numeric-owner", "--one-file-system", "--blocking-factor=128", "--warning=none"]
-    # restic finds the unchanged parts only if their order and their headers stay the same.
-    options += ["--sort=name", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime"]
     options += ["--xattrs", *(f"--xattrs-include={prefix}*" for prefix in ATTRIBUTES)]
-    options += ["--anchored", *(f"--exclude=./{name}" for name in excluded)]
     return ["tar", "--create", "--file=-", *options, f"--directory={directory}", "."]
 
 
@@ -151,7 +148,7 @@ class _Writer:
         if not self._root.exists():  # pg_basebackup has no entry for the top, and PostgreSQL checks its owner and mode
             self._root.mkdir(mode=0o750)
             os.chown(self._root, member.uid, member.gid)
-        require_room(self._root, member.size)
+        require_room(self._root, 0)
         path = self._locate(member.name)
         if path is None:
             self.left_out.append(member.name)
@@ -201,7 +198,13 @@ class _Writer:
 def _write_file(path: Path, member: tarfile.TarInfo, source: _Source) -> None:
     with path.open("wb") as file:
         for offset in range(0, member.size, CHUNK_BYTES):
-            file.write(source.read(min(CHUNK_BYTES, member.size - offset)))
+            chunk = source.read(min(CHUNK_BYTES, member.size - offset))
+            if _ZEROS.startswith(chunk):  # an archive has no holes, and the file may not fit its disk without them
+                file.seek(len(chunk), os.SEEK_CUR)
+            else:
+                require_room(path, len(chunk))
+                file.write(chunk)
+        file.truncate()
     os.chown(path, member.uid, member.gid)
     path.chmod(stat.S_IMODE(member.mode) & ~_SET_ID)
     os.utime(path, (member.mtime, member.mtime))

@@ -25,6 +25,7 @@ from nodebake.agent.volumes import on_node, watch
 from nodebake.agent.volumes.directory import BusyError, Directory, LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from tests.support import local_volumes
 
 pytestmark = pytest.mark.needs("root")
 
@@ -307,6 +308,37 @@ def test_a_mounted_volume_and_a_second_restore_are_refused(volume: Volume) -> No
     with pytest.raises(AgentError, match="still has the volume mounted"):
         volume.replace(NEW)
     assert read(volume.in_pod) == read(volume.directory.path) == OLD
+
+
+@pytest.mark.slow
+def test_a_restore_waits_for_a_pod_with_another_way_to_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(on_node, "_UNMOUNT_S", 0)
+    system = System(tmp_path)
+    with local_volumes.disk(tmp_path / "srv", "ext4", 16):
+        system.path(PATH).mkdir()
+        with (
+            local_volumes.container(system, system.path(PATH), "import time; print(flush=True); time.sleep(600)"),
+            pytest.raises(AgentError, match="the pod shop/db-0 still has the volume mounted"),
+        ):
+            on_node.replace_data(system, LocalVolume("pv", "worker-1", PATH, LONG_AGO), "", None)
+
+
+@pytest.mark.slow
+def test_the_top_of_a_mount_point_gets_the_attributes_of_the_new_data(tmp_path: Path) -> None:
+    def fill(new: Path) -> list[str]:
+        new.mkdir(exist_ok=True)
+        os.setxattr(new, "user.new", b"1")
+        return []
+
+    system = System(tmp_path)
+    with local_volumes.disk(system.path(PATH), "ext4", 16) as top:
+        (top / "file").touch()
+        os.setxattr(top, "user.old", b"1")
+        [aside] = on_node.replace_data(system, LocalVolume("pv", "worker-1", PATH, LONG_AGO), "", fill)["replaced"]
+        assert [name for name in os.listxattr(top) if name.startswith("user.")] == ["user.new"]
+        assert os.getxattr(aside, "user.old") == b"1"
 
 
 @pytest.mark.parametrize("subdirectory", ["link", "link/below", "../../etc", "{etc}"])

@@ -49,8 +49,8 @@ def unpack(data: bytes, destination: Path) -> list[str]:
     return tree.unpack(io.BytesIO(data + END), END, destination)
 
 
-def pack(directory: Path, *excluded: str) -> bytes:
-    return subprocess.run(tree.pack_command(directory, excluded), capture_output=True).stdout
+def pack(directory: Path) -> bytes:
+    return subprocess.run(tree.pack_command(directory), capture_output=True).stdout
 
 
 def listing(directory: Path) -> list[str]:
@@ -83,14 +83,11 @@ def test_a_directory_returns_as_it_was(tmp_path: Path) -> None:
     for path in (source, *source.rglob("*")):
         os.chown(path, 70, 3_000_000, follow_symlinks=False)
     deep.chmod(0o2770)
-    (source / "lost+found").mkdir()
     for path in (source, *source.rglob("*")):
         os.utime(path, (1_000_000_000, 1_000_000_000), follow_symlinks=False)
 
-    assert unpack(pack(source, "lost+found"), tmp_path / "copy") == []
+    assert unpack(pack(source), tmp_path / "copy") == []
 
-    (source / "lost+found").rmdir()
-    os.utime(source, (1_000_000_000, 1_000_000_000))
     assert listing(tmp_path / "copy") == listing(source)
     assert (tmp_path / "copy/.hard").read_bytes() == content
 
@@ -124,13 +121,6 @@ def test_an_archive_sets_no_privileged_attribute(tmp_path: Path) -> None:
     headers = {"SCHILY.xattr.trusted.nodebake.bound": "1", "SCHILY.xattr.security.other": "1"}
     unpack(archive(entry("program", pax_headers=headers)), tmp_path / "new")
     assert not {"trusted.nodebake.bound", "security.other"}.intersection(os.listxattr(tmp_path / "new/program"))
-
-
-def test_reading_a_file_does_not_change_its_archive(tmp_path: Path) -> None:
-    (tmp_path / "file").write_text("data")
-    first = pack(tmp_path)
-    os.utime(tmp_path / "file", ns=(1, (tmp_path / "file").stat().st_mtime_ns))
-    assert pack(tmp_path) == first
 
 
 @pytest.mark.needs("root")
@@ -212,8 +202,17 @@ def test_an_incomplete_archive_is_refused(tmp_path: Path, stream: bytes) -> None
         tree.unpack(io.BytesIO(stream), END, tmp_path / "new")
 
 
-def test_a_file_larger_than_the_free_space_is_not_begun(tmp_path: Path) -> None:
-    header = entry("huge", size=tree.usable_bytes(tmp_path) * 2).tobuf(tarfile.GNU_FORMAT)
+def test_only_data_needs_room_and_holes_stay_holes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sparse = tmp_path / "source/sparse"
+    sparse.parent.mkdir()
+    with sparse.open("wb") as file:
+        os.pwrite(file.fileno(), b"data", 3 * tree.CHUNK_BYTES)
+        file.truncate(6 * tree.CHUNK_BYTES + 1)
+    monkeypatch.setattr(tree, "usable_bytes", lambda _: 2 * tree.CHUNK_BYTES)
+    unpack(pack(sparse.parent), tmp_path / "copy")
+    assert (tmp_path / "copy/sparse").read_bytes() == sparse.read_bytes()
+    assert (tmp_path / "copy/sparse").stat().st_blocks * 512 < 2 * tree.CHUNK_BYTES
+
+    monkeypatch.setattr(tree, "usable_bytes", lambda _: 1000)
     with pytest.raises(AgentError, match="not enough free space"):
-        unpack(header, tmp_path / "new")
-    assert not (tmp_path / "new/huge").exists()
+        unpack(pack(sparse.parent), tmp_path / "other")
