@@ -29,7 +29,6 @@ from .entrance import Entrance
 VOLUME = "/volume"  # the path of the files in a snapshot
 RESTORED = "/restored"  # the target of a restore, which has the directory at VOLUME
 
-_NAMESPACES = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child")
 _VARIABLES = {
     "PATH": "/usr/bin:/bin",
     "HOME": "/tmp",  # noqa: S108 - the sandbox has its own
@@ -161,7 +160,7 @@ def _sandboxed(system: System, way: Entrance, arguments: Sequence[str], *, has_d
         capabilities = list(_Capability) if is_restore else [_Capability.DAC_OVERRIDE]
         script = [sys.executable, "-BIS", str(Path(__file__).with_name("sandbox.py"))]
         script += [json.dumps(mounts), json.dumps(capabilities)]
-        yield [*_NAMESPACES, *script, str(restic), cache_option, *_OPTIONS, *arguments]
+        yield [*script, str(restic), cache_option, *_OPTIONS, *arguments]
 
 
 class _Output(threading.Thread):

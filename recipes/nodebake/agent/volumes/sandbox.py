@@ -1,4 +1,4 @@
-"""Run a program that sees only the given files. This script runs in new namespaces, see confined.py.
+"""Run a program that sees only the given files. confined.py starts this script.
 
 A pod can replace a directory of its volume with a link at any moment, and a snapshot can name any path. Neither leads
 anywhere if the root directory has nothing else. The script uses only the standard library, so that it starts quickly.
@@ -9,16 +9,21 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import select
+import signal
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-# From linux/mount.h and linux/prctl.h
+# From linux/sched.h, linux/mount.h and linux/prctl.h
+_NAMESPACES = 0x20000 | 0x8000000 | 0x20000000 | 0x40000000  # mounts, IPC, process IDs and network
 _READ_ONLY = 1
 _NO_SETUID_OR_DEVICES = 2 | 4
 _REMOUNT = 32
 _BIND = 4096
+_ALL_PRIVATE = 16384 | 262144
 _DETACH = 2
+_SIGNAL_AT_PARENTS_END = 1
 _HAS_CAPABILITY = 23
 _DROP_CAPABILITY = 24
 _NO_NEW_PRIVILEGES = 38
@@ -26,6 +31,23 @@ _NO_NEW_PRIVILEGES = 38
 _ROOT = "/run"  # any directory: the mount is private
 _TEMPORARY_FILES = b"size=1g,mode=0700"  # restic keeps each file there until its upload has finished
 _LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+def isolate() -> None:
+    """Return in a child process with new namespaces. The parent passes on its exit code, and takes it along if killed.
+
+    The program unshare does the same, but Ubuntu's AppArmor profile for it can forbid the mounts of its children.
+    """
+    _call("unshare", _NAMESPACES)
+    _call("mount", None, b"/", None, _ALL_PRIVATE, None)
+    parent_has_ended, held_by_parent = os.pipe()
+    if child := os.fork():
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        os._exit(code if code >= 0 else 128 - code)
+    os.close(held_by_parent)
+    _call("prctl", _SIGNAL_AT_PARENTS_END, signal.SIGKILL, 0, 0, 0)
+    if select.select([parent_has_ended], [], [], 0)[0]:  # too early for the signal
+        sys.exit(1)
 
 
 def enter(mounts: Sequence[tuple[str, str, bool]]) -> None:
@@ -72,6 +94,7 @@ def _call(function: str, *arguments: bytes | int | None) -> None:
 
 
 if __name__ == "__main__":
+    isolate()
     enter(json.loads(sys.argv[1]))
     keep_only(json.loads(sys.argv[2]))
     os.execv(sys.argv[3], sys.argv[3:])  # noqa: S606
