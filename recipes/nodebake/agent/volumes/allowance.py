@@ -1,7 +1,8 @@
-"""Decide how much one copy may write, so that a large claim cannot stop the backups of etcd and of other claims."""
+"""Decide how much one copy may write, so that a large namespace cannot stop the backups of etcd and of others."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
 
 from nodebake.protocol.errors import AgentError
@@ -11,15 +12,23 @@ from .copier import RAISE_LIMIT
 from .repository import REMEDY, Repository, RepositoryError
 
 RESERVE = 1 << 30  # bytes that stay free on a mounted target, for etcd's backups and for restic's cleanup
-_SHARE = 10  # a claim leaves a tenth of its repository's size free, in addition to the reserve
+_SHARE = 10  # a namespace leaves a tenth of its repositories' size free, in addition to the reserve
+_INCREMENT = 100  # a namespace of any size may still take a hundredth of the room in one run
 _OVERHEAD = 64 << 20  # bytes beyond a limit, for the lists of files
 
 
 class Allowance:
-    """The bytes that a node may add to a repository in one job. `limit` is that of the claim's namespace."""
+    """The bytes that a node may add to a repository in one job.
 
-    def __init__(self, repository: Repository, limit: int | None) -> None:
+    Args:
+        repository: The claim's repository.
+        limit: The limit of the claim's namespace.
+        siblings: The names of the namespace's other repositories.
+    """
+
+    def __init__(self, repository: Repository, limit: int | None, siblings: Sequence[str]) -> None:
         self._repository = repository
+        self._names = [repository.name, *siblings]
         self._limit = limit
         self._written = 0
 
@@ -34,17 +43,22 @@ class Allowance:
                 raise RepositoryError(
                     f"the backup target is full: less than {RESERVE >> 20} MiB would stay free", REMEDY
                 )
-            # The whole repository counts, because each retry would otherwise take most of the rest.
-            if room < space.total / _SHARE and room < (taken := self._stored + self._written) / _SHARE:
+            is_small = self._written + size <= room / _INCREMENT / len(self._names)
+            is_tight = room < space.total / _SHARE
+            # All repositories count, because each retry and each further claim would otherwise take most of the rest.
+            if is_tight and not is_small and room < (taken := self._stored + self._written) / _SHARE:
                 raise AgentError(
-                    f"the backup target is too full for this claim: its copies take {taken / 1e6:.0f} MB,"
-                    f" and the last {room / 1e6:.0f} MB are for smaller claims",
-                    "Use a larger target, or delete data from the claim",
+                    f"the backup target is too full for this claim: its namespace's copies take {taken / 1e6:.0f} MB,"
+                    f" and the last {room / 1e6:.0f} MB are for smaller namespaces",
+                    "Use a larger target, or remove copies of this namespace",
                 )
         self._written += size
 
     @cached_property
     def _stored(self) -> int:
-        """The bytes of the repository before this job."""
-        with storage.opened(self._repository.target, self._repository.name, is_writable=False) as files:
-            return max(0, sum(files.listing("data").values()) - self._written)
+        """The bytes of the namespace's repositories before this job."""
+        total = 0
+        for name in self._names:
+            with storage.opened(self._repository.target, name, is_writable=False) as files:
+                total += sum(files.listing("data").values())
+        return max(0, total - self._written)

@@ -144,7 +144,9 @@ class Saver:
         command = claim.coverage.command
         tags = {"claim": claim.name, "uid": claim.uid, "node": _node_of(claim)}
         tags["directory"] = command.directory if command else ""
-        return Order(claim, repository, tags, self._parent(claim, repository), limit)
+        entries = self._contents.index.entries()
+        siblings = {entry.repository for moment, entry in entries if moment.namespace == claim.namespace} - {name}
+        return Order(claim, repository, tags, self._parent(claim, repository), limit, tuple(sorted(siblings)))
 
     def _parent(self, claim: Claim, repository: Repository) -> Taken | None:
         copies = [copy for copy in self._copies(claim) if copy.repository == repository]

@@ -68,6 +68,7 @@ class Order:
         tags: The tags of the snapshot, name -> value.
         parent: The last copy in this repository, or None to read everything.
         limit: The largest size of the copy in bytes, if the namespace has one.
+        siblings: The names of the namespace's other repositories, also those of deleted claims.
     """
 
     claim: Claim
@@ -75,6 +76,7 @@ class Order:
     tags: dict[str, str]
     parent: Taken | None
     limit: int | None
+    siblings: tuple[str, ...] = ()
 
 
 def take(api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Event) -> list[Taken | AgentError]:
@@ -123,7 +125,7 @@ def _take_on(
         with ExitStack() as cleanup:
             tasks = []
             for order in orders:
-                allowance = Allowance(order.repository, order.limit)
+                allowance = Allowance(order.repository, order.limit, order.siblings)
                 opened = gateway.opened(order.repository, node_name, allowance.admit)
                 gates[order.claim.name], access = cleanup.enter_context(opened)
                 tasks.append(_task(order, access))
