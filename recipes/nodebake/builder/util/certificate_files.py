@@ -31,6 +31,7 @@ _END: Final = re.compile(r"-----END ([A-Z0-9 #]+)-----")
 _CERTIFICATE_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "PKCS7", "PKCS #7 SIGNED DATA", "CMS")
 _PRIVATE_KEY: Final = re.compile(rb"PRIVATE KEY( BLOCK)?-----|SSH2 ENCRYPTED PRIVATE KEY|PuTTY-User-Key-File-\d")
 _DER_SEQUENCE: Final = b"\x30"
+_JAVA_KEYSTORES: Final = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
 _COPY_AGAIN: Final = "Copy it again, with the whole BEGIN and END lines."
 
 # The library warns of serial numbers that are zero, as in several public roots, and of the BER in Windows' files.
@@ -63,6 +64,10 @@ def certificates(file: Path, *, for_go: bool = True) -> list[x509.Certificate]:
         loaded = [item.certificate for item in (archive.cert, *archive.additional_certs) if item]
     if loaded:
         return _checked(loaded, Location(file)) if for_go else loaded
+    if data.startswith(_JAVA_KEYSTORES):
+        remedy = f"Convert it: keytool -list -rfc -keystore {_name(file)} > converted.pem"
+        raise BakeError("cannot read a certificate: the file is a Java keystore", where=Location(file), remedy=remedy)
+    _refuse_illegal_name(data, x509.load_der_x509_certificate, Location(file))
     return certificates_in(_text(data, file, "a certificate"), file, for_go=for_go)
 
 
@@ -73,7 +78,8 @@ def certificates_in(text: str, file: Path, *, for_go: bool = True) -> list[x509.
     for block in blocks:
         if block.label == "TRUSTED CERTIFICATE":
             problem = "cannot read a certificate with OpenSSL's trust settings: other programs cannot obey them"
-            remedy = f"To trust the CA for all purposes, run: openssl x509 -in {_name(file)} -out ca.pem"
+            command = f"openssl storeutl -certs -out converted.pem {_name(file)}"
+            remedy = f"To trust each CA in the file for all purposes, even a rejected one, run: {command}"
             raise BakeError(problem, where=block.where, remedy=remedy)
         if block.label not in _CERTIFICATE_LABELS:
             continue
@@ -81,6 +87,7 @@ def certificates_in(text: str, file: Path, *, for_go: bool = True) -> list[x509.
         loaded = _first(block.pem("CERTIFICATE"), x509.load_pem_x509_certificates)
         loaded = loaded or _first(block.pem("PKCS7"), pkcs7.load_pem_pkcs7_certificates)
         if not loaded:
+            _refuse_illegal_name(block.pem("CERTIFICATE"), x509.load_pem_x509_certificate, block.where)
             raise BakeError("cannot read a certificate: it is damaged", where=block.where, remedy=_COPY_AGAIN)
         result += _checked(loaded, block.where) if for_go else loaded
     if not result:
@@ -142,6 +149,17 @@ def _first(data: bytes, *loaders: Callable[[bytes], _T]) -> _T | None:
     return None
 
 
+def _refuse_illegal_name(data: bytes, load: Callable[[bytes], object], where: Location) -> None:
+    """Name a flaw of some old CAs. Go and OpenSSL tolerate it, so nobody would believe that the file is damaged."""
+    try:
+        load(data)
+    except _INVALID as error:
+        if "PrintableString" in str(error):
+            problem = "cannot read a certificate: a name has a character, such as * or &, that PrintableString forbids"
+            remedy = "Have the certificate issued again with UTF8String in its names, or remove it."
+            raise BakeError(problem, where=where, remedy=remedy) from None
+
+
 def _pkcs12(data: bytes, file: Path, option: str) -> pkcs12.PKCS12KeyAndCertificates | None:
     """Return the content of a .pfx or .p12 file, or None for any other file."""
     try:
@@ -154,6 +172,13 @@ def _pkcs12(data: bytes, file: Path, option: str) -> pkcs12.PKCS12KeyAndCertific
 
 
 def _text(data: bytes, file: Path, wanted: str) -> str:
+    if b"-----BEGIN" in data:  # which rules out UTF-16
+        if b"\0" in data:  # decoding it as UTF-16 would hide the other parts
+            problem = f"cannot read {wanted}: the file joins PEM text with UTF-16 or binary data"
+            remedy = "Save each part as PEM in UTF-8, and join the parts again."
+            line = data.partition(b"\0")[0].count(b"\n") + 1
+            raise BakeError(problem, where=Location(file, line), remedy=remedy)
+        data = data.decode(errors="replace").encode()  # OpenSSL writes the names between the objects in Latin-1
     try:
         return text_files.decode(data, file, wanted)
     except BakeError:

@@ -6,6 +6,7 @@ import base64
 import json
 import re
 import shlex
+import ssl
 import subprocess
 import sys
 import textwrap
@@ -49,6 +50,7 @@ TEXT_FORMS = {
     "one line": lambda text: text.replace("\n", " ").encode(),
     "no line ends": lambda text: text.replace("\n", "").encode(),
     "comments": lambda text: f"Bag Attributes\n  name: Müller\n{text}password: hunter2\n".encode(),
+    "comments in Latin-1": lambda text: f"Bag Attributes\n  friendlyName: Müller\n{text}".encode("latin-1"),
 }
 
 
@@ -72,6 +74,11 @@ USES = (
     "registries: [{host: r.test, ca: root.cer}]",
     "monitoring: {syslog: {server: 192.168.10.2, ca: root.cer}}",
 )
+
+
+def with_asterisk(pem):
+    """Return a certificate as DER, with a common name that is a PrintableString and begins with *."""
+    return re.sub(rb"(?s)(\x55\x04\x03)\x0c(.).", b"\\1\x13\\2*", FORMS["DER"](pem))
 
 
 @pytest.fixture
@@ -135,6 +142,11 @@ def test_no_certificate_of_a_bundle_is_skipped(tmp_path, pem, use, damage, messa
         (lambda pem: b"", "no line begins with -----BEGIN"),
         (lambda pem: pem.replace("CERTIFICATE", "X509 CRL").encode(), "there is only X509 CRL"),
         (lambda pem: FORMS["DER"](pem)[:-9], "binary file is damaged"),
+        (lambda pem: pem.encode("utf-16") + 2 * pem.encode(), "joins PEM text with UTF-16"),
+        (lambda pem: pem.encode() + FORMS["DER"](pem), "joins PEM text with UTF-16 or binary data"),
+        (lambda pem: b"\xfe\xed\xfe\xed\0\0\0\2", "is a Java keystore"),
+        (with_asterisk, "PrintableString forbids"),
+        (lambda pem: ssl.DER_cert_to_PEM_cert(with_asterisk(pem)).encode(), "PrintableString forbids"),
         (lambda pem: bytes(5 << 20), "larger than 4 MiB"),
     ],
 )
@@ -142,6 +154,14 @@ def test_an_error_says_what_the_file_is(tmp_path, pem, content, message):
     (tmp_path / "root.cer").write_bytes(content(pem))
     with pytest.raises(BakeError, match=message):
         certificate_files.certificates(tmp_path / "root.cer")
+
+
+def test_the_remedy_for_trust_settings_keeps_the_whole_bundle(tmp_path, pem):
+    (tmp_path / "root.cer").write_text(2 * pem.replace("CERTIFICATE", "TRUSTED CERTIFICATE"))
+    with pytest.raises(BakeError) as caught:
+        certificate_files.certificates(tmp_path / "root.cer")
+    subprocess.run(shlex.split(caught.value.remedy.partition(": ")[2]), cwd=tmp_path, check=True)
+    assert certificate_files.certificates(tmp_path / "converted.pem") == certificates(2 * pem)
 
 
 @pytest.mark.slow
