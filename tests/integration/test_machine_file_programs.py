@@ -37,6 +37,9 @@ VALID = {
     "/etc/udev/rules.d/a.rules": 'KERNEL=="a" GROUP="vendor", RUN+="/opt/a"\n',
     "/etc/sudoers.d/ops": "%ops ALL=(ALL) NOPASSWD: ALL\n",
     "/etc/ssh/sshd_config.d/ssh.conf": "Banner /etc/issue\nRSAAuthentication no\nMatch User a\n  X11Forwarding no\n",
+    "/etc/ssh/sshd_config.d/command.conf": "AuthorizedKeysCommand /opt/a\n",
+    "/etc/ssh/sshd_config.d/user.conf": "AuthorizedKeysCommandUser nobody\n",
+    f"{UNITS}/escape.service": "[Service]\nExecStart=/bin/grep 'a\\.b' /etc/hosts\n",
     "/etc/tmpfiles.d/tmp.conf": "d /run/a 0750 vendor vendor -\nL /opt/%m - - - - /a\nC /etc/b - - - - /usr/share/b\n",
     "/etc/sysusers.d/users.conf": "u vendor -\nm vendor disk\n",
 }

@@ -21,6 +21,7 @@ _CONFIGURATION: Final = re.compile(
     """,
     re.VERBOSE,
 )
+_COMMENT: Final = re.compile(rb"(?m)^[ \t]*[#;].*")
 _ELF: Final = b"\x7fELF"
 _SCRIPT: Final = b"#!"
 _SHELL: Final = re.compile(rb"#![ \t]*\S*/(env +)?(ba|da)?sh\b")
@@ -56,7 +57,8 @@ def read(source: Path, target: str) -> bytes:
         text = text_files.decode(data, source, "the file")
     except BakeError:
         if is_configuration and b"\r\n" in data and b"\0" not in data:  # text in a code page of Windows
-            raise
+            text_files.decode(_COMMENT.sub(b"", data), source, "the file")  # the code page does not matter in comments
+            return data.replace(b"\r\n", b"\n")
         return data
     if text.startswith(_SCRIPT.decode()):
         problem = "cannot start this script on Linux: it begins with a byte order mark"

@@ -77,6 +77,12 @@ def test_an_encoding_that_cannot_work_is_refused(tmp_path, path, data, message):
     assert message in problem
 
 
+def test_a_comment_may_be_in_a_code_page_of_windows(tmp_path):
+    text = with_files(tmp_path, {UNIT: "# Müller\r\n[Unit]\r\n".encode("cp1252")})
+    [file] = load(tmp_path, text).node("w1").system.files
+    assert file.data == "# Müller\n[Unit]\n".encode("cp1252")
+
+
 @pytest.mark.parametrize("path", ["/etc/sudoers.d/a.conf", "/etc/udev/rules.d/a.rules.txt", f"{UNIT}.d/override"])
 def test_a_name_that_its_program_ignores_gives_a_warning(tmp_path, path):
     assert f"ignored-file:{path}" in [item.name for item in load(tmp_path, with_files(tmp_path, {path: b""})).warnings]

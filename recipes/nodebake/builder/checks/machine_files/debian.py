@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -20,6 +21,7 @@ from nodebake.builder.util.warning_kinds import Kind
 _TYPES: Final = "automount|mount|path|service|slice|socket|swap|target|timer"
 _UNIT: Final = re.compile(rf"{UNIT_FOLDER}/(?P<name>([^/]+\.)?({_TYPES}))(\.d/[^/]+\.conf)?")
 _IGNORED: Final = re.compile(r"(?i)ignoring|invalid|neither|failed|unknown|unbalanced")  # other lines are advice
+_KEPT: Final = "Ignoring unknown escape sequences"  # systemd passes the backslash on, and runs the command
 _SSHD_ADVICE: Final = re.compile("(?i)deprecated|unsupported option")
 
 
@@ -98,10 +100,20 @@ def _of_file(tools: Tools, checker: _Checker, path: str, root: Path) -> Iterator
     if status == 0:
         return
     messages = [(line, text) for line, text in _messages(output, root, path) if not _SSHD_ADVICE.match(text)]
-    if not messages and checker.name == "sshd":  # it has checked the settings together
+    if not messages and checker.name == "sshd" and not _drop_ins_pass_together(tools, program, options, path, root):
         yield Objection(path, None, f"sshd rejects this file: {output.strip().replace(str(root), '')}")
     for line, text in messages:
         yield Objection(path, line, f"{checker.name} rejects this line: {text}", warning=checker.warning)
+
+
+def _drop_ins_pass_together(tools: Tools, sshd: str, options: list[str], path: str, root: Path) -> bool:
+    """Return whether sshd accepts a drop-in with the others, which may have a setting that the drop-in needs."""
+    folder = path.rpartition("/")[0]
+    if not folder.endswith(".d"):
+        return False
+    _write(root, "sshd_config", f'Include "{glob.escape(str(root))}{folder}/*.conf"\n'.encode())
+    status, _ = _call(tools, sshd, *options, str(root / "sshd_config"))
+    return status == 0
 
 
 def _of_unit(tools: Tools, written: str, path: str, files: Collection[str], root: Path) -> Iterator[Objection]:
@@ -112,7 +124,11 @@ def _of_unit(tools: Tools, written: str, path: str, files: Collection[str], root
         _write(root, f"{UNIT_FOLDER}/{name}", b"[Unit]\n")
     options = (f"--root={root}", "--man=no", "--generators=no", "--recursive-errors=no")
     _, output = _call(tools, "usr/bin/systemd-analyze", "verify", *options, "--", name)
-    messages = [(line, text) for line, text in _messages(output, root, path) if _IGNORED.search(text)]
+    messages = [
+        (line, text)
+        for line, text in _messages(output, root, path)
+        if _IGNORED.search(text) and not text.startswith(_KEPT)
+    ]
     refusal = re.search(rf"(?m)^{re.escape(name)}: (.*?)\.? Refusing|failed to load properly|has fatal error", output)
     if refusal and is_complete and (messages or refusal[1]):
         line, text = messages[0] if messages else (None, "")
