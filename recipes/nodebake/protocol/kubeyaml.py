@@ -122,6 +122,8 @@ def _documents(text: str) -> Iterator[tuple[int, str | dict[str, Any]]]:
             lines = []
             first = number
             line = line if _SEPARATOR.match(line) else ""  # ---# is a separator to kubectl, and text to YAML
+        elif lines == ["\n"]:  # joined files keep their byte order marks, and kubectl parses each document separately
+            line = line.removeprefix("\ufeff")
         lines.append(line.removesuffix("\r") + "\n")  # the last line break may belong to a block scalar
     yield first, "".join(lines)
 

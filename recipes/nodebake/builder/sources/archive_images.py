@@ -98,7 +98,7 @@ def _refusal(path: Path, cluster: Cluster, error: InvalidArchive | OSError) -> B
         remedy = error.remedy or remedy
     if isinstance(error, Unnamed):
         remedy = 'Give the image the name that your pods use: {image: PATH, name: "REGISTRY/NAME:TAG"}'
-    elif re.search(r"\.(part)?\d{2,3}$", path.name):
+    elif re.search(r"[._-](part[._-]?)?(\d{2,3}|a[a-z])$", path.name):
         remedy = f"If the file is a part of a split archive, join all parts with cat. Otherwise: {SAVE_AGAIN}"
     where = cluster.origin_of(str(path)).where or path
     return BakeError(f"cannot use the images in {path}: {reason}", where=where, remedy=remedy)

@@ -75,7 +75,7 @@ def entries(file: Path, what: str) -> Iterator[tuple[Location, str]]:
         BakeError: As for read(), or an entry contains an invisible character.
     """
     for number, line in enumerate(read(file, what).split("\n"), 1):
-        entry = line.strip()
+        entry = line.removeprefix("\ufeff").strip()  # joined files keep their byte order marks
         if not entry or entry.startswith("#"):
             continue
         if character := first_invisible(entry.replace("\t", " ")):

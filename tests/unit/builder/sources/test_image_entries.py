@@ -15,6 +15,7 @@ from nodebake.builder.sources import archive_images, known_hosts
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError, single_errors
 from tests.support.build_host import FILE, Host
+from tests.support.cluster_files import cluster, load
 from tests.support.image_archives import directory_of, docker, merged, oci, tar_of
 from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
 
@@ -224,3 +225,10 @@ def test_validate_opens_each_archive_and_says_what_it_leaves_out(site, tmp_path)
     assert not result.errors and "[omitted-images:all.tar]" in result.text
     assert "Only a build checks: that registries have the images" in result.text
     assert not (tmp_path / "build").exists()
+
+
+@pytest.mark.parametrize("name", ["a.tar.001", "a.tar.aa", "a.tar.part-ab"])
+def test_a_part_of_a_split_archive_has_its_own_remedy(tmp_path, name):
+    (tmp_path / name).write_bytes(bytes(range(256)) * 8)
+    with pytest.raises(BakeError, match="join all parts"):
+        archive_images.read(tmp_path / name, load(tmp_path, cluster(f"images: [./{name}]")))

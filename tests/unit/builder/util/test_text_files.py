@@ -49,3 +49,8 @@ def test_a_list_has_comments_and_no_invisible_characters(tmp_path):
     assert (where.line, entry) == (3, "one")
     with pytest.raises(BakeError, match=r"file:4:4: .* U\+200B \(ZERO WIDTH SPACE\)"):
         next(entries)
+
+
+def test_joined_lists_may_each_have_a_byte_order_mark(tmp_path):
+    (tmp_path / "file").write_bytes("one\r\n".encode("utf-8-sig") + "two\r\n".encode("utf-8-sig"))
+    assert [entry for _, entry in text_files.entries(tmp_path / "file", "the list")] == ["one", "two"]
