@@ -84,8 +84,8 @@ def of_namespace(contents: Contents, namespace: str, unfinished: dict[str, float
                 prune(contents, repositories[name])
         except AgentError as error:
             errors[name] = error
-    for error in errors.values():
-        raise error
+    if errors:
+        raise next(iter(errors.values()))
 
 
 def of_cluster(contents: Contents, claim_uids: Collection[str], *, is_thorough: bool) -> None:
