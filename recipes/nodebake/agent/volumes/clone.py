@@ -172,7 +172,7 @@ class Clone:
 
     def _write(self, original: int, directory: int, name: str, status: os.stat_result) -> None:
         # A file that root has given to a pod's user must not become a setuid file while that user has it open.
-        is_reusable = not self.shares_data and not status.st_mode & (stat.S_ISUID | stat.S_ISGID)
+        is_reusable = not status.st_mode & (stat.S_ISUID | stat.S_ISGID)
         file = scan.open_entry(directory, name, stat.S_IFREG, os.O_RDWR) if is_reusable else None
         if file is None:
             _unlink(directory, name)

@@ -21,16 +21,18 @@ _LIBC.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, 
 
 
 def share_data(source: int, copy: int, status: os.stat_result, check: Callable[[], None]) -> None:
-    """Let an empty file share the blocks of `source`, whose earlier status is `status`.
+    """Let `copy` share the blocks of `source`, whose earlier status is `status`.
 
     The kernel blocks all writes to `source` while it works, for a time that grows with the number of extents. So the
-    file is shared in pieces, and `check` is called for each piece.
+    file is shared in pieces, and `check` is called for each piece. XFS skips the extents that `copy` shares already, so
+    updating a clone of a fragmented file is many times faster than making a new one.
     """
     size = status.st_size
     if size > _PIECE_BYTES:
         _write_back(source)  # at once, and without blocking the writers
+    os.ftruncate(copy, size)
     end = 0
-    while (data := _seek(source, end, os.SEEK_DATA, size)) < size:
+    while (data := _next_data(source, copy, end, size)) < size:
         check()
         start = data - data % _PIECE_BYTES
         end = start + _PIECE_BYTES
@@ -41,8 +43,6 @@ def share_data(source: int, copy: int, status: os.stat_result, check: Callable[[
             if error.errno != errno.EINVAL or (current.st_size, current.st_ctime_ns) == (size, status.st_ctime_ns):
                 raise
             return  # the file was truncated, so the next update copies it again
-    if os.fstat(copy).st_size < size:  # the file ends with a hole
-        os.ftruncate(copy, size)
 
 
 def share_range(source: int, copy: int, start: int, length: int) -> None:
@@ -58,7 +58,7 @@ def update_data(source: int, copy: int, size: int, check: Callable[[], None]) ->
     _write_back(source)
     os.ftruncate(copy, size)
     end = 0
-    while (start := min(_seek(file, end, os.SEEK_DATA, size) for file in (source, copy))) < size:
+    while (start := _next_data(source, copy, end, size)) < size:
         end = max(start + 1, *(_seek(file, start, os.SEEK_HOLE, size) for file in (source, copy)))
         for offset in range(start, end, _CHUNK_BYTES):
             check()
@@ -83,6 +83,11 @@ def _write_back(file: int) -> None:
     """Write the dirty pages, so that the next write through mmap changes the ctime. fdatasync would take longer."""
     if _LIBC.sync_file_range(file, 0, 0, _WRITE_AND_WAIT):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _next_data(source: int, copy: int, offset: int, size: int) -> int:
+    """Return the next offset at which either file has data, or `size`. The source may have got a hole."""
+    return min(_seek(file, offset, os.SEEK_DATA, size) for file in (source, copy))
 
 
 def _seek(file: int, offset: int, whence: int, size: int) -> int:

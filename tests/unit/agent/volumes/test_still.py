@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import mmap
 import os
+import random
 import re
 import shutil
 import signal
@@ -405,6 +406,31 @@ def test_a_clone_follows_every_kind_of_change(any_node):
             os.setxattr(data / "a", f"user.step{number}", b"value")
             settle(clone)
             assert described(clone.path) == described(data), step
+
+
+def test_a_clone_follows_random_changes_inside_a_file(any_node, monkeypatch):
+    monkeypatch.setattr(file_copy, "_PIECE_BYTES", 1 << 20)
+    choice = random.Random(1)  # noqa: S311
+    identities = set()
+    with ExitStack() as stack:
+        clone = new_clone(any_node, stack)
+        file = stack.enter_context((any_node.disk / "data/table").open("w+b", buffering=0))
+        for _ in range(25):
+            for _ in range(choice.randrange(1, 6)):
+                offset = choice.randrange(20 << 20)
+                length = choice.choice([1, 5000, 3 << 20])
+                action = choice.choice(["write", "write", "truncate", "--punch-hole", "--zero-range", "--keep-size"])
+                if action == "write":
+                    os.pwrite(file.fileno(), choice.randbytes(length), offset)
+                elif action == "truncate":
+                    file.truncate(offset)
+                else:
+                    subprocess.run(["fallocate", action, f"-o{offset}", f"-l{length}", file.name], check=True)
+            settle(clone)
+            is_equal = (clone.path / "table").read_bytes() == Path(file.name).read_bytes()
+            assert is_equal
+            identities.add(os.fstat(stack.enter_context((clone.path / "table").open()).fileno()).st_ino)
+    assert len(identities) == 1, "a new clone of a fragmented file would take seconds"
 
 
 def test_an_interrupted_update_is_repeated(node):
