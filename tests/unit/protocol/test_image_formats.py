@@ -179,13 +179,13 @@ def test_a_directory_without_digests_is_refused(tmp_path):
     ("content", "description"),
     [
         (b"<html>Please log in</html>\n", "an HTML page"),
-        (gzip.compress(b"\n<!DOCTYPE html>"), "an HTML page"),
+        (gzip.compress(b"\n<!DOCTYPE html>", mtime=0), "an HTML page"),
         (b'<?xml version="1.0"?><Error><Code>AccessDenied</Code></Error>', "an XML"),
         (b'{"errors": []}', "a JSON document"),
         (b"", "an empty file"),
         (b"version https://git-lfs.example/spec/v1\n", "pointer of Git LFS"),
         (b"nginx:1\n", "a text file"),
-        (gzip.compress(gzip.compress(bytes(2000))), "compressed twice"),
+        (gzip.compress(gzip.compress(bytes(2000), mtime=0), mtime=0), "compressed twice"),
         (("blobs/" + "\0" * 500).encode("utf-16"), "PowerShell.* -o FILE"),
     ],
 )
