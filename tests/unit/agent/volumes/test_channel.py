@@ -50,7 +50,10 @@ def test_a_program_whose_control_plane_is_gone_cleans_up_and_ends(ending: str) -
             node.stdin.close()
         elif ending != "silent":
             node.send_signal(signal.SIGTERM)
-        node.wait(30)
+        try:
+            node.wait(30)
+        finally:
+            node.kill()
         assert b"cleaned up" in first_line + node.stdout.read()
 
 
