@@ -33,6 +33,7 @@ SEEDS = range(12)  # more than the largest enum has members
 NOT_SHARED = (
     "builder.",  # a build host refuses the site of a later version
     "agent.etcd.member.data._ENDING_FILE",  # exists only while one command runs
+    "agent.volumes.transfer._ANSWERS",  # the previous release has no such program on its nodes
     "protocol.target.TARGET",  # is read as a part of the cluster's record and of the rollout
     "agent.install.accounts._MANAGED",  # name -> bool, which has no fields
     "agent.update.coordinator.readiness._BASELINE",  # title -> number, which has no fields

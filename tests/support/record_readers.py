@@ -21,7 +21,7 @@ from nodebake.agent.content.node_users import NodeUsers
 from nodebake.agent.controller import inventory, inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger, release_rollback, releases
 from nodebake.agent.controller.checkpoint import Checkpoint, Kind
-from nodebake.agent.etcd import backups, database, uploads
+from nodebake.agent.etcd import backups, database
 from nodebake.agent.etcd.member import data, peers, recover, roster
 from nodebake.agent.host import data_disks, generations, identity
 from nodebake.agent.host.system import System
@@ -41,6 +41,11 @@ from nodebake.protocol.installer_settings import Settings
 from nodebake.protocol.parts import PartDescription
 from nodebake.protocol.rollout import MachineReport, Rollout
 from nodebake.protocol.target import Build
+
+try:
+    from nodebake.agent.etcd import uploads
+except ImportError:  # the previous release has these functions in another module
+    from nodebake.agent.etcd import backup_target as uploads
 
 BUILD = Build(Generation(1, "a" * 12))
 BACKUP = "/backup"
