@@ -22,6 +22,7 @@ from tests.bench import (
     scale,
     sites,
     updates,
+    volumes,
 )
 from tests.conftest import ROOT
 
@@ -41,6 +42,7 @@ BENCHMARKS = {
     "pulls": (pulls, "nodes"),
     "flood": (flood, None),
     "restore": (restore, "scale"),
+    "volumes": (volumes, None),
 }
 
 

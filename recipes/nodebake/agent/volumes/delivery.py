@@ -33,7 +33,7 @@ def deliver(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
         if isinstance(source, Copy) and not source.is_archive:
             if (result := _deliver_snapshot(api, volume, source)) != LACKS_RESTIC:
                 return result
-            log.info("%s lacks restic, so the restore is slower and fills holes", volume.node)
+            log.info("%s lacks restic, so the restore is slower", volume.node)
         return _deliver_archive(api, volume, source)
     except channel.OutdatedNode:
         # A worker may still run 0.4.0 during an update, or after its installation from an older ISO.
