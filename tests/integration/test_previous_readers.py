@@ -89,6 +89,7 @@ def test_the_previous_release_reads_the_same(machines: dict[Path, dict[str, Any]
     output = json.loads(result.stdout)
     assert output["version"] == PREVIOUS.version
     for root, previous in zip(machines, output["machines"], strict=True):
+        assert previous["repository"]["record"].pop("checked") == 0, "only the previous release keeps this time here"
         for name, record in plain(read_all(root)).items():
             assert previous[name] == known_part(record, previous[name]), name
 
