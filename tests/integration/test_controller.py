@@ -1472,7 +1472,7 @@ def test_reverted_changes_are_repeated_less_and_less_often(plane: Stand) -> None
             started = time.monotonic()
             for _ in range(6):
                 change_back()
-            assert time.monotonic() - started > 0.25 + 0.5 + 1 + 2
+            assert time.monotonic() - started > 0.5 + 1 + 2  # the first wait, of 0.25 s, may have begun earlier
 
 
 def test_controllers_recover_from_repeated_kills(plane: Stand) -> None:

@@ -139,6 +139,7 @@ def test_a_claim_that_has_filled_its_disk_can_be_deleted_and_freed(node: Node) -
     assert [path.name for path in node.system.path(CLAIMS).rglob("*")] == [".nodebake"]
 
 
+@pytest.mark.slow
 def test_a_claim_with_the_longest_name_returns_and_expires(node: Node) -> None:
     claim = f"shop/{'x' * 209}"  # its directory's name has 255 characters
     origin = node.delete(node.provision(claim))
@@ -178,6 +179,7 @@ def test_no_clock_and_no_damaged_record_shortens_the_term(node: Node, monkeypatc
     assert [entry.days_left for entry in expiry.entries(node.system)] == [7]
 
 
+@pytest.mark.slow
 def test_data_stays_while_its_claim_is_back_and_waits_for_it(node: Node) -> None:
     node.awaited.add(node.delete(node.provision()))
     node.start()

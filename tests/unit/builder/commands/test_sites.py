@@ -42,6 +42,7 @@ def results(output: str) -> list[str]:
     return [" ".join(line.split()[:2]) for line in output.splitlines()[-4:]]
 
 
+@pytest.mark.slow
 def test_a_failure_stops_the_other_sites_unless_the_command_continues(doit: Doit, tmp_path: Path) -> None:
     (tmp_path / "sites/fra1.id").write_text("its keys are missing")
     done = doit("admin")
@@ -79,6 +80,7 @@ def test_a_mistake_in_the_base_is_reported_once_and_nothing_is_built(doit: Doit,
     assert not list(tmp_path.glob("sites/*.id"))
 
 
+@pytest.mark.slow
 def test_a_copy_with_the_same_name_is_named_and_its_remedy_works(doit: Doit, tmp_path: Path) -> None:
     assert doit("admin", "cluster=sites/fra1.yaml").returncode == 0
     copy = Path(shutil.copy(tmp_path / "sites/fra1.yaml", tmp_path / "sites/ber1.yaml"))
@@ -89,6 +91,7 @@ def test_a_copy_with_the_same_name_is_named_and_its_remedy_works(doit: Doit, tmp
     assert doit("admin").returncode == 0
 
 
+@pytest.mark.slow
 def test_a_site_with_another_lock_file_is_refused(doit: Doit, tmp_path: Path) -> None:
     shutil.copy(tmp_path / "fra1.yaml", tmp_path / "sites")
     assert "sites/fra1.yaml:5:1: cannot use this file as a site" in doit("validate").stderr
