@@ -47,7 +47,8 @@ def writing_to(system: System, directories: Iterable[Path]) -> list[Container]:
     """Return the containers that mount one of these directories, or a part of one, for writing.
 
     The kernel's list of mounts also shows a subPath, a hostPath, and a second volume with the same directory.
-    Containers that mount a parent directory are left out: they are the cluster's tools, such as this program's pod.
+    Containers that mount a parent directory, or that have entered the machine's own mount namespace, are left out.
+    They are the cluster's tools, such as this program's pod.
     """
     own_mounts = list(_mounts("self"))
     places = [_place(directory, own_mounts) for directory in directories]
@@ -55,6 +56,8 @@ def writing_to(system: System, directories: Iterable[Path]) -> list[Container]:
     for bundle in system.path(BUNDLES).glob("*"):
         with suppress(OSError, ValueError, LookupError):  # the container is just starting or ending
             pid = str(int((bundle / "init.pid").read_text()))
+            if Path(f"/proc/{pid}/ns/mnt").samefile("/proc/self/ns/mnt"):
+                continue
             mounts = [mount for mount in _mounts(pid) if mount.is_writable]
             if any(
                 item.device == device and item.root.is_relative_to(root) for item in mounts for device, root in places
