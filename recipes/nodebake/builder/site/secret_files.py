@@ -31,9 +31,6 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
     # A rehearsal is root, and git runs commands from the repository's configuration.
     if build.scratch:
         return []
-    if not shutil.which("git"):
-        return _unchecked_repository(build)
-    tracked = _tracked_files(build.cluster.file.resolve().parent)
     in_charts = written_secrets.in_charts(build)
     in_values = written_secrets.in_values(build, may_download=may_download)
     manifests = written_secrets.in_manifests(build) | in_values | in_charts
@@ -41,6 +38,9 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
     # Whoever has acknowledged all password files has not accepted a leak of these.
     own_kinds = dict.fromkeys(manifests, Kind.SECRET_MANIFEST_IN_GIT)
     own_kinds[build.site_key.path()] = Kind.CLUSTER_KEYS_IN_GIT
+    if not shutil.which("git"):
+        return _without_git(build, files, own_kinds)
+    tracked = _tracked_files(build.cluster.file.resolve().parent)
     found = list(tracked_keys.warnings(build, tracked - {path.resolve() for path in files}))
     for path, content in files.items():
         if path.resolve() in tracked:
@@ -58,11 +58,16 @@ def warnings(build: Build, *, may_download: bool = False) -> list[BakeWarning]:
     return found + _ignored_store(build) + _refused_repository(build)
 
 
-def _unchecked_repository(build: Build) -> list[BakeWarning]:
-    """Return a warning if the site is in a repository. Somebody then commits it with the git of another computer."""
-    if not any((folder / ".git").exists() for folder in build.cluster.file.resolve().parents):
-        return []
-    return [BakeWarning(Kind.SKIPPED_CHECK, "cannot check whether git tracks a secret: install git", "git")]
+def _without_git(build: Build, files: dict[Path, str], own_kinds: dict[Path, Kind]) -> list[BakeWarning]:
+    """Return a warning for each secret file in the site, which somebody will commit later or from another computer."""
+    site = build.cluster.file.resolve().parent
+    top = next((folder for folder in (site, *site.parents) if (folder / ".git").exists()), site)
+    found = []
+    for path, content in files.items():
+        if path.is_file() and path.resolve().is_relative_to(top):
+            text = f"cannot check that git ignores {path}, which contains {content}. Install git"
+            found.append(BakeWarning(own_kinds.get(path, Kind.SECRET_IN_GIT), text, path.name))
+    return found
 
 
 def _refused_repository(build: Build) -> list[BakeWarning]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import mmap
 import os
@@ -537,3 +538,13 @@ def test_a_killed_process_leaves_no_pause_and_no_clone(node):
         wait(lambda: not is_frozen(group))
     clone_space.sweep(node.system)
     assert not node.clones()
+
+
+def test_a_tool_in_the_machines_own_mount_namespace_is_no_writer(node):
+    bundle = node.system.path(containers.BUNDLES) / "tool"
+    bundle.mkdir(parents=True)
+    (bundle / "init.pid").write_text(str(os.getpid()))
+    (bundle / "config.json").write_text(json.dumps({"annotations": dict.fromkeys(containers._POD, "tool")}))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(containers, "_cgroup", lambda *_: Path())
+        assert containers.writing_to(node.system, [Path("/dev")]) == []

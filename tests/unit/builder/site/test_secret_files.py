@@ -181,11 +181,13 @@ def test_diff_fails_for_a_secret_before_the_edit_is_committed(host: Host) -> Non
     assert not main.diff(build, earlier).errors
 
 
-def test_a_repository_that_no_git_can_check_is_named(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    build = host.create_build(host.file("ha.yaml", FILE))
-    (host.root / ".git").mkdir()
+def test_a_password_in_the_site_stops_a_build_without_git(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.file("password", "hunter2")
+    build = host.create_build(host.file("ha.yaml", FILE + REGISTRY))
     monkeypatch.setenv("PATH", "")
-    assert [warning.name for warning in secret_files.warnings(build)] == ["skipped-check:git"]
+    assert [(warning.name, warning.stops) for warning in secret_files.warnings(build)] == [
+        ("secret-in-git:password", True)
+    ]
 
 
 def test_an_image_does_not_get_the_manifest_of_a_secret(host: Host) -> None:
