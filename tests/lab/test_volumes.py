@@ -66,7 +66,7 @@ def try_the_copy(operator: Operator) -> None:
     assert operator.lab.kubectl("logs", "reader").stdout == "saved\n"
     operator.lab.kubectl("delete", "pod/reader", "pvc/trial")
     operator.run("kubectl nodebake restore default/disk --output copy.tar")
-    assert operator.run("tar -xOf copy.tar ./file") == "changed\n", "the way back has copied the claim again"
+    assert operator.run("tar -xOf copy.tar file") == "changed\n", "the way back has copied the claim again"
 
 
 def inherit_the_volumes(operator: Operator) -> None:
