@@ -25,6 +25,7 @@ class ApplyReport:
         problems: Reasons why the machine is not healthy.
         warnings: Other messages that need attention.
         deployed: Inventory.build_id of the objects and Helm releases that the cluster follows.
+        waiting: Why a new cluster starts no application, with the remedy, or "".
     """
 
     artifact: str
@@ -32,6 +33,7 @@ class ApplyReport:
     problems: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     deployed: str = ""
+    waiting: str = ""
 
 
 def compare(inventory: Inventory, record: InventoryRecord, plan: Plan) -> ApplyReport:

@@ -49,6 +49,7 @@ class _ControllerStatus(NamedTuple):
     problems: list[str]
     warnings: list[str]
     deployed: str | None = None
+    waiting: str = ""
 
 
 class _ChartsStatus(NamedTuple):
@@ -76,7 +77,17 @@ def read_report(system: System) -> ObjectsReport:
         return ObjectsReport()
     if charts is None or charts.deployed != report.deployed:
         charts = _ChartsStatus("", [], [])
-    return ObjectsReport(report.state, list(report.problems), report.warnings + charts.warnings, list(charts.releases))
+    warnings = list(filter(None, [report.waiting, *report.warnings, *charts.warnings]))
+    return ObjectsReport(report.state, list(report.problems), warnings, list(charts.releases))
+
+
+def waiting(system: System) -> str:
+    """Return why this new cluster starts no application, with the remedy, or "". Only control planes know."""
+    try:
+        report = system.load(paths.CONTROLLER_STATUS, _CONTROLLER_STATUS)
+    except UnreadableRecord:  # read_report() warns about the file
+        return ""
+    return report.waiting if report else ""
 
 
 def wait_for_report(system: System) -> ObjectsReport:
