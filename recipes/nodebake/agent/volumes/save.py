@@ -208,6 +208,8 @@ def _work(opened: Session, job: Job, report: Callable[[AnyOutcome], None]) -> No
                 if isinstance(outcome, ObjectsOutcome):
                     problem = outcome.problem or problem
             _note_problem(api, "unsaved", job.namespace, problem)
+            with _NOTING:  # another namespace may keep the session open for hours
+                survey.note(api, moments=session.last_moments(opened.contents))
         is_due = job.is_thorough or (job.has_upkeep and upkeep.is_due(opened.contents, job.namespace))
         if is_due and not opened.should_end.is_set():
             present = [claim for claim in survey.read(api, True) if claim.namespace == job.namespace]

@@ -76,7 +76,7 @@ def writing(system: System, *, is_scheduled: bool = False) -> Iterator[Session]:
             raise
         _publish(api, contents, record)
         yield Session(system, api, contents, own_turn.should_end)
-        note(api, written=time.time(), targets=_with_attached(record, contents), damage=damage(contents))
+        note(api, written=time.time(), **_facts(record, contents))
 
 
 def start_over(system: System) -> str:
@@ -85,7 +85,7 @@ def start_over(system: System) -> str:
         proofs.withdraw(api)
         with backup_target.attached(system) as target:
             name = target_owner.set_aside(target, datetime.now(UTC))
-        note(api, repositories={}, problem="", damage="", targets={}, begun_again=0, untended={})
+        note(api, repositories={}, problem="", damage="", targets={}, begun_again=0, untended={}, moments={})
         for claim in survey.read(api, True):
             survey.record(api, claim, Result())
     return name
@@ -101,6 +101,11 @@ def damage(contents: Contents) -> str:
     if names := sorted(contents.unreadable):
         findings.append(f"damage has made the copies in {abbreviate(names)} unreadable")
     return ". ".join([*findings, REMEDY]) if findings else ""
+
+
+def last_moments(contents: Contents) -> dict[str, float]:
+    """Return namespace -> the time of its last whole moment."""
+    return {moment.namespace: moment.time for moment in contents.index.moments if moment.is_whole}
 
 
 def result_for(copies: list[Copy]) -> Result:
@@ -157,7 +162,7 @@ def _publish(api: Api, contents: Contents, record: Record) -> None:
     if has_changed:
         log.info("another backup target is attached")
         proofs.withdraw(api)
-        note(api, untended={})
+        note(api, untended={}, etcd_backup=0)
         copies = catalog.listed_copies(contents)
         for claim in survey.read(api, True):
             result = result_for([copy for copy in copies if copy.uid == claim.uid])
@@ -167,9 +172,11 @@ def _publish(api: Api, contents: Contents, record: Record) -> None:
         names = {namespace["metadata"]["name"] for namespace in api.items("/api/v1/namespaces")}
         note(api, unsaved={name: text for name, text in record.unsaved.items() if name in names})
     writer = identity(contents.target.system).node
-    targets = _with_attached(record, contents)
-    facts = {"targets": targets, "begun_again": begun_again, "damage": damage(contents)}
-    note(api, problem="", writer=writer, written=time.time(), **facts)
+    note(api, problem="", writer=writer, written=time.time(), begun_again=begun_again, **_facts(record, contents))
+
+
+def _facts(record: Record, contents: Contents) -> dict[str, object]:
+    return {"targets": _with_attached(record, contents), "damage": damage(contents), "moments": last_moments(contents)}
 
 
 def _with_attached(record: Record, contents: Contents) -> dict[str, float]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
@@ -42,6 +42,8 @@ class Record:
         begun_again: The time at which the attached target was found empty, although the cluster had used another one.
         unsaved: Namespace -> why its objects are not saved as it wishes.
         untended: Namespace -> why its last upkeep has failed.
+        moments: Namespace -> the time of its last whole moment at the attached target.
+        etcd_backup: The time of the newest backup of etcd at that target, from any machine.
     """
 
     repositories: dict[str, str] = field(default_factory=dict)
@@ -57,6 +59,8 @@ class Record:
     begun_again: float = 0
     unsaved: dict[str, str] = field(default_factory=dict)
     untended: dict[str, str] = field(default_factory=dict)
+    moments: dict[str, float] = field(default_factory=dict)
+    etcd_backup: float = 0
 
     @classmethod
     def parse(cls, config_map: Json) -> Record:
@@ -147,8 +151,8 @@ class Claim:
         return self.result.copied or datetime.fromisoformat(self.manifest["metadata"]["creationTimestamp"]).timestamp()
 
 
-def read(api: Api, has_target: bool) -> list[Claim]:
-    """Return the claims that have a volume, sorted by name."""
+def read(api: Api, has_target: bool, pods: Mapping[str, Iterable[Json]] | None = None) -> list[Claim]:
+    """Return the claims that have a volume, sorted by name. `pods` has the pods by namespace, if they are known."""
     volumes = {volume["metadata"]["name"]: volume for volume in api.items(VOLUMES)}
     by_namespace = defaultdict(list)
     for manifest in api.items("/api/v1/persistentvolumeclaims"):
@@ -156,7 +160,7 @@ def read(api: Api, has_target: bool) -> list[Claim]:
             by_namespace[manifest["metadata"]["namespace"]].append(manifest)
     found = []
     for namespace, manifests in by_namespace.items():
-        users = _pods_by_claim(api, namespace)
+        users = _by_claim(_pods(api, namespace) if pods is None else pods.get(namespace, ()))
         found += [_claim(item, volumes[item["spec"]["volumeName"]], users, has_target) for item in manifests]
     return sorted(found, key=lambda claim: claim.name)
 
@@ -164,7 +168,7 @@ def read(api: Api, has_target: bool) -> list[Claim]:
 def refreshed(api: Api, claim: Claim) -> Claim:
     """Return a claim with its present volume and pods."""
     volume = api.call("GET", f"{VOLUMES}/{claim.volume['metadata']['name']}")
-    return _claim(claim.manifest, volume, _pods_by_claim(api, claim.manifest["metadata"]["namespace"]), True)
+    return _claim(claim.manifest, volume, _by_claim(_pods(api, claim.namespace)), True)
 
 
 def record(api: Api, claim: Claim, result: Result) -> None:
@@ -185,10 +189,14 @@ def encoded(fields: Mapping[str, object]) -> dict[str, str]:
     return {name: json.dumps(value) for name, value in fields.items()}
 
 
-def _pods_by_claim(api: Api, namespace: str) -> dict[str, list[Json]]:
+def _pods(api: Api, namespace: str) -> Iterable[Json]:
+    return api.items(f"/api/v1/namespaces/{namespace}/pods")
+
+
+def _by_claim(pods: Iterable[Json]) -> dict[str, list[Json]]:
     """Return the name of a claim -> the pods that use the claim."""
     users = defaultdict(list)
-    for pod in api.items(f"/api/v1/namespaces/{namespace}/pods"):
+    for pod in pods:
         sources = filter(None, (volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes", ())))
         for name in {source["claimName"] for source in sources}:  # a pod can name one claim thousands of times
             users[name].append(pod)
