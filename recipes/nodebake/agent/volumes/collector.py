@@ -70,7 +70,7 @@ class _Collection:
     def add(self, item: Json) -> None:
         if _depth(item) > _DEPTH:
             raise AgentError(f"{item['metadata']['name']} has more than {_DEPTH} levels")
-        saved = _saved_form(item)
+        saved = saved_form(item)
         self.room = self.room_after(json.dumps(saved))
         self.items.append(saved)
 
@@ -236,10 +236,14 @@ def _has_finished(item: Json) -> bool:
     return (item["apiVersion"], item["kind"]) == ("v1", "Pod") and not claims.is_active(item)
 
 
-def _saved_form(item: Json) -> Json:
-    """Drop the generated fields, except those that say which claim had which data, and who owned an object."""
+def saved_form(item: Json) -> Json:
+    """Drop the generated fields, except those that say which claim had which data, and who owned or managed what."""
     saved = generated.without_generated(item)
     kept = {key: item["metadata"][key] for key in ("uid", "ownerReferences") if key in item["metadata"]}
+    # Without its field managers, the next upgrade would not remove the fields that a chart or a manifest has dropped.
+    entries = [entry for entry in item["metadata"].get("managedFields", ()) if entry.get("subresource") != "status"]
+    if entries:
+        kept["managedFields"] = [{key: value for key, value in entry.items() if key != "time"} for entry in entries]
     saved = {**saved, "metadata": saved["metadata"] | kept}
     if (item["apiVersion"], item["kind"]) == ("v1", "PersistentVolumeClaim"):
         saved["spec"] = item["spec"]

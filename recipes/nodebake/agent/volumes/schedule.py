@@ -13,7 +13,7 @@ from nodebake.protocol.types import Json
 
 from ..etcd import backup_target
 from ..host import generations
-from . import catalog, collector, survey, upkeep
+from . import catalog, collector, namespace_restores, survey, upkeep
 from .index import Contents
 from .repository import Copy
 from .session import Session
@@ -85,8 +85,11 @@ def requested(session: Session, names: Collection[str] | None, before: int | Non
 def due(session: Session) -> list[Job]:
     """Return the jobs of a scheduled run. A namespace is saved as a whole, so that its parts fit each other."""
     plan = generations.completed_plan(session.system)
+    restores = namespace_restores.read(session.api)
     jobs = []
     for job in sorted(everything(session), key=_last_attempt):
+        if job.namespace in restores and not restores[job.namespace].has_data:
+            continue  # half of an application must not become its newest moment
         if _needs_moment(session.contents, job, plan):
             jobs.append(replace(job, has_upkeep=True))
         elif upkeep.is_due(session.contents, job.namespace):
