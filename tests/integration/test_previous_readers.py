@@ -34,6 +34,7 @@ NOT_SHARED = (
     "builder.",  # a build host refuses the site of a later version
     "agent.etcd.member.data._ENDING_FILE",  # exists only while one command runs
     "agent.volumes.transfer._ANSWERS",  # the previous release has no such program on its nodes
+    "agent.volumes.namespace_restores._PROGRESS",  # the previous release ignores this ConfigMap
     "protocol.target.TARGET",  # is read as a part of the cluster's record and of the rollout
     "agent.install.accounts._MANAGED",  # name -> bool, which has no fields
     "agent.update.coordinator.readiness._BASELINE",  # title -> number, which has no fields
