@@ -48,6 +48,12 @@ class AppliedObject(NamedTuple):
         """True for an object of an add-on, whose revision begins with a generation."""
         return re.match(r"\d+-", self.revision) is not None
 
+    @property
+    def namespace(self) -> str:
+        """The namespace that has the object, or that the object is. "" for other cluster-wide objects."""
+        match = re.match(r"(?:/api/v1|/apis/[^/]+/[^/]+)/namespaces/([^/]+)", self.path)
+        return match[1] if match else ""
+
 
 @dataclass(frozen=True, slots=True)
 class ObjectRecord:
@@ -66,6 +72,12 @@ class ObjectRecord:
         """The titles of the entries that the target has."""
         removed = set(self.removed)
         return [name for name in self.entries if name not in removed]
+
+    @property
+    def namespaces(self) -> set[str]:
+        """The namespaces in which objects of the operator count as applied."""
+        entries = [self.entries[name] for name in self.wanted]
+        return {entry.namespace for entry in entries if entry.revision and not entry.is_own} - {""}
 
     def without(self, settled: Mapping[str, AppliedObject]) -> ObjectRecord:
         """Return the record without these entries, unless they have changed."""

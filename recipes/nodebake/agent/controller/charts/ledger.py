@@ -6,6 +6,7 @@
     data.releases     JSON: NAMESPACE/NAME -> digest of what is installed, and the last error
     data.attempts     JSON: NAMESPACE/NAME -> Attempt
     data.hooks        JSON: NAMESPACE/NAME -> HookRun
+    data.installed    JSON: the releases that were installed once, even if their last upgrade has failed
     data.undone       ClusterTarget.sequence of the last rollback that has returned all releases to their undo records
 
 Only releases in the ledger are ever uninstalled. The admission policy own-objects.yaml lets only control planes write
@@ -15,15 +16,17 @@ the ConfigMap.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from http import HTTPStatus
 from typing import NamedTuple
 
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.target import REAPPLY, ClusterTarget
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
-from ...kube.client import Api, get_object
+from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS, NAMESPACE, command_to_delete
 
 NAME = "nodebake-charts"
@@ -86,6 +89,7 @@ class Ledger:
 
     Attributes:
         version: The ConfigMap's resourceVersion, or None if the ConfigMap does not exist yet.
+        installed: The releases that have a digest, or have had one. Only a decision installs them from scratch again.
     """
 
     generation: int = 0
@@ -96,6 +100,21 @@ class Ledger:
     attempts: Mapping[str, Attempt] = field(default_factory=dict)
     hooks: Mapping[str, HookRun] = field(default_factory=dict)
     undone: int = 0
+    installed: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        titles = tuple(title for title, outcome in self.releases.items() if outcome.digest or title in self.installed)
+        object.__setattr__(self, "installed", titles)
+
+    def with_outcome(self, title: str, outcome: Outcome) -> Ledger:
+        """Return the ledger with a release's new outcome, and without anything about its earlier runs of Helm."""
+        return replace(
+            self,
+            releases={**self.releases, title: outcome},
+            attempts={name: attempt for name, attempt in self.attempts.items() if name != title},
+            hooks={name: run for name, run in self.hooks.items() if name != title},
+            installed=[name for name in self.installed if name != title],
+        )
 
     def differing(self, digests: Mapping[str, str]) -> list[str]:
         """Return the releases that are not installed with these digests: NAMESPACE/NAME -> HelmRelease.digest."""
@@ -165,6 +184,7 @@ def put(api: Api, ledger: Ledger) -> Ledger:
         "holder": ledger.holder,
         "renewals": str(ledger.renewals),
         "undone": str(ledger.undone),
+        "installed": json.dumps(ledger.installed),
         "releases": json.dumps({title: outcome._asdict() for title, outcome in ledger.releases.items()}),
         "attempts": json.dumps({title: entry for title, entry in ledger.attempts.items() if title in ledger.releases}),
         "hooks": json.dumps({title: entry for title, entry in ledger.hooks.items() if title in ledger.releases}),
@@ -176,3 +196,26 @@ def put(api: Api, ledger: Ledger) -> Ledger:
         metadata["resourceVersion"] = ledger.version
         stored = api.call("PUT", f"{CONFIG_MAPS}/{NAME}", config_map)
     return replace(ledger, version=stored["metadata"]["resourceVersion"])
+
+
+def require_idle(ledger: Ledger) -> None:
+    """Raise AgentError while Helm runs, because a write of the ledger would end it."""
+    if ledger.holder:
+        raise AgentError(
+            f"cannot change Helm releases while Helm runs on {ledger.holder}",
+            "Wait until the update has finished, or pause it: kubectl nodebake update pause. Then try again",
+        )
+
+
+def set_outcome(api: Api, title: str, outcome: Outcome) -> None:
+    """Store Ledger.with_outcome() from outside the controller. Raise like require_idle() and get()."""
+    while True:
+        stored = get(api)
+        require_idle(stored)
+        try:
+            put(api, stored.with_outcome(title, outcome))
+        except ApiError as error:
+            if error.status != HTTPStatus.CONFLICT:
+                raise
+        else:
+            return

@@ -12,17 +12,18 @@ An admission policy (builder/render/admission.py) reserves Secrets for administr
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import POLICY, REVISION_LABEL
 from nodebake.protocol.types import Json
 
-from ...kube.client import METADATA_LIST, Api, try_call
+from ...kube.client import MERGE, METADATA, METADATA_LIST, Api, try_call
 
 _POLICIES = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies"
 _BINDINGS = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings"
+_STAMP = "release.nodebake.local/"  # begins the annotations of a record
 _BINDING_DELAY_S = 5.0  # each API server loads new bindings once a second
 
 
@@ -43,6 +44,17 @@ def is_manual(revision: Json) -> bool:
 def is_adopted(revision: Json) -> bool:
     """Return whether the revision with this metadata is from before Nodebake's first run (helm-charts.md)."""
     return bool(revision["labels"][REVISION_LABEL] == "0")
+
+
+def is_gone(revisions: Sequence[Json]) -> bool:
+    """Return whether a release with these revisions does not exist. `helm uninstall` may keep its history."""
+    return not revisions or revisions[-1]["labels"]["status"] == "uninstalled"
+
+
+def stamp_of(revision: Json) -> dict[str, str]:
+    """Return what ReleaseRecords.stamp() has noted on the revision with this metadata, or {}."""
+    annotations = revision.get("annotations") or {}
+    return {key.removeprefix(_STAMP): value for key, value in annotations.items() if key.startswith(_STAMP)}
 
 
 def last_manual(revisions: Sequence[Json]) -> Json:
@@ -82,6 +94,20 @@ class ReleaseRecords:
         """Return the metadata of the records that Nodebake or an administrator has written, oldest first."""
         secrets = self.api.items(self.path, accept=METADATA_LIST, labelSelector=self._selector(REVISION_LABEL))
         return sorted((secret["metadata"] for secret in secrets), key=lambda item: int(item["labels"]["version"]))
+
+    def stamp(self, revision: Json, digest: str, chart: Mapping[str, str]) -> None:
+        """Note on a record which entry of the cluster file it stands for, unless the record has changed meanwhile.
+
+        The stamp is saved with the record. So a restore can tell whether the release is still that of the target.
+
+        Args:
+            revision: The record's metadata.
+            digest: HelmRelease.digest.
+            chart: The result of read_chart().
+        """
+        annotations = {f"{_STAMP}{key}": value for key, value in {**chart, "digest": digest}.items()}
+        patch = {"metadata": {"resourceVersion": revision["resourceVersion"], "annotations": annotations}}
+        self.api.call("PATCH", f"{self.path}/{revision['name']}", patch, kind=MERGE, accept=METADATA)
 
     def has_untrusted(self) -> bool:
         """Return whether the release has a record that any editor of its namespace may have written."""

@@ -110,7 +110,7 @@ class ReleaseRollback:
         self.stored = StoredRelease(api, title)
         remedy = "To roll back without the release, delete its undo record"
         self._undo = _SAVED_RELEASE.at(f"the undo record of the Helm release {title}", remedy).convert(undo)
-        self.saved = Revision(self.records, "in the checkpoint", self._undo.release)
+        self.saved = Revision(self.records.namespace, "in the checkpoint", self._undo.release)
         self.outcome = None if self._undo.digest is None else Outcome(self._undo.digest)
         self._api = api
         self._client = ServerSideApply(api)

@@ -157,22 +157,22 @@ class StoredRelease:
 class Revision:
     """The content of one record (Helm 4, pkg/storage/driver/util.go), with its objects and (event, hook) pairs."""
 
-    def __init__(self, records: ReleaseRecords, secret: str, packed: str) -> None:
-        self.path = f"{records.path}/{secret}"
+    def __init__(self, namespace: str, secret: str, packed: str) -> None:
+        self.path = f"/api/v1/namespaces/{namespace}/secrets/{secret}"
         self.packed = packed
         try:
             self.content: Json = json.loads(unpack(packed))
-            self.objects = list(named_objects(self.content.get("manifest", ""), records.namespace))
+            self.objects = list(named_objects(self.content.get("manifest", ""), namespace))
             self.hooks = [
                 (event, item)
                 for hook in self.content.get("hooks") or ()
-                for item in named_objects(hook.get("manifest", ""), records.namespace)
+                for item in named_objects(hook.get("manifest", ""), namespace)
                 for event in hook.get("events", ())
             ]
         except (kubeyaml.Malformed, ValueError, LookupError, TypeError, AttributeError, zlib.error):
             raise HelmError(  # the parser's message may quote a secret value
                 f"cannot parse its record {secret}, so Helm might delete data",
-                f"Delete the record, which keeps its objects: kubectl -n {records.namespace} delete secret {secret}",
+                f"Delete the record, which keeps its objects: kubectl -n {namespace} delete secret {secret}",
             ) from None
         self.titles = titles_of(self.objects) | titles_of(item for _, item in self.hooks)
         self.permission_hooks = [item for _, item in self.hooks if api_group(title(item)) == RBAC]
@@ -180,14 +180,19 @@ class Revision:
     @classmethod
     def read(cls, records: ReleaseRecords, secret: str) -> Revision:
         """Return the content of the Secret with this name."""
-        return cls(records, secret, _read_packed(records, secret))
+        return cls(records.namespace, secret, _read_packed(records, secret))
 
 
 def read_chart(records: ReleaseRecords, secret: str) -> dict[str, str]:
-    """Return "chart", "chart_version" and "app_version" from the record with this name. Unknown values are ""."""
+    """Return chart_of() for the record with this name."""
+    return chart_of(_read_packed(records, secret))
+
+
+def chart_of(packed: str) -> dict[str, str]:
+    """Return "chart", "chart_version" and "app_version" from the content of a record. Unknown values are ""."""
     fields = {"chart": "name", "chart_version": "version", "app_version": "appVersion"}
     try:
-        metadata = json.loads(unpack(_read_packed(records, secret)))["chart"]["metadata"]
+        metadata = json.loads(unpack(packed))["chart"]["metadata"]
         return {key: str(metadata.get(name, "")) for key, name in fields.items()}
     except (ValueError, LookupError, TypeError, AttributeError, zlib.error):
         return dict.fromkeys(fields, "")

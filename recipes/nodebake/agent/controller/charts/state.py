@@ -1,0 +1,145 @@
+"""Tell the state of the target's Helm releases, and which applications are gone.
+
+The functions need a client that may list Secrets. They raise AgentError or OSError.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.types import Json
+
+from ...kube.client import METADATA_LIST, Api
+from .. import inventory_configmap, object_record
+from . import ledger, releases
+from .ledger import Ledger, Outcome
+from .records import ReleaseRecords, is_gone, last_manual, stamp_of
+from .stored_release import read_chart
+
+MISSING = "missing"
+NOT_INSTALLED = "not installed"
+REINSTALL = "--reinstall"  # the option with which an operator decides for a new, empty installation
+
+
+@dataclass(frozen=True)
+class Missing:
+    """An application that Nodebake has installed, and that is gone.
+
+    Attributes:
+        namespace: Its namespace.
+        name: The name of its release, or "" for a deleted namespace with objects from `manifests`.
+    """
+
+    namespace: str
+    name: str = ""
+
+    @property
+    def problem(self) -> str:
+        """The fact, without a remedy."""
+        if self.name:
+            return f"the Helm release {self.namespace}/{self.name} is gone"
+        return f"the namespace {self.namespace} is gone"
+
+    @property
+    def restore_command(self) -> str:
+        """The command that brings the application back."""
+        return f"kubectl nodebake restore namespace {self.namespace}"
+
+    @property
+    def text(self) -> str:
+        """The problem and both remedies."""
+        return (
+            f"{self.problem}. To bring it back with its data, run: {self.restore_command}."
+            f" To install it from scratch: kubectl nodebake update reapply {REINSTALL} {self.namespace}"
+        )
+
+
+@dataclass(frozen=True)
+class State:
+    """A release of the target.
+
+    Attributes:
+        namespace: The release's namespace.
+        name: The release's name.
+        chart: The name of the chart in its last revision, or "".
+        version: The version of that chart, or "".
+        state: Helm's status of that revision, such as "deployed" or "failed". Without one, MISSING or NOT_INSTALLED.
+        problem: What is wrong, as a sentence that names the release. "" if the release is deployed as planned.
+    """
+
+    namespace: str
+    name: str
+    chart: str
+    version: str
+    state: str
+    problem: str
+
+
+def missing(api: Api) -> list[Missing]:
+    """Return the releases of the target that are gone, and then the deleted namespaces that have no such release."""
+    digests = _target(api)
+    gone = [release for release in gone_releases(api) if f"{release.namespace}/{release.name}" in digests]
+    namespaces = {release.namespace for release in gone}
+    return gone + [deleted for deleted in deleted_namespaces(api) if deleted.namespace not in namespaces]
+
+
+def gone_releases(api: Api) -> list[Missing]:
+    """Return the releases that are gone although the ledger lists them, also those that have left the target."""
+    installed = ledger.get(api).installed
+    revisions = _revisions(api) if installed else {}
+    return [Missing(*title.split("/")) for title in installed if is_gone(revisions.get(title, ()))]
+
+
+def deleted_namespaces(api: Api) -> list[Missing]:
+    """Return the namespaces that have had objects from `manifests`, and that are deleted or terminating."""
+    used = object_record.get(api).namespaces
+    if not used:
+        return []
+    listed = [item["metadata"] for item in api.items("/api/v1/namespaces", accept=METADATA_LIST)]
+    present = {metadata["name"] for metadata in listed if "deletionTimestamp" not in metadata}
+    return [Missing(namespace) for namespace in sorted(used - present)]
+
+
+def states(api: Api) -> list[State]:
+    """Return the state of each release of the target, in the cluster file's order."""
+    digests = _target(api)
+    if not digests:
+        return []
+    stored = ledger.get(api)
+    revisions = _revisions(api)
+    return [_state(api, stored, title, digest, revisions.get(title, ())) for title, digest in digests.items()]
+
+
+def _state(api: Api, stored: Ledger, title: str, digest: str, revisions: Sequence[Json]) -> State:
+    namespace, name = title.split("/")
+    if is_gone(revisions):
+        if title in stored.installed:
+            return State(namespace, name, "", "", MISSING, Missing(namespace, name).text)
+        error = stored.releases.get(title, Outcome()).error
+        return State(namespace, name, "", "", NOT_INSTALLED, error or f"the Helm release {title} is not installed yet")
+    last = revisions[-1]
+    chart = stamp_of(last) or read_chart(ReleaseRecords(api, namespace, name), last["name"])
+    status = last["labels"]["status"]
+    problem = ""
+    if stored.differing({title: digest}) and not stored.yields_to(last_manual(revisions), title, digest):
+        problem = stored.releases.get(title, Outcome()).error or f"the Helm release {title} differs from the target"
+    elif status != "deployed":
+        problem = f"the Helm release {title} has the status {status}. For the reason: helm -n {namespace} status {name}"
+    return State(namespace, name, chart.get("chart", ""), chart.get("chart_version", ""), status, problem)
+
+
+def _target(api: Api) -> dict[str, str]:
+    record = inventory_configmap.get(api)
+    return releases.digests(record.deployed.document) if record and record.deployed else {}
+
+
+def _revisions(api: Api) -> dict[str, list[Json]]:
+    """Return NAMESPACE/NAME -> ReleaseRecords.trusted() for all releases, with one request."""
+    secrets = api.items("/api/v1/secrets", accept=METADATA_LIST, labelSelector=f"owner=helm,name,{REVISION_LABEL}")
+    revisions = defaultdict(list)
+    for metadata in sorted((item["metadata"] for item in secrets), key=lambda item: int(item["labels"]["version"])):
+        revisions[f"{metadata['namespace']}/{metadata['labels']['name']}"].append(metadata)
+    return revisions
