@@ -86,7 +86,8 @@ class Target:
 
     def read(self, name: str) -> str:
         """Return the text of a small file without its surrounding white space, or "" if the file is missing."""
-        return self.rclone("read from", "cat", self.path(name)).strip() if self.find(name) else ""
+        selection = f"--include=/{identity(self.system).cluster}/{name}"  # a missing file is then no error
+        return self.rclone("read from", "cat", selection, "target:").strip()
 
     def write(self, name: str, line: str) -> None:
         """Store one line of text."""

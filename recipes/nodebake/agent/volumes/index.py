@@ -9,10 +9,8 @@ key. That key's public half is published nowhere, so nobody without the key can 
 
 from __future__ import annotations
 
-import gzip
 import json
 import re
-import subprocess
 import tempfile
 import threading
 import time
@@ -22,14 +20,12 @@ from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import Reader
 
 from ..etcd.backup_target import Target
-from ..host.log import printable
-from . import repository
-from .repository import REMEDY, Key
+from . import repository, sealed
+from .repository import REMEDY
 from .transfer import Taken
 from .turn import Turn
 
@@ -211,9 +207,7 @@ class Contents:
             name = f"index/{key.digest}-{number:010}"
             with tempfile.TemporaryDirectory() as folder:
                 file = Path(folder, "index")
-                file.write_bytes(
-                    self._age("--encrypt", key, gzip.compress(json.dumps(index, default=vars).encode(), 3))
-                )
+                file.write_bytes(sealed.seal(self.target.system, key.text, json.dumps(index, default=vars).encode()))
                 self.target.upload(file, name)
             self.index = index
             self._versions.append((key, name))
@@ -228,19 +222,10 @@ class Contents:
                 file = Path(folder, Path(name).name)
                 self.target.download(name, file)
                 try:
-                    packed = self._age("--decrypt", key, file.read_bytes())
+                    content = sealed.unseal(self.target.system, [key.text], file.read_bytes())
                 except AgentError:
                     self.problems.append(f"cannot read the list of copies in {name}: the file is damaged")
                 else:
                     self._first_file = name
-                    return _INDEX.parse(gzip.decompress(packed))
+                    return _INDEX.parse(content)
         return None
-
-    def _age(self, action: str, key: Key, data: bytes) -> bytes:
-        system = self.target.system
-        keys = system.path(paths.RETIRED_BACKUP_KEYS if key.is_retired else paths.ETCD_BACKUP_KEY)
-        command = [str(system.path(f"{paths.PROGRAMS}/age")), action, f"--identity={keys}"]
-        result = subprocess.run(command, input=data, capture_output=True, check=False)
-        if result.returncode:
-            raise AgentError(f"age {action} failed: {printable(result.stderr.decode(errors='replace'), 200)}")
-        return result.stdout

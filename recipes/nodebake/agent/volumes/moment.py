@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -14,8 +15,9 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..host import generations
+from ..kube import masters
 from ..kube.client import Api
-from . import catalog, objects, repair, schedule, survey, transfer, upkeep
+from . import catalog, objects, repair, schedule, survey, transfer, turn, upkeep
 from .collector import Collector
 from .directory import LocalVolume
 from .index import Entry, Index, Moment
@@ -83,21 +85,19 @@ class Saver:
         self._api = api
         self._job = job
         self._objects_problem = ""
+        self._saving_objects = threading.Thread(target=self._save_objects)
         plan = generations.completed_plan(session.system)
         self._moment = Moment(self._contents.next_run(), job.namespace, time.time(), plan, job.before)
 
     def run(self) -> Iterator[Outcome | ObjectsOutcome]:
         """Yield each outcome. A claim whose copy has given way to a command has none."""
-        if self._job.saves_objects:
-            try:
-                collected = Collector(self._api).collect(self._job.namespace)
-                self._moment = replace(self._moment, objects=objects.save(self._contents.target, collected))
-                self._objects_problem = "; ".join(collected.gaps)
-            except (AgentError, OSError) as error:
-                self._objects_problem = str(error)
-        for group in _groups(self._job.chosen):
-            if not self._session.should_end.is_set():
-                yield from self._copy(group)
+        self._saving_objects.start()  # meanwhile, a node starts its pod and reads its volumes
+        try:
+            for group in _groups(self._job.chosen):
+                if not self._session.should_end.is_set():
+                    yield from self._copy(group)
+        finally:
+            self._saving_objects.join()
         if self._job.saves_objects:
             try:
                 if not self._moment.entries and not self._session.should_end.is_set():
@@ -105,6 +105,18 @@ class Saver:
             except (AgentError, OSError) as error:
                 self._objects_problem = str(error)
             yield ObjectsOutcome(self._job.namespace, self._objects_problem)
+
+    def _save_objects(self) -> None:
+        if not self._job.saves_objects:
+            return
+        self._objects_problem = "the work on them has ended unexpectedly"
+        try:
+            with masters.connect(self._session.system, turn.USER) as api:
+                collected = Collector(api).collect(self._job.namespace)
+            self._moment = replace(self._moment, objects=objects.save(self._contents.target, collected))
+            self._objects_problem = "; ".join(collected.gaps)
+        except (AgentError, OSError) as error:
+            self._objects_problem = str(error)
 
     def _copy(self, group: Sequence[Claim]) -> Iterator[Outcome]:
         """Copy claims that share a pause."""
@@ -157,6 +169,7 @@ class Saver:
 
     def _store(self, entries: list[Entry]) -> None:
         """Add copies to the moment, and write the index."""
+        self._saving_objects.join()
         moment = replace(self._moment, entries=[*self._moment.entries, *entries])
         consistent = [entry for entry in moment.entries if entry.taken.kind != claims.Kind.LIVE_FILES]
         moment = replace(moment, is_whole=not self._objects_problem and len(consistent) == len(self._job.covered))

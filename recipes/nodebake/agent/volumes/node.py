@@ -145,5 +145,5 @@ def wait_for(find: Callable[[], Json], stop: threading.Event | None = None) -> J
     """Return the first object that `find` returns, or {} after the time in which a pod should start."""
     deadline = time.monotonic() + kubectl_plugin.START_S
     while not (item := find()) and time.monotonic() < deadline and not (stop and stop.is_set()):
-        time.sleep(0.25)
+        time.sleep(0.1)
     return item

@@ -6,12 +6,9 @@ have. A file's name is an HMAC of its content: unchanged objects need no new fil
 
 from __future__ import annotations
 
-import gzip
 import hmac
 import json
 import logging
-import os
-import subprocess
 import tempfile
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -24,6 +21,7 @@ from nodebake.protocol.types import Json
 
 from ..etcd.backup_target import Target
 from ..host.system import System
+from . import sealed
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +56,7 @@ def save(target: Target, objects: Objects) -> str:
                 _open(target.system, file)
                 return name
             log.warning("replacing the damaged file %s/%s. Check the backup target's disk", _FOLDER, name)
-        file.write_bytes(_age(target.system, "encrypt", [key], gzip.compress(content, 3)))
+        file.write_bytes(sealed.seal(target.system, key, content))
         target.upload(file, f"{_FOLDER}/{name}")
     return name
 
@@ -81,8 +79,8 @@ def delete_except(target: Target, names: Collection[str]) -> None:
 def _open(system: System, file: Path) -> bytes:
     """Return the content of a file, if it is what the file's name stands for."""
     keys = _keys(system)
-    with suppress(AgentError, EOFError, OSError):
-        content = gzip.decompress(_age(system, "decrypt", keys, file.read_bytes()))
+    with suppress(AgentError):
+        content = sealed.unseal(system, keys, file.read_bytes())
         if any(hmac.compare_digest(_name(key, content), file.name) for key in keys):
             return content
     raise AgentError(
@@ -91,25 +89,14 @@ def _open(system: System, file: Path) -> bytes:
     )
 
 
-def _keys(system: System) -> list[bytes]:
+def _keys(system: System) -> list[str]:
     """Return all keys so far, the newest first."""
-    if keys := (system.read(paths.OBJECTS_KEY) or b"").split():
+    if keys := (system.text(paths.OBJECTS_KEY) or "").split():
         return keys
     raise AgentError(
         f"cannot use saved objects: this machine lacks {paths.OBJECTS_KEY}", "Update the cluster with the newest bundle"
     )
 
 
-def _name(key: bytes, content: bytes) -> str:
-    return f"{hmac.digest(key, content, 'sha256').hex()}{_ENDING}"
-
-
-def _age(system: System, action: str, keys: Sequence[bytes], data: bytes) -> bytes:
-    """Encrypt or decrypt. age encrypts for every key in a file, so it gets a file in memory with only these keys."""
-    with os.fdopen(os.memfd_create("keys"), "wb", buffering=0) as file:
-        file.write(b"\n".join(keys))
-        command = [str(system.path(f"{paths.PROGRAMS}/age")), f"--{action}", "-i", f"/dev/fd/{file.fileno()}"]
-        result = subprocess.run(command, input=data, capture_output=True, pass_fds=[file.fileno()])
-    if result.returncode:
-        raise AgentError(f"cannot {action} saved objects: age has failed with exit code {result.returncode}")
-    return result.stdout
+def _name(key: str, content: bytes) -> str:
+    return f"{hmac.digest(key.encode(), content, 'sha256').hex()}{_ENDING}"
