@@ -177,7 +177,7 @@ def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ())
     if failing := [pod for pod in pods if not is_serving(pod)]:
         pod = min(failing, key=lambda pod: (pod["spec"].get("nodeName") in offline, _is_terminating(pod)))
         node = pod["spec"].get("nodeName")
-        reason = f"the machine {node} is offline" if node in offline else _pod_reason(pod)
+        reason = f"the machine {node} is offline" if node in offline else pod_reason(pod)
         return f"pod {pod['metadata']['name']}: {reason}"
     if failure := condition(workload, "ReplicaFailure") or condition(workload, "Failed"):
         return f"{failure.get('reason')}; `kubectl describe` shows the cause"
@@ -187,7 +187,8 @@ def explain(workload: Json, pods: Sequence[Json], offline: Collection[str] = ())
     return f"{ready} of {wanted} pods are updated and available"
 
 
-def _pod_reason(pod: Json) -> str:
+def pod_reason(pod: Json) -> str:
+    """Return why a pod is not serving."""
     status = pod["status"]
     if _is_terminating(pod):
         return "Terminating"
