@@ -203,8 +203,13 @@ def state(system: System, now: datetime) -> tuple[str, list[str]]:
 
 def last_time(system: System) -> datetime | None:
     """Return the time of the newest backup that this machine has uploaded, or else of its installation."""
+    return newest_time(system) or backups.installation_time(system)
+
+
+def newest_time(system: System) -> datetime | None:
+    """Return the time of the newest backup that this machine has uploaded, or None."""
     newest = retention.parse_name(_last_result(system).newest)
-    return newest.time if newest else backups.installation_time(system)
+    return newest.time if newest else None
 
 
 def _last_result(system: System) -> _Result:

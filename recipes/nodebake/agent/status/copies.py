@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
@@ -21,12 +21,13 @@ from ..kube.client import Api
 from ..volumes import survey
 from ..volumes.repository import REMEDY
 from ..volumes.survey import Claim, Record
+from .overview import Kind, Problem
 
 log = logging.getLogger(__name__)
 
 _NEW_TARGET_S = 48 * 3600  # for so long, status says that a target was found empty
 _CHECK = "To try again: sudo nodebake backup check"
-_RETRY = "To try again, and to see each reason: sudo nodebake backup volumes"
+RETRY = "To try again, and to see each reason: sudo nodebake backup volumes"
 
 
 def read(system: System) -> tuple[Record, list[Claim]] | None:
@@ -34,7 +35,7 @@ def read(system: System) -> tuple[Record, list[Claim]] | None:
     has_target = bool(system.exists(paths.BACKUP_TARGET))
     try:
         with masters.connect(system, "nodebake:status") as api:
-            return _record(api) if has_target else Record(), survey.read(api, has_target)
+            return read_record(api) if has_target else Record(), survey.read(api, has_target)
     except (AgentError, OSError, ValueError) as error:
         log.debug("cannot read the claims: %s", error)
         return None
@@ -58,7 +59,7 @@ def state(system: System) -> State:
     """Return the state of the copies at the target that the last run has found."""
     record, claims = read(system) or (Record(), [])
     covered = [claim for claim in claims if claim.is_covered]
-    warnings = [*_of_target(record), *_unprotected(claims), *_ignored_commands(claims), *_failures(system, covered)]
+    warnings = [*notes(record), *(problem.text for problem in faults(system, record, claims))]
     if not covered:
         return State("", warnings, [])
     copied = [claim for claim in covered if claim.result.copied]
@@ -67,11 +68,34 @@ def state(system: System) -> State:
         line += f"; none yet: {abbreviate(waiting)}"
     if live := [claim.name for claim in copied if not claim.result.is_consistent]:
         line += f"; not consistent: {abbreviate(live)}"
-    problems = []
-    if doubtful := [claim for claim in copied if claim.result.doubt]:
-        names = abbreviate([claim.name for claim in doubtful])
-        problems.append(f"the last copy of {names} is not consistent. {doubtful[0].name}: {doubtful[0].result.doubt}")
-    return State(line, warnings, problems)
+    return State(line, warnings, [problem.text for problem in doubts(claims)])
+
+
+def faults(system: System, record: Record, claims: Sequence[Claim]) -> list[Problem]:
+    """Return what the runs have failed to save, or cannot save."""
+    covered = [claim for claim in claims if claim.is_covered]
+    return [*_of_target(record), *_unprotected(claims), *_ignored_commands(claims), *_failures(system, covered)]
+
+
+def doubts(claims: Sequence[Claim]) -> list[Problem]:
+    """Return a problem if the last copy of a claim is not consistent."""
+    doubtful = [claim for claim in claims if claim.is_covered and claim.result.copied and claim.result.doubt]
+    if not doubtful:
+        return []
+    names = [claim.name for claim in doubtful]
+    text = f"the last copy of {abbreviate(names)} is not consistent. {names[0]}: {doubtful[0].result.doubt}"
+    return [Problem(Kind.BACKUP, names, text)]
+
+
+def notes(record: Record) -> list[str]:
+    """Return a line if the target was found empty recently. That is no fault after a change of the disk or bucket."""
+    if abs(time.time() - record.begun_again) >= _NEW_TARGET_S:
+        return []
+    when = datetime.fromtimestamp(record.begun_again, UTC)
+    return [
+        f"the backup target was empty on {when:%Y-%m-%d at %H:%M} UTC, so a new backup has begun there."
+        " Unless it is a new disk or bucket, the earlier copies are lost"
+    ]
 
 
 def max_age(system: System, claim: Claim) -> timedelta:
@@ -79,52 +103,47 @@ def max_age(system: System, claim: Claim) -> timedelta:
     return intervals.max_age(timedelta(seconds=claim.result.interval_s) or backup_target.interval(system))
 
 
-def _record(api: Api) -> Record:
+def read_record(api: Api) -> Record:
+    """Return the cluster's record. An unreadable one has only a problem."""
     try:
         return Record.read(api)
     except UnreadableRecord as error:  # no claim is copied until the record is repaired
         return Record(problem=str(error))
 
 
-def _of_target(record: Record) -> list[str]:
-    warnings = list(filter(None, (record.problem, record.damage)))
-    if abs(time.time() - record.begun_again) < _NEW_TARGET_S:
-        when = datetime.fromtimestamp(record.begun_again, UTC)
-        warnings.append(
-            f"the backup target was empty on {when:%Y-%m-%d at %H:%M} UTC, so a new backup has begun there."
-            " Unless it is a new disk or bucket, the earlier copies are lost"
-        )
+def _of_target(record: Record) -> Iterator[Problem]:
+    for text in filter(None, (record.problem, record.damage)):
+        yield Problem(Kind.BACKUP, [], text)
     if names := sorted(record.unsaved):
         reason = f"{names[0]}: {record.unsaved[names[0]]}"
-        warnings.append(f"the objects of {abbreviate(names)} are not saved as they should be. {reason}. {_RETRY}")
+        text = f"the objects of {abbreviate(names)} are not saved as they should be. {reason}. {RETRY}"
+        yield Problem(Kind.BACKUP, names, text)
     if names := sorted(record.untended):
         reason = record.untended[names[0]]
-        warnings.append(f"the daily upkeep of the backup target has failed: {reason}. {_CHECK}")
-    return warnings
+        yield Problem(Kind.BACKUP, [], f"the daily upkeep of the backup target has failed: {reason}. {_CHECK}")
 
 
-def _unprotected(claims: Sequence[Claim]) -> list[str]:
-    names = defaultdict(list)
+def _unprotected(claims: Sequence[Claim]) -> Iterator[Problem]:
+    by_reason = defaultdict(list)
     for claim in claims:
         if claim.coverage.reason:
-            names[claim.coverage.reason].append(claim.name)
-    return [f"no backup covers {abbreviate(names[reason])}: {reason}. {REMEDY}" for reason in names]
+            by_reason[claim.coverage.reason].append(claim.name)
+    for reason, names in by_reason.items():
+        yield Problem(Kind.BACKUP, names, f"no backup covers {abbreviate(names)}: {reason}. {REMEDY}")
 
 
-def _ignored_commands(claims: Sequence[Claim]) -> list[str]:
-    affected = [claim for claim in claims if claim.coverage.ignored]
-    if not affected:
-        return []
-    names = abbreviate([claim.name for claim in affected])
-    return [f"no backup command copies {names}, because {affected[0].coverage.ignored}. {REMEDY}"]
+def _ignored_commands(claims: Sequence[Claim]) -> Iterator[Problem]:
+    if affected := [claim for claim in claims if claim.coverage.ignored]:
+        names = [claim.name for claim in affected]
+        text = f"no backup command copies {abbreviate(names)}, because {affected[0].coverage.ignored}. {REMEDY}"
+        yield Problem(Kind.BACKUP, names, text)
 
 
-def _failures(system: System, covered: Sequence[Claim]) -> list[str]:
-    warnings = []
+def _failures(system: System, covered: Sequence[Claim]) -> Iterator[Problem]:
     if failed := [claim for claim in covered if claim.result.problem]:
-        names = abbreviate([claim.name for claim in failed])
-        warnings.append(f"the last copy of {names} has failed. {failed[0].name}: {failed[0].result.problem}. {_RETRY}")
+        names = [claim.name for claim in failed]
+        text = f"the last copy of {abbreviate(names)} has failed. {names[0]}: {failed[0].result.problem}. {RETRY}"
+        yield Problem(Kind.BACKUP, names, text)
     ages = {claim.name: timedelta(seconds=abs(time.time() - claim.last_time)) for claim in covered}
     if overdue := [claim.name for claim in covered if ages[claim.name] > max_age(system, claim)]:
-        warnings.append(f"the backup target has no recent copy of {abbreviate(overdue)}. {_RETRY}")
-    return warnings
+        yield Problem(Kind.BACKUP, overdue, f"the backup target has no recent copy of {abbreviate(overdue)}. {RETRY}")

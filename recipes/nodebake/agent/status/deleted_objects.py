@@ -9,9 +9,11 @@ from nodebake.protocol.target import REAPPLY
 from nodebake.protocol.typed_json import UnreadableRecord
 
 from ..controller import object_record, prune
+from ..controller.object_record import ObjectRecord
 from ..host.log import abbreviate
 from ..host.system import System
 from ..kube import masters
+from ..kube.client import Api
 
 log = logging.getLogger(__name__)
 
@@ -20,14 +22,18 @@ def warnings(system: System) -> list[str]:
     """Return a warning if such objects are missing. As a problem, they would block the update that repairs them."""
     try:
         with masters.connect(system, "nodebake:status") as api:
-            record = object_record.get(api)
-            own = [name for name, entry in record.entries.items() if entry.is_own and name not in record.removed]
-            missing = [name for name in own if not prune.find(api, record.entries[name])]
+            return describe(api, object_record.get(api))
     except UnreadableRecord as error:
         return [str(error)]
     except (AgentError, OSError, ValueError) as error:
         log.debug("cannot look for deleted objects: %s", error)
         return []
+
+
+def describe(api: Api, record: ObjectRecord) -> list[str]:
+    """Return a line if such objects are missing, or raise ApiError or OSError."""
+    own = [name for name in record.wanted if record.entries[name].is_own]
+    missing = [name for name in own if not prune.find(api, record.entries[name])]
     if not missing:
         return []
     return [f"objects of Nodebake were deleted: {abbreviate(missing)}. To create them again, run: {REAPPLY}"]

@@ -131,7 +131,7 @@ def _add_summary(page: _Page, status: Status, now: datetime) -> None:
     # An expired certificate is among the problems or warnings, and must not hide the next deadline.
     valid = [entry for entry in status.certificates if entry.not_after and entry.not_after > now]
     if deadline := first_deadline(valid):
-        page.add_line(f"certificates: {deadline} ({_format_duration(deadline.time - now)})")
+        page.add_line(f"certificates: {deadline} ({format_duration(deadline.time - now)})")
     if restarts := [f"{unit.name.removesuffix('.service')} {unit.restarts}" for unit in status.units if unit.restarts]:
         page.add_line(f"restarts: {', '.join(restarts)}")
     page.add_line(f"checked {len(status.units)} units and {len(status.endpoints)} endpoints. For details, add --json")
@@ -193,7 +193,7 @@ def _certificate_row(certificate: Certificate, now: datetime) -> _Row:
     if certificate.problem or expiry is None:
         return _Row([certificate.path, certificate.problem or "?"], _Colour.RED)
     colour = _Colour.YELLOW if certificate.warning else _Colour.GREEN
-    return _Row([certificate.path, f"{expiry:%Y-%m-%d} ({_format_duration(expiry - now)})"], colour)
+    return _Row([certificate.path, f"{expiry:%Y-%m-%d} ({format_duration(expiry - now)})"], colour)
 
 
 def _format_time(time: datetime) -> str:
@@ -203,10 +203,10 @@ def _format_time(time: datetime) -> str:
 def _since(start: datetime | None, now: datetime) -> str:
     if start is None:
         return ""
-    return f"for {_format_duration(now - start)}" if start <= now else "in the future"
+    return f"for {format_duration(now - start)}" if start <= now else "in the future"
 
 
-def _format_duration(duration: timedelta) -> str:
+def format_duration(duration: timedelta) -> str:
     """Return a duration in one unit: "41 s", "3 min", "5 h", "89 days"."""
     seconds = int(duration.total_seconds())
     if seconds < 120:
