@@ -23,10 +23,6 @@ class Container(container.Container, Machine):
         Machine.power_on(self)
         self._pid = 0
 
-    def crash(self) -> None:
-        os.kill(self.pid, signal.SIGKILL)
-        self._wait_until_off(20)
-
     def shutdown(self, seconds: float = 120) -> None:
         os.kill(self.pid, signal.SIGRTMIN + 4)  # systemd's signal for poweroff, see systemd(1)
         self._wait_until_off(seconds)
@@ -39,11 +35,6 @@ class Container(container.Container, Machine):
         if not self._pid:
             self._pid = self.wait(lambda: self.find_init() or 0, 20, "systemd starts")
         return self._pid
-
-    def delete_disk(self) -> None:
-        if not self.is_on:
-            self._namespaces.run(["umount", "--recursive", self._disk])
-        super().delete_disk()
 
     def insert(self, iso: Path) -> None:
         if (self.drives.volumes / media.label(iso)).exists():

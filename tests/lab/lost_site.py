@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from nodebake.protocol import paths
 from tests.lab import bank, checks, updates, workload
+from tests.lab.container import Container
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine
 from tests.lab.operators import Operator, Procedure
@@ -32,13 +33,11 @@ class Site:
 
     Attributes:
         saved: The range of the numbers of pgbench's transactions during the last backup.
-        disk: The device of the backup disk, if the site has one.
     """
 
     lab: Lab
     bake: Baker
     saved: range = range(0)
-    disk: str = ""
 
     @property
     def plane(self) -> Machine:
@@ -70,20 +69,14 @@ def set_up_target(site: Site, lines: Sequence[str], *others: Procedure) -> None:
 
 
 def set_up_disk(site: Site, *others: Procedure) -> None:
-    """Give the only machine a backup disk. The lab mounts it too, so that the disk outlives the machine."""
-    image = site.lab.folder / "backup-disk.img"
-    folder = site.lab.folder / "backup-disk"
-    run = site.lab.namespaces.run
-    run(["truncate", "--size=12G", image])
-    run(["mkfs.ext4", "-q", image])
-    run(["mount", "-o", "loop,X-mount.mkdir", image, folder])
-    site.disk = run(["findmnt", "--noheadings", "--output=SOURCE", folder]).stdout.strip()
+    """Give the only machine a backup disk."""
     attach_disk(site)
     set_up_target(site, [f"kubernetes: {{etcd: {{backupTarget: {{path: {MOUNT_POINT}}}}}}}"], *others)
 
 
 def attach_disk(site: Site) -> None:
-    site.plane.run("mount", "-o", "X-mount.mkdir", site.disk, MOUNT_POINT)
+    assert isinstance(site.plane, Container)
+    site.plane.attach_backup_disk(MOUNT_POINT)
 
 
 def add_image_and_secret(site: Site) -> None:

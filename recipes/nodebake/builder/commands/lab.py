@@ -1,14 +1,17 @@
-"""Implement `doit lab` and `doit lab:down`."""
+"""Implement `doit lab` and the commands for a running lab."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from nodebake.builder.artifacts.operating_system import image
+from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.lab import background
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.operating_system import built_os
+from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import os_image
 
 
@@ -34,6 +37,22 @@ class LabCommands:
     def down(self) -> None:
         self._build.ownership.check()
         background.down(self._build.paths.folder)
+
+
+def lose(build: Build, names: Sequence[str]) -> None:
+    """Implement `doit lab:lose`."""
+    if bool(names) == ("all" in command_line.options):
+        raise BakeError(
+            "cannot choose the disks to delete: the command needs either names or --all",
+            remedy=f"run doit lab:lose {build.cluster.nodes[-1].name}, or doit lab:lose --all",
+        )
+    change("lose", build, names)
+
+
+def change(action: str, build: Build, names: Sequence[str] = ()) -> None:
+    """Change the running lab. Nothing is built, so that a drill uses the ISOs that the operator has."""
+    build.ownership.check()
+    background.change(build.paths.folder, action, names)
 
 
 def system_image(build: Build) -> Path:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import ast
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
-from nodebake.builder.commands import export, graph, main, new, outdated, rehearse
+from nodebake.builder.commands import export, graph, lab, main, new, outdated, rehearse
 from nodebake.builder.commands.arguments import argument, command_line
 from nodebake.builder.commands.graph import with_build, with_lock
 from nodebake.builder.commands.parser import Command, Option, assigned_name, suggest
@@ -137,6 +138,28 @@ _ROWS: Sequence[Command] = (
             Option("timeout", "SECONDS", f"the limit of each wait. Default: {rehearse.TIMEOUT_S}"),
             *_arguments("images", "cluster", "source", "mirror", "os", "since", "accept"),
         ],
+    ),
+    Command(
+        "lab:lose",
+        with_build(lab.lose),
+        "cut the power of machines in the running lab, and delete their disks (root)",
+        "The backup disk stays.",
+        operands={"NODE": "*"},
+        options=[Option("all", "", "delete the disks of all machines"), *_arguments("cluster")],
+    ),
+    Command(
+        "lab:start",
+        with_lock(partial(lab.change, "start")),
+        "power on the machines that are off, or new in the cluster file, in the running lab (root)",
+        "A machine without a disk gets an empty one, and installs itself from the ISO that was built last.",
+        operands={"NODE": "*"},
+        options=_arguments("cluster"),
+    ),
+    Command(
+        "lab:attach",
+        with_build(partial(lab.change, "attach")),
+        "mount a backup disk at the cluster file's backupTarget.path in the running lab (root)",
+        options=_arguments("cluster"),
     ),
     Command(
         "info",

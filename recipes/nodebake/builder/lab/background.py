@@ -12,8 +12,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -21,11 +21,12 @@ from pathlib import Path
 import yaml
 
 from nodebake.builder.clusterfile import image_paths, validation
-from nodebake.builder.lab import host, host_routes, progress, relay, runs
+from nodebake.builder.lab import control, host, host_routes, progress, relay, runs
 from nodebake.builder.lab.container import Container, mount_image
+from nodebake.builder.lab.drill import Drill
 from nodebake.builder.lab.host import LabError, wait
+from nodebake.builder.lab.machines import Machines
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.lab.network import Switch
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.atomic import write
@@ -134,6 +135,7 @@ def up(build: Path, cluster: Cluster, system: Path, images: Path | None) -> None
         f"{lab}/shell {cluster.nodes[0].name} [COMMAND ...]": "open a shell on a machine, or run a command there",
         f"{lab}/run COMMAND ...": "run a host command on the machines' isolated network",
         f"{lab}/load ARCHIVE ...": "load image archives on all nodes",
+        "doit lab:lose MACHINE, doit lab:start": "delete a machine's disk, and install the machine again",
         "doit lab:down": "stop the lab and remove its machines' disks",
     }
     print(table(commands.items(), indent=2))
@@ -181,6 +183,17 @@ def down(build: Path) -> None:
     print("The lab has stopped.")
 
 
+def change(build: Path, action: str, names: Sequence[str]) -> None:
+    """Let the running lab do one of Drill.actions, and print the result."""
+    folder = build / "lab"
+    if _pid_of_lab(folder) is None:
+        raise LabError("cannot change the lab: it is not running", remedy="start it with doit lab")
+    if not (folder / "ready").exists():
+        raise LabError("cannot change the lab: it is still starting", remedy="wait until doit lab has finished")
+    lab_pid = int((folder / "processes").read_text().split()[1])
+    print(control.request(lab_pid, action, names))
+
+
 def _pid_of_lab(folder: Path) -> int | None:
     """Return the PID of the lab's process; None if the lab is not running."""
     try:
@@ -200,8 +213,10 @@ def _is_lab(pid: int, folder: Path) -> bool:
 
 
 def _remove_state_files(folder: Path) -> None:
-    for name in ("ready", "pid", "kubeconfig", "processes"):
+    for name in ("ready", "pid", "kubeconfig", "processes", relay.ADDRESSES):
         (folder / name).unlink(missing_ok=True)
+    for link in folder.glob("*.console"):
+        link.unlink()
 
 
 # ---- the lab's process
@@ -217,26 +232,35 @@ def run_lab(build: Path, cluster_file: Path, system: Path) -> None:
         cluster = validation.load(cluster_file, now=datetime.now(UTC))
         with runs.isolated() as (disks, namespaces):
             host_routes.connect(cluster, namespaces)
-            _write_commands(build, cluster, relay.start(cluster, namespaces))
-            machines = boot(build, cluster, system, disks, namespaces)
+            _write_commands(build, cluster, relay.start(folder, cluster, namespaces))
+            backup_path = cluster.backup_target.path if cluster.backup_target else None
+            machines = boot(build, cluster, system, disks, namespaces, backup_path)
             supervise = partial(supervise_machines, machines, namespaces.pid, folder / "processes")
-            wait_for_nodes(machines, partial(_nodes, folder), supervise, folder / "failed", must_be_ready=True)
-            write(folder / "ready", b"")
-            while namespaces.is_running:
-                time.sleep(1)
-                supervise()
+            drill = Drill(folder, cluster_file, machines, supervise)
+            drill.publish()
+            wait_for_nodes([*machines], partial(_nodes, folder), supervise, folder / "failed", must_be_ready=True)
+            with closing(control.Server(namespaces.pid, drill.actions)) as server:
+                write(folder / "ready", b"")
+                while namespaces.is_running:
+                    server.serve(1)
+                    supervise()
     finally:
         _remove_state_files(folder)
 
 
-def boot(build: Path, cluster: Cluster, system: Path, disks: Path, namespaces: Namespaces) -> list[Container]:
-    """Connect the machines of a built cluster to a new switch, and power them on. Return at once."""
+def boot(
+    build: Path, cluster: Cluster, system: Path, disks: Path, namespaces: Namespaces, backup_path: str | None = None
+) -> Machines:
+    """Connect the machines of a built cluster to a new switch, and power them on. Return at once.
+
+    Args:
+        backup_path: The mount point of the lab's backup disk, or None to attach no disk.
+    """
     mount_image(namespaces, system)
-    switch = Switch(cluster, namespaces)
-    machines = [Container(node, disks / node.name, namespaces, switch) for node in cluster.nodes]
-    for machine in machines:
-        _insert_media(build, cluster, machine)
-        machine.power_on()
+    machines = Machines(build, cluster, disks, namespaces)
+    if backup_path:
+        machines.attach_backup_disk(backup_path)
+    for machine in machines.start(cluster):
         log(f"{machine.name}: {progress.BOOTING}")
     return machines
 
@@ -257,15 +281,7 @@ def _write_commands(build: Path, cluster: Cluster, port: int) -> None:
         write(folder / command.name, command.read_bytes(), mode=0o755)
 
 
-def _insert_media(build: Path, cluster: Cluster, machine: Container) -> None:
-    machine.drives.insert(build / "seeds" / f"{machine.name}.iso")
-    if cluster.needs_passphrase(machine.node):
-        machine.drives.add_tarball(build / "nodes" / f"{machine.name}.tar")
-    if machine.node.media == "thin":
-        machine.drives.insert(build / "payloads" / "payloads.iso")
-
-
-def supervise_machines(machines: Sequence[Container], lab_pid: int, listing: Path) -> None:
+def supervise_machines(machines: Iterable[Container], lab_pid: int, listing: Path) -> None:
     """Power on each machine that went off for a reboot, and update the file in which the lab's commands find machines.
 
     Each line of the file has a name, a PID and a network namespace. The first line, named "-", is the lab itself.

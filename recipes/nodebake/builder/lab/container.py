@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
-from nodebake.builder.lab import cgroups
-from nodebake.builder.lab.host import PATH, Argument
+from nodebake.builder.lab import cgroups, host
+from nodebake.builder.lab.host import PATH, Argument, LabError, wait
 from nodebake.builder.lab.media import Drives
 from nodebake.builder.lab.namespaces import Namespaces, children
 from nodebake.builder.lab.network import Switch, card_name
@@ -20,6 +23,16 @@ _WITHOUT_OVERLAY = ("containerd", "kubelet", "etcd")
 # Device files for mounting layers, see tmpfiles.d(5). All machines share the devices, and each needs up to thirty.
 # Bind mounts would slow down every start of a service with a sandbox.
 _LOOP_DEVICES = "".join(f"b /dev/loop{number} 0660 - - - 7:{number}\n" for number in range(512))
+_BACKUP_DISK = "/run/lab/backup-disk"  # on the machines that can mount it
+# systemd prefers this folder to /etc/systemd/system, so the lab's unit replaces the site's unit for the same path.
+_WRITE_MOUNT_UNIT = f"""
+unit=$(systemd-escape --path --suffix=mount "$1")
+mkdir -p /etc/systemd/system.control/local-fs.target.wants
+cd /etc/systemd/system.control
+printf '%s\\n' [Mount] What={_BACKUP_DISK} "Where=$1" Options=bind [Install] WantedBy=local-fs.target >"$unit"
+ln -sf "../$unit" local-fs.target.wants/
+"""
+_OFF_S = 60
 
 
 def mount_image(namespaces: Namespaces, image: Path) -> None:
@@ -45,6 +58,8 @@ class Container:
         self._switch = switch
         self._console = folder / "console.log"
         self._disk = folder / "disk"
+        self._backup_disk = folder.with_name(".backup-disk")  # one folder for all machines of the lab
+        self._backup_disk.mkdir(parents=True, exist_ok=True)
         self._process: subprocess.Popen[bytes] | None = None
         for name in ("upper", "work", "disk", *_WITHOUT_OVERLAY):
             (folder / name).mkdir(parents=True)
@@ -92,6 +107,36 @@ class Container:
         enter_groups = "".join(f"echo 0 >{group}/cgroup.procs; " for group in groups)
         return ["sh", "-ec", f'{enter_groups}exec "$@"', "power", *self._nspawn(network_namespace)]
 
+    def crash(self) -> None:
+        """Cut the power. All processes on the machine end at once, without a signal that they could handle."""
+
+        def is_off() -> bool:
+            if pid := self.find_init():
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            return not self.is_on
+
+        wait(is_off, _OFF_S, f"{self.name} is off", interval=0.02)
+        self._switch.remove_cards(self.node)
+
+    def delete_disk(self) -> None:
+        """Delete the machine's disk and drives. Raise LabError if the machine is on."""
+        if self.is_on:
+            raise LabError("cannot delete the disk: the machine is on", where=self.name)
+        self._namespaces.run(["umount", "--recursive", self._disk])
+        shutil.rmtree(self._folder)
+
+    @property
+    def takes_backup_disk(self) -> bool:
+        return self.node.role in ("control-plane", "etcd")
+
+    def attach_backup_disk(self, path: str) -> None:
+        """Mount the lab's backup disk, now and at each boot."""
+        self._namespaces.run(["chroot", self._disk, "sh", "-ec", _WRITE_MOUNT_UNIT, "sh", path])
+        if pid := self.find_init():
+            script = 'systemctl daemon-reload && systemctl start "$1"'
+            host.run(["nsenter", f"--target={pid}", "--mount", "--pid", "--root", "sh", "-c", script, "sh", path])
+
     @property
     def is_on(self) -> bool:
         return self._process is not None and self._process.poll() is None
@@ -100,6 +145,10 @@ class Container:
     def wants_reboot(self) -> bool:
         """Return whether the machine went off for a reboot. systemd-nspawn then ends with exit code 133."""
         return self._process is not None and self._process.poll() == 133
+
+    @property
+    def console_file(self) -> Path:
+        return self._console
 
     @property
     def console(self) -> str:
@@ -126,6 +175,8 @@ class Container:
         binds = [f"--bind={self._folder / name}:/var/lib/{name}" for name in _WITHOUT_OVERLAY]
         binds += [f"--bind-ro={self.drives.volumes}:/dev/disk/by-label", "--bind=/dev/kmsg"]
         binds += [f"--bind-ro={self.drives.seed}:/var/lib/cloud/seed/nocloud", "--bind=/dev/loop-control"]
+        if self.takes_backup_disk:
+            binds.append(f"--bind={self._backup_disk}:{_BACKUP_DISK}")
         if self.node.serial is not None:
             binds.append(f"--bind-ro={self._folder / 'serial'}:/run/lab/serial")
         return [

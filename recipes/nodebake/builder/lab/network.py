@@ -44,6 +44,19 @@ class Switch:
                 *{f"route add {network.subnet} dev {BRIDGE}" for network in networks},
             )
 
+    def add(self, node: Node) -> None:
+        """Give a machine its ports, even if the cluster file has got it later. Raise LabError if it does not fit."""
+        for interface in node.interface_addresses:
+            if interface.network not in self.addresses or interface.ip == self.addresses[interface.network]:
+                reason = "uses it itself" if interface.network in self.addresses else "does not have its network"
+                raise LabError(
+                    f"cannot connect the address {interface.ip}: the running lab {reason}",
+                    where=node.name,
+                    remedy="choose another address, or start a new lab: doit lab:down, and then doit lab",
+                )
+        self._numbers.setdefault(node.name, len(self._numbers))
+        self._cards(node)
+
     def create_cards(self, node: Node) -> str:
         """Create a container's network cards in a new network namespace, and return the namespace's name."""
         self.remove_cards(node)

@@ -11,26 +11,33 @@ import subprocess
 import sys
 import threading
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from nodebake.builder.lab.namespaces import Namespaces
-from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.model.cluster import Cluster, Node
+from nodebake.builder.util.atomic import write
 
 _ROOT = Path(__file__).parents[3]
+ADDRESSES = "api-servers"  # a file in the folder with the lab's commands
 
 
-def start(cluster: Cluster, namespaces: Namespaces) -> int:
+def start(folder: Path, cluster: Cluster, namespaces: Namespaces) -> int:
     """Start the relay, which ends with the lab. Return its port."""
-    addresses = [str(node.address) for node in cluster.control_planes]
+    set_machines(folder, cluster.nodes)
     with listen(cluster.name) as server:
-        command = namespaces.command([sys.executable, "-m", __name__, str(server.fileno()), *addresses])
+        command = namespaces.command([sys.executable, "-m", __name__, str(server.fileno()), folder / ADDRESSES])
         subprocess.Popen(
             [os.fspath(word) for word in command], stdin=subprocess.DEVNULL, pass_fds=[server.fileno()], cwd=_ROOT
         )
         port: int = server.getsockname()[1]
     return port
+
+
+def set_machines(folder: Path, nodes: Sequence[Node]) -> None:
+    """Pass further connections on to the control planes among these machines."""
+    write(folder / ADDRESSES, "".join(f"{node.address}\n" for node in nodes if node.role == "control-plane").encode())
 
 
 def listen(cluster: str) -> socket.socket:
@@ -41,12 +48,12 @@ def listen(cluster: str) -> socket.socket:
         return socket.create_server(("127.0.0.1", 0), backlog=128)
 
 
-def serve(server: socket.socket, addresses: Sequence[str]) -> None:
+def serve(server: socket.socket, addresses: Callable[[], Sequence[str]]) -> None:
     """Pass each connection on to the first API server that accepts it."""
     with server:
         while True:
             client, _ = server.accept()
-            threading.Thread(target=_pass_on, args=(client, addresses), daemon=True).start()
+            threading.Thread(target=_pass_on, args=(client, addresses()), daemon=True).start()
 
 
 def _pass_on(client: socket.socket, addresses: Sequence[str]) -> None:
@@ -77,13 +84,17 @@ def _connect(addresses: Sequence[str]) -> socket.socket | None:
     return None
 
 
-def main(descriptor: int, addresses: Sequence[str]) -> None:
+def main(descriptor: int, file: Path) -> None:
     """Run the relay on the host's port, and on the same port of the lab's own loopback interface.
 
     Args:
         descriptor: The file descriptor of the host's listening socket.
-        addresses: The IP addresses of the API servers.
+        file: A file with the IP addresses of the API servers.
     """
+
+    def addresses() -> list[str]:
+        return file.read_text().split()
+
     on_host = socket.socket(fileno=descriptor)
     in_lab = socket.create_server(on_host.getsockname())
     threading.Thread(target=serve, args=(in_lab, addresses), daemon=True).start()
@@ -91,4 +102,4 @@ def main(descriptor: int, addresses: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), sys.argv[2:])
+    main(int(sys.argv[1]), Path(sys.argv[2]))

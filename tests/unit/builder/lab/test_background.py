@@ -134,7 +134,9 @@ def relayed() -> Iterator[socket.socket]:
 
     with socket.create_server(("127.0.0.99", 6443)) as plane, socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=serve, args=(plane,), daemon=True).start()
-        threading.Thread(target=relay.serve, args=(server.dup(), ["127.0.0.98", "127.0.0.99"]), daemon=True).start()
+        threading.Thread(
+            target=relay.serve, args=(server.dup(), lambda: ["127.0.0.98", "127.0.0.99"]), daemon=True
+        ).start()
         with socket.create_connection(server.getsockname(), timeout=10) as client:
             yield client
 

@@ -81,7 +81,7 @@ class Stage:
 
     def __init__(self, build: Path, cluster: Cluster, system: Path, disks: Path, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
-        self._machines = background.boot(build, cluster, system, disks, namespaces)
+        self._machines = list(background.boot(build, cluster, system, disks, namespaces))
         self._folder = build / "lab"
         self._past: set[str] = set()  # the UIDs of the Jobs and hooks of earlier steps
         listing = self._folder / "processes"
