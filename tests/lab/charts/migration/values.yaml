@@ -1,2 +1,0 @@
-# The hook runs this SQL.
-statement: SELECT 1
