@@ -16,6 +16,7 @@ from nodebake.protocol.types import Json
 from ..etcd import backup_target
 from ..host.log import printable
 from ..host.system import System
+from . import series
 from .index import Contents, Entry, Moment
 from .repository import VOLUME, Copy, Repository, RepositoryError, digest_in, last_good, tags_of
 from .transfer import Taken
@@ -59,6 +60,11 @@ class Catalog:
             copy: The copy.
             targets: Record.targets.
         """
+        if rivals := series.rivals(self.copies, copy.name):
+            lines = ["A claim that was created again often has only a new, blank database."]
+            lines.append(f"For the newest claim's copy {rivals[0].describe()}, add: --copy {rivals[0].id}")
+            lines += [f"For an earlier claim's copy {old.describe()}, add: --copy {old.id}" for old in rivals[1:]]
+            return AgentError(f"only you can choose among the claims that were named {copy.name}", "\n  ".join(lines))
         option = f"to restore the copy {copy.describe()}, add: --copy {copy.id}"
         if self.may_hide_better(copy):
             problem = f"the newest copy of {copy.name} may be among those that cannot be read"

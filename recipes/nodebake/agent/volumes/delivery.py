@@ -27,14 +27,14 @@ log = logging.getLogger(__name__)
 _PROGRESS_S = 5
 
 
-def deliver(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
-    """Replace the data of a volume, and return the result of on_node.replace_data()."""
+def deliver(api: Api, volume: LocalVolume, source: Copy | Kept, label: str = "") -> Json:
+    """Replace the data of a volume, and return the result of on_node.replace_data(), which describes `label`."""
     try:
         if isinstance(source, Copy) and not source.is_archive:
-            if (result := _deliver_snapshot(api, volume, source)) != LACKS_RESTIC:
+            if (result := _deliver_snapshot(api, volume, source, label)) != LACKS_RESTIC:
                 return result
             log.info("%s lacks restic, so the restore is slower", volume.node)
-        return _deliver_archive(api, volume, source)
+        return _deliver_archive(api, volume, source, label)
     except channel.OutdatedNode:
         # A worker may still run 0.4.0 during an update, or after its installation from an older ISO.
         log.info("%s runs an older version of Nodebake, so the restore is slower and fills holes", volume.node)
@@ -43,19 +43,19 @@ def deliver(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
         return node.run(api, volume, "replace", *options, chunks=chain(_archive_of(api, source), [end_mark.encode()]))
 
 
-def _deliver_snapshot(api: Api, volume: LocalVolume, copy: Copy) -> Json:
+def _deliver_snapshot(api: Api, volume: LocalVolume, copy: Copy, label: str) -> Json:
     with gateway.opened(copy.repository, volume.node, None) as (gate, access):
-        request = Request(copy.name, volume, copy.directory, access, snapshot=copy.snapshot)
+        request = Request(copy.name, volume, copy.directory, access, snapshot=copy.snapshot, label=label)
         return _fill(api, request, lambda: gate.moved, lambda: gate.fault)
 
 
-def _deliver_archive(api: Api, volume: LocalVolume, source: Copy | Kept) -> Json:
+def _deliver_archive(api: Api, volume: LocalVolume, source: Copy | Kept, label: str) -> Json:
     """The control plane reads the archive. A repository of 0.4.0 has all claims, so no node may get its password."""
     end_mark = os.urandom(16).hex()
     sender = _Sender(_archive_of(api, source), end_mark)
     with entrance.opened(node.this_machine(), volume.node, sender.send) as way:
         name = source.name if isinstance(source, Copy) else source.entry.claim
-        request = Request(name, volume, source.directory, Access(way, ""), end_mark=end_mark)
+        request = Request(name, volume, source.directory, Access(way, ""), end_mark=end_mark, label=label)
         return _fill(api, request, lambda: sender.sent, lambda: sender.fault)
 
 

@@ -24,9 +24,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+from typing import IO
 from urllib.parse import quote
 
-from nodebake.protocol import paths
+from nodebake.protocol import claims, paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
@@ -35,6 +36,7 @@ from ..host.system import System, run_checked
 
 RESERVED = "lost+found"  # on a disk of its own, the only place beside the data that applications tolerate
 EXISTING = "existing"  # for `nodebake restore --copy`: the data of an inherited volume
+DOWNTIME = "nodebake.local/finish-restore-with"  # an annotation of a PersistentVolume. See downtime.py
 _MARK = "trusted.nodebake.bound"  # pods can neither read nor write this namespace
 _HELD = "held"  # the mark of a mount point that must be held again after a reboot
 _MAX_NAME = 255  # bytes in a file name
@@ -107,14 +109,15 @@ class Directory:
         return self.is_declared and not self._known.exists() and self._mark() not in ("", "0", _HELD)
 
     @contextmanager
-    def locked(self, task: str = "restore") -> Iterator[None]:
+    def locked(self, task: str = "restore", *, patience_s: float = 0) -> Iterator[None]:
         """Exclude other processes with the same task, or raise BusyError. Holding and releasing count as a restore."""
+        deadline = time.monotonic() + patience_s
         self._state.mkdir(parents=True, exist_ok=True)
         with (self._state / ("lock" if task == "restore" else f"{task}-lock")).open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise BusyError(f"another {task} of this volume is running", "Wait until it has ended") from None
+            while not _try_lock(lock):
+                if time.monotonic() >= deadline:
+                    raise BusyError(f"another {task} of this volume is running", "Wait until it has ended")
+                time.sleep(0.05)
             yield
 
     def is_lost(self, bound_at: int) -> bool:
@@ -235,6 +238,11 @@ class Directory:
         files.fsync(directory)
 
 
+def finishing_command(volume: Json) -> str:
+    """Return the command that finishes the restore of a PersistentVolume, or "" if none has begun."""
+    return claims.annotations_of(volume).get(DOWNTIME, "")
+
+
 def declared(system: System) -> list[str]:
     """Return the paths of this node's volumes in the cluster file."""
     return re.findall("RequiresMountsFor=(.+)", system.text(paths.DECLARED_VOLUMES) or "")
@@ -273,6 +281,14 @@ def pods_with(volume: str) -> list[str]:
     """Return the UIDs of the pods into which the kubelet has mounted a PersistentVolume, even if they do not run."""
     pattern = re.compile(rf".*/pods/([^/]+)/volumes/kubernetes\.io~local-volume/{re.escape(volume)}")
     return sorted({match[1] for match in map(pattern.fullmatch, _mount_points()) if match})
+
+
+def _try_lock(file: IO[str]) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def _file_name(path: str) -> str:

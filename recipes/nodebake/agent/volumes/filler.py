@@ -31,6 +31,7 @@ class Request:
         access: The repository. For an archive, only the entrance is set.
         snapshot: The ID of the snapshot, or "".
         end_mark: The text that follows the archive, or "".
+        label: See on_node.replace().
     """
 
     claim: str
@@ -39,6 +40,7 @@ class Request:
     access: Access
     snapshot: str = ""
     end_mark: str = ""
+    label: str = ""
 
 
 def main() -> None:
@@ -62,7 +64,7 @@ def _replace(system: System, link: Link, request: Request) -> Json:
                 with connection.makefile("rb") as stream:
                     return tree.unpack(stream, request.end_mark.encode(), new)
 
-    return on_node.replace_data(system, request.volume, request.subdirectory, fill)
+    return on_node.replace_data(system, request.volume, request.subdirectory, fill, label=request.label)
 
 
 def _restore(system: System, link: Link, request: Request, new: Path) -> list[str]:

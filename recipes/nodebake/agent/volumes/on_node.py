@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 
 _NEW = "new"  # in Directory.work: the data of a copy, until it moves into the volume
 _UNMOUNT_S = 120
+_LOCK_S = 2  # watch.py takes the lock for a moment whenever a pod comes or goes
 
 
 @dataclass(frozen=True)
@@ -61,15 +62,17 @@ def inspect(name: str, path: str, bound_at: int) -> None:
     directory = adopted(System(), path, bound_at)
     existing = next(place for place in (directory.path, *directory.path.parents) if place.exists())
     is_lost = directory.is_lost(bound_at)
-    replaced = {entry.name for entry in directory.work.glob(f"{swap.REPLACED}*")}
+    label = swap.whole_label(directory, bound_at)
+    replaced = {entry.name for kind in (swap.REPLACED, "before-") for entry in directory.work.glob(f"{kind}*")}
     usable_bytes = tree.usable_bytes(existing)
-    if is_lost and (unfinished := swap.Swap.read(directory)):
+    if is_lost and (unfinished := swap.Swap.read(directory)) and not unfinished.source.startswith(swap.WHOLE):
         replaced |= {unfinished.source, unfinished.aside} - {_NEW}  # to repeat the command, or to go back
     elif is_lost:
         with suppress(AgentError):  # the next restore deletes the remains of a transfer, if there are any
             usable_bytes += tree.used_bytes(without_links(directory.work / _NEW))
     facts = {
-        "is_lost": is_lost,
+        "is_lost": is_lost and label is None,
+        "restored": label or "",
         "is_inherited": directory.is_inherited,
         "pods": pods_with(name),
         "usable_bytes": usable_bytes,
@@ -79,12 +82,22 @@ def inspect(name: str, path: str, bound_at: int) -> None:
 
 
 def hold(name: str, path: str, bound_at: int) -> None:
-    """Keep further pods from mounting a lost volume."""
+    """Keep further pods from mounting a volume, until release()."""
+    directory = adopted(System(), path, bound_at)
+    with directory.locked(patience_s=_LOCK_S):
+        _hold(directory, bound_at)
+    log.debug("holding the volume %s", name)
+    print("{}")
+
+
+def release(name: str, path: str, bound_at: int) -> None:
+    """Let pods mount a held volume, unless its data is gone."""
     directory = Directory(System(), path)
-    with directory.locked():
-        if not directory.is_lost(bound_at):
-            raise AgentError(f"the data of the volume {name} is in place")
-        directory.hold()
+    with directory.locked(patience_s=_LOCK_S):
+        _finish_swap(directory, bound_at)
+        if swap.whole_label(directory, bound_at) is not None:
+            _release(directory, bound_at)
+            log.debug("released the volume %s", name)
     print("{}")
 
 
@@ -118,7 +131,14 @@ def _send(system: System, link: Link, request: Sending) -> Json:
 
 
 def replace(
-    name: str, path: str, bound_at: int, subdirectory: str, end_mark: str, earlier: str, origin: str = ""
+    name: str,
+    path: str,
+    bound_at: int,
+    subdirectory: str,
+    end_mark: str,
+    earlier: str,
+    origin: str = "",
+    label: str = "",
 ) -> None:
     """Replace the volume's data, and print where the old data is.
 
@@ -131,10 +151,11 @@ def replace(
         earlier: The name of set-aside data that returns, EXISTING, or "". Without this and an archive, the volume
             becomes empty.
         origin: The directory of the volume that has `earlier`, if that was the volume of an earlier claim.
+        label: A name for the new data. With a label, the volume stays held, and a repetition changes nothing.
     """
     fill = partial(tree.unpack, sys.stdin.buffer, end_mark.encode()) if end_mark else None
     volume = LocalVolume(name, "", path, bound_at)
-    print(json.dumps(replace_data(System(), volume, subdirectory, fill, earlier=earlier, origin=origin)))
+    print(json.dumps(replace_data(System(), volume, subdirectory, fill, earlier=earlier, origin=origin, label=label)))
 
 
 def replace_data(
@@ -145,6 +166,7 @@ def replace_data(
     *,
     earlier: str = "",
     origin: str = "",
+    label: str = "",
 ) -> Json:
     """Do the work of replace(). `fill` writes the new data to a directory, and returns the names that it left out."""
     directory = Directory(system, volume.path)
@@ -157,17 +179,24 @@ def replace_data(
         elif not new.exists():
             _create_top(directory, new)
 
-    with directory.locked():
-        if origin:
-            set_aside.hand_over(system, Entry(origin, earlier), volume.path)
-        if earlier != EXISTING:
-            subdirectory = swap.subdirectory_of(earlier) or subdirectory
-            replaced = _replace(system, directory, volume, subdirectory, earlier, create)
-        elif directory.is_inherited:
-            directory.release(volume.bound_at)
+    with directory.locked(patience_s=_LOCK_S):
+        was_lost = directory.is_lost(volume.bound_at)
+        if earlier == EXISTING:
+            _accept_inherited(directory, volume, label)
             replaced = []
         else:
-            raise AgentError(f"the volume {volume.name} has no data of an earlier installation")
+            if origin and not _has_taken(directory, volume.bound_at, earlier):
+                set_aside.hand_over(system, Entry(origin, earlier), volume.path)
+            _hold(directory, volume.bound_at)
+            try:
+                _wait_until_unmounted(system, directory, volume.name)  # from here on, no pod can change anything
+                replaced = _replace(directory, volume.bound_at, subdirectory, earlier, label, create)
+            except BaseException:
+                if not was_lost and swap.whole_label(directory, volume.bound_at) == "":
+                    _release(directory, volume.bound_at)
+                raise
+        if not label:
+            _release(directory, volume.bound_at)
     return {"replaced": replaced, "left_out": abbreviate(list(map(printable, left_out)))}
 
 
@@ -180,39 +209,57 @@ def adopted(system: System, path: str, bound_at: int) -> Directory:
     return directory
 
 
-def _replace(
-    system: System,
-    directory: Directory,
-    volume: LocalVolume,
-    subdirectory: str,
-    earlier: str,
-    create: Callable[[Path], None],
-) -> list[str]:
-    """Put new data in place while the volume is held. Return the paths of the data that was set aside, in order."""
-    bound_at = volume.bound_at
-    was_lost = directory.is_lost(bound_at)
+def _hold(directory: Directory, bound_at: int) -> None:
     if directory.is_inherited:
         directory.hide()  # after a failed transfer, the data must still return to its claim
-    else:
+        return
+    if not directory.is_lost(bound_at):
+        swap.record_whole(directory, bound_at)
+    directory.hold()
+
+
+def _accept_inherited(directory: Directory, volume: LocalVolume, label: str) -> None:
+    if directory.is_inherited:
+        swap.record_whole(directory, volume.bound_at, label)
         directory.hold()
-    try:
-        _wait_until_unmounted(system, directory, volume.name)  # from here on, no pod can change what has been checked
-        unfinished = swap.Swap.read(directory) if was_lost else None
-        replaced = unfinished.finish(directory) if unfinished else []
-        if unfinished and unfinished.source == earlier:
-            _release(directory, bound_at)
-            return replaced
+    elif swap.whole_label(directory, volume.bound_at) != EXISTING:
+        raise AgentError(f"the volume {volume.name} has no data of an earlier installation")
+
+
+def _has_taken(directory: Directory, bound_at: int, earlier: str) -> bool:
+    """Return whether an earlier attempt has fetched this set-aside data from the volume of another claim."""
+    record = swap.Swap.read(directory)
+    is_in_place = swap.whole_label(directory, bound_at) == earlier[: swap.MAX_LABEL]
+    return is_in_place or (directory.work / earlier).exists() or (record is not None and record.source == earlier)
+
+
+def _replace(
+    directory: Directory, bound_at: int, subdirectory: str, earlier: str, label: str, create: Callable[[Path], None]
+) -> list[str]:
+    """Put new data into a held volume. Return the paths of the data that was set aside, in order."""
+    label = label or earlier[: swap.MAX_LABEL]
+    replaced = _finish_swap(directory, bound_at)
+    if label and swap.whole_label(directory, bound_at) == label:
+        return replaced
+    if swap.whole_label(directory, bound_at) is None:
         swap.forget(directory)
-        _prepare(directory, swap.target(directory, subdirectory), earlier, create)
-    except BaseException:
-        if not was_lost:
-            directory.release(bound_at)
-        raise
+    subdirectory = swap.subdirectory_of(earlier) or subdirectory
+    _prepare(directory, swap.target(directory, subdirectory), earlier, create)
     directory.hold()
     if not directory.content.exists():
         _create_top(directory, directory.content)
-    replaced += swap.Swap.begin(directory, earlier or _NEW, subdirectory).finish(directory)
-    _release(directory, bound_at)
+    swap.Swap.begin(directory, earlier or _NEW, subdirectory)
+    return replaced + _finish_swap(directory, bound_at, label)
+
+
+def _finish_swap(directory: Directory, bound_at: int, label: str = "") -> list[str]:
+    """Do the remaining steps of a recorded swap, if there is one. Return the path of the data that it has set aside."""
+    record = swap.Swap.read(directory) if directory.is_lost(bound_at) else None
+    if record is None:
+        return []
+    replaced = record.finish(directory)
+    if not record.source.startswith(swap.WHOLE):
+        swap.record_whole(directory, bound_at, label or record.source[: swap.MAX_LABEL], record.aside)
     return replaced
 
 
@@ -227,7 +274,8 @@ def _wait_until_unmounted(system: System, directory: Directory, name: str) -> No
     while (writers := containers.writing_to(system, [directory.content])) or pods_with(name):
         if time.monotonic() > deadline:
             pod = f"the pod {writers[0].namespace}/{writers[0].pod}" if writers else "a pod"
-            raise AgentError(f"{pod} still has the volume mounted", "Run the command again when the pod has ended")
+            remedy = "Stop its workload, and any Kubernetes operator that starts it again. Then run the command again"
+            raise AgentError(f"{pod} still has the volume mounted", remedy)
         time.sleep(0.5)
 
 

@@ -217,6 +217,7 @@ class Copy:
     run: int = 0
     doubt: str = ""
     fingerprint: str = ""
+    continues: str = ""
 
     @property
     def id(self) -> str:

@@ -16,16 +16,20 @@ from nodebake.protocol.types import Json
 
 from ..host.log import printable
 from ..kube.client import Api, get_object, try_call
-from . import delivery, node
-from .directory import LocalVolume
+from . import claim_pods, delivery, node, series, swap
+from .directory import EXISTING, LocalVolume, finishing_command
+from .downtime import is_outdated
 from .recall import Kept
 from .repository import Copy
+from .set_aside import DELETED
+from .survey import VOLUMES
 
 log = logging.getLogger(__name__)
 
 Source = Copy | Kept | str | None  # str: a name in VolumeState.replaced, or EXISTING. None: an empty volume
 
 PAGE = f"{paths.RUNBOOK}/restore-a-volume.md"
+_EMPTY = "empty"
 _PARKED = '{"spec":{"template":{"spec":{"nodeSelector":{"nodebake.local/stopped":%s}}}}}'
 _PATCHES = {  # the kind of a workload without replicas -> the patches that stop and start it
     "DaemonSet": (_PARKED % '"true"', _PARKED % "null"),
@@ -48,11 +52,12 @@ class VolumeState:
 
     Attributes:
         volume: The volume.
-        is_lost: Its data is gone, or a restore was interrupted.
+        is_lost: Its data is gone, or a restore was interrupted while it moved the data.
         is_inherited: It counts as lost, but has the data of another claim from before the machine's installation.
         pods: The pods that have it mounted, and are not ending.
         usable_bytes: The free space for new data.
         replaced: The names of the data that earlier restores have set aside, or that an interrupted one has taken.
+        restored: The label_of() the data that an unfinished restore has put in place, or "".
     """
 
     volume: LocalVolume
@@ -61,6 +66,7 @@ class VolumeState:
     pods: list[Json]
     usable_bytes: int
     replaced: list[str]
+    restored: str = ""
 
 
 def claim_path(name: str) -> str:
@@ -76,13 +82,25 @@ def inspect(api: Api, claim: Json) -> VolumeState:
     pods = api.items(f"/api/v1/namespaces/{claim['metadata']['namespace']}/pods")
     users = [pod for pod in pods if pod["metadata"]["uid"] in facts["pods"] and not _is_ending(pod)]
     replaced = list(map(printable, facts["replaced"]))
-    return VolumeState(volume, facts["is_lost"], facts["is_inherited"], users, facts["usable_bytes"], replaced)
+    restored = printable(facts.get("restored", ""), swap.MAX_LABEL)
+    return VolumeState(
+        volume, facts["is_lost"], facts["is_inherited"], users, facts["usable_bytes"], replaced, restored
+    )
+
+
+def label_of(source: Source) -> str:
+    """Return the name by which a node recognizes data that it has restored already."""
+    if isinstance(source, Copy):
+        return source.id
+    name = source.entry.name if isinstance(source, Kept) else source
+    return (name or _EMPTY)[: swap.MAX_LABEL]
 
 
 def replace(api: Api, claim: Json, source: Source) -> list[str]:
     """Replace the data of a bound claim, and return a report.
 
     The node first waits for pods that are ending, and keeps new pods from starting until the data is complete.
+    After downtime.begin(), the volume then stays held, and a repetition with the same source changes nothing.
 
     Args:
         api: A client with all permissions.
@@ -90,14 +108,18 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
         source: The new data.
     """
     volume = _volume_of(api, claim)
+    manifest = get_object(api, f"{VOLUMES}/{volume.name}")
+    label = label_of(source) if finishing_command(manifest) else ""
     log.info("replacing the data on %s, as soon as no pod has the volume mounted", volume.node)
     if isinstance(source, Kept) and source.can_move_to(volume):
         origin = [] if source.entry.volume == volume.path else [f"--origin={source.entry.volume}"]
-        result = node.run(api, volume, "replace", f"--earlier={source.entry.name}", *origin)
+        result = _move(api, volume, label, f"--earlier={source.entry.name}", *origin)
     elif isinstance(source, Copy | Kept):
-        result = delivery.deliver(api, volume, source)
+        result = delivery.deliver(api, volume, source, label)
     else:
-        result = node.run(api, volume, "replace", f"--earlier={source or ''}")
+        result = _move(api, volume, label, f"--earlier={source or ''}")
+    if continued := _series_of(source, claim, manifest):
+        series.record(api, claim, continued)
     lines = []
     if result["left_out"]:
         lines.append(f"These special files or attributes were left out: {printable(result['left_out'], 1200)}")
@@ -177,7 +199,7 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
         current = get_object(api, claim_path(f"{metadata['namespace']}/{metadata['name']}"))
         return current if is_bound(current) else {}
 
-    with node.job(api, metadata["namespace"], {"metadata": {"generateName": "nodebake-restore-"}, "spec": spec}):
+    with node.job(api, metadata["namespace"], {"metadata": {"generateName": claim_pods.BINDER}, "spec": spec}):
         if bound := node.wait_for(bound_claim):
             return bound
     raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
@@ -238,6 +260,27 @@ def _workload_of(api: Api, item: Json) -> Json:
             if re.fullmatch(r"[a-z0-9][a-z0-9.-]*", owners[0]["name"]):
                 item = get_object(api, f"{collection}/{owners[0]['name']}") or item
     return item
+
+
+def _move(api: Api, volume: LocalVolume, label: str, *options: str) -> Json:
+    """Replace the data with set-aside data on the same disk, or with nothing."""
+    try:
+        return node.run(api, volume, "replace", *options, f"--label={label}")
+    except AgentError as error:
+        if not is_outdated(error):
+            raise
+        return node.run(api, volume, "replace", *options)
+
+
+def _series_of(source: Source, claim: Json, volume: Json) -> str:
+    """Return the series that a claim continues with this data, or "" if the data is an earlier state of its own."""
+    if isinstance(source, Copy):
+        return source.continues or source.uid
+    if isinstance(source, Kept) and source.entry.uid not in ("", claim["metadata"]["uid"]):
+        return source.entry.uid
+    if source is None or label_of(source).startswith((DELETED, EXISTING)):
+        return series.continued_by(volume) or str(claim["metadata"]["uid"])
+    return ""
 
 
 def _is_ending(pod: Json) -> bool:

@@ -2,6 +2,9 @@
 
 That takes many renames on a mount point. A record therefore precedes the first rename, and the next restore finishes
 a recorded swap before it does anything else. So neither the volume nor any replaced data is ever a part of a whole.
+
+A record whose source begins with WHOLE has nothing left to move. It says that the held volume's data is complete, and
+which restore has put it there. Version 0.4.0 takes it for an interrupted swap, and so can release the volume too.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ from nodebake.protocol.errors import AgentError
 from ..host import files
 from ..host.system import run_checked
 from . import file_copy, scan
-from .directory import RESERVED, Directory, without_links
+from .directory import RESERVED, Directory, pinned, without_links
 
 REPLACED = "replaced-"  # followed by a time, and by "+DIRECTORY" if only that directory was replaced
+WHOLE = "whole."  # followed by the time of the binding, a dot, and a label
+MAX_LABEL = 200  # characters. The source of a record must be a valid file name
 # The record is the text of a symbolic link. That is written atomically, and is safe to read where pods can write.
 _RECORD = "swap"
 _NAMES = re.compile(rf"(\w[\w.~%+-]*)/({REPLACED}[\w.~%+-]*)", re.ASCII)  # a report prints them in commands
@@ -47,8 +52,7 @@ class Swap:
         if target(directory, subdirectory) == directory.path and directory.entries(directory.path):
             without_links(directory.work / _MOVING).mkdir(exist_ok=True)
         _sync(directory)
-        (directory.work / _RECORD).symlink_to(f"{source}/{aside}")
-        files.fsync(directory.work)
+        _write(directory, source, aside)
         return cls(source, aside)
 
     @classmethod
@@ -62,6 +66,8 @@ class Swap:
         """Do the remaining steps. Return the path of the old data, if there was any."""
         source = without_links(directory.work / self.source)
         aside = without_links(directory.work / self.aside)
+        if self.source.startswith(WHOLE):
+            return [str(aside)] if aside.exists() else []
         if source.exists():
             destination = target(directory, subdirectory_of(self.aside))
             if destination == directory.path:
@@ -75,6 +81,20 @@ class Swap:
                 source.rename(destination)
         _sync(directory)
         return [str(aside)] if aside.exists() else []
+
+
+def record_whole(directory: Directory, bound_at: int, label: str = "", aside: str = REPLACED) -> None:
+    """Record that the volume's data is complete. `label` names the source of that data, or is "" for the old data."""
+    _write(directory, f"{WHOLE}{bound_at}.{label}", aside)
+
+
+def whole_label(directory: Directory, bound_at: int) -> str | None:
+    """Return the label of record_whole(), or None unless the volume is held with complete data of this binding."""
+    record = Swap.read(directory)
+    prefix = f"{WHOLE}{bound_at}."
+    if record and record.source.startswith(prefix) and directory.is_lost(bound_at) and directory.content.exists():
+        return record.source.removeprefix(prefix)
+    return None
 
 
 def forget(directory: Directory) -> None:
@@ -99,6 +119,18 @@ def target(directory: Directory, subdirectory: str) -> Path:
     if file := next((part for part in without_links(place).parents if part.exists() and not part.is_dir()), None):
         raise AgentError(f"{file.name} in the volume is not a directory", "Rename that file, and run the command again")
     return place
+
+
+def _write(directory: Directory, source: str, aside: str) -> None:
+    """Replace the record. The pods of a mount point may still be running."""
+    with pinned(directory.work, create=True) as work:
+        draft = work / f"{_RECORD}.new"
+        for path in (draft, work / _RECORD):
+            if path == draft or not path.is_symlink():
+                run_checked("rm", "--recursive", "--force", "--one-file-system", str(path))
+        draft.symlink_to(f"{source}/{aside}")
+        draft.rename(work / _RECORD)
+        files.fsync(work)
 
 
 def _name_for(subdirectory: str) -> str:

@@ -1,0 +1,139 @@
+"""Stop the pods of some claims while their data is replaced, and start them again. This runs on a control plane.
+
+Nothing is scaled. The nodes hold the volumes (directory.py), and the pods are deleted. Whatever creates a new pod, be
+it a StatefulSet, an autoscaler, a CronJob or a Kubernetes operator, that pod waits for its volume. So no retention
+policy deletes a claim, and no replica count has to be remembered.
+
+Call begin(), restore.replace() for each claim, and end(). Each step can be repeated, also on another control plane.
+All names are NAMESPACE/CLAIM. Claims that are missing, or have no local volume, are passed over.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ..host.log import printable
+from ..kube.client import MERGE, Api
+from . import claim_pods, node, swap
+from .directory import DOWNTIME, LocalVolume, finishing_command
+from .survey import VOLUMES
+
+log = logging.getLogger(__name__)
+
+
+def describe(api: Api, names: Collection[str]) -> list[str]:
+    """Return the lines for a plan that say which workloads stop. Raise AgentError if begin() would refuse."""
+    volumes = _volumes(api, names)
+    for name in {_local(volume).node for volume in volumes.values()}:
+        node.require_ready(api, name)
+    pods = claim_pods.find(api, volumes)
+    claim_pods.require_replaceable(api, pods, volumes)
+    workloads = sorted({claim_pods.workload_of(api, pod) for pod in pods})
+    return [f"stops and starts again: {workload}" for workload in workloads]
+
+
+def begin(api: Api, names: Collection[str], command: str) -> None:
+    """Hold the volumes, also across reboots, and wait until their pods have shut down.
+
+    Args:
+        api: A client with all permissions.
+        names: The claims.
+        command: The command that finishes the work after an interruption. Status shows it.
+    """
+    describe(api, names)
+    volumes = _volumes(api, names)
+    added = []
+    try:
+        for name, volume in volumes.items():
+            if not finishing_command(volume):
+                added.append(name)
+            _annotate(api, volume, command)
+            _hold(api, name, _local(volume))
+    except AgentError:
+        with suppress(AgentError):  # status reports what stays held
+            end(api, added)
+        raise
+    claim_pods.stop(api, volumes)
+
+
+def end(api: Api, names: Collection[str]) -> None:
+    """Let the pods start, with the data that the volumes have now. A volume whose data is gone stays held.
+
+    Without a restore.replace() in between, this gives up and keeps the old data. Waiting pods are created again before
+    the volumes are released, so they have their workloads' present templates.
+    """
+    volumes = {name: volume for name, volume in _volumes(api, names).items() if finishing_command(volume)}
+    if not volumes:
+        return
+    log.info("starting the pods of %s", ", ".join(volumes))
+    claim_pods.renew_waiting(api, volumes)
+    for volume in volumes.values():
+        _release(api, _local(volume))
+    claim_pods.resume(api, volumes, unfinished(api).keys() - volumes.keys())
+    for volume in volumes.values():
+        _annotate(api, volume, None)
+
+
+def unfinished(api: Api) -> dict[str, str]:
+    """Return claim -> the command that finishes the work, for the claims between begin() and end()."""
+    commands = {_claim_of(volume): finishing_command(volume) for volume in api.items(VOLUMES)}
+    return {name: printable(command, 1000) for name, command in sorted(commands.items()) if name and command}
+
+
+def is_outdated(error: AgentError) -> bool:
+    """Return whether node.run() has failed because the node's version of Nodebake lacks the program or an option."""
+    return "invalid choice" in error.problem or "unrecognized arguments" in error.problem
+
+
+def _volumes(api: Api, names: Collection[str]) -> Mapping[str, Json]:
+    """Return claim -> its local PersistentVolume."""
+    volumes = {_claim_of(volume): volume for volume in api.items(VOLUMES) if LocalVolume.of(volume)}
+    return {name: volumes[name] for name in sorted(names) if name in volumes}
+
+
+def _claim_of(volume: Json) -> str:
+    """Return the claim of a PersistentVolume, or "" unless the volume is bound."""
+    is_bound = volume.get("status", {}).get("phase") == "Bound"
+    return "{namespace}/{name}".format(**volume["spec"]["claimRef"]) if is_bound else ""
+
+
+def _local(volume: Json) -> LocalVolume:
+    local = LocalVolume.of(volume)
+    if local is None:
+        raise ValueError(f"the volume {volume['metadata']['name']} is not local")
+    return local
+
+
+def _annotate(api: Api, volume: Json, command: str | None) -> None:
+    patch = {"metadata": {"annotations": {DOWNTIME: command}}}
+    api.call("PATCH", f"{VOLUMES}/{volume['metadata']['name']}", patch, kind=MERGE)
+
+
+def _hold(api: Api, name: str, volume: LocalVolume) -> None:
+    try:
+        node.run(api, volume, "hold")
+    except AgentError as error:
+        if not error.problem.endswith("is in place"):  # version 0.4.0 holds intact data only while it replaces the data
+            raise
+        if pods := claim_pods.find(api, [name]):
+            raise AgentError(
+                f"{volume.node} still runs an older version of Nodebake, which cannot stop the pods of {name}",
+                f"Finish the cluster's update first, or stop {claim_pods.workload_of(api, pods[0])} yourself",
+            ) from None
+
+
+def _release(api: Api, volume: LocalVolume) -> None:
+    try:
+        node.run(api, volume, "release")
+    except AgentError as error:
+        if not is_outdated(error):
+            raise
+        # After a rollback. Version 0.4.0 releases a volume when it is asked to finish the recorded swap.
+        for source in node.run(api, volume, "inspect")["replaced"]:
+            if source.startswith(swap.WHOLE):
+                node.run(api, volume, "replace", f"--earlier={source}")
