@@ -64,7 +64,7 @@ def require_replaceable(api: Api, pods: Sequence[Json], names: Collection[str]) 
         if _has_started(pod) and not _controller(pod) and not _is_deleted(pod):
             raise AgentError(
                 f"the pod {name} uses the claim, and no workload would create that pod again",
-                f"Nothing was changed. Save its manifest if you need it, and run: kubectl -n {namespace} delete pod {name}",
+                f"Save its manifest if you need it, and run: kubectl -n {namespace} delete pod {name}",
             )
     owners = {pod["metadata"]["uid"]: pod["metadata"]["name"] for pod in pods if _controller(pod)}
     for namespace in _namespaces(names):
@@ -72,8 +72,8 @@ def require_replaceable(api: Api, pods: Sequence[Json], names: Collection[str]) 
             for owner in claim["metadata"].get("ownerReferences", ()):
                 if owner["uid"] in owners and claims.name_of(claim) in names:
                     raise AgentError(
-                        f"the claim {claims.name_of(claim)} would be deleted together with the pod {owners[owner['uid']]}",
-                        "Nothing was changed. Restore the data into another claim, with --as NAME",
+                        f"the claim {claims.name_of(claim)} would be deleted with the pod {owners[owner['uid']]}",
+                        "Restore the data into another claim, with --as NAME",
                     )
 
 

@@ -85,9 +85,9 @@ def unfinished(api: Api) -> dict[str, str]:
     return {name: printable(command, 1000) for name, command in sorted(commands.items()) if name and command}
 
 
-def is_outdated(error: AgentError) -> bool:
-    """Return whether node.run() has failed because the node's version of Nodebake lacks the program or an option."""
-    return "invalid choice" in error.problem or "unrecognized arguments" in error.problem
+def is_outdated(api: Api, volume: LocalVolume) -> bool:
+    """Return whether a volume's node runs version 0.4.0, which holds intact data only while it replaces that data."""
+    return "restored" not in node.run(api, volume, "inspect")
 
 
 def _volumes(api: Api, names: Collection[str]) -> Mapping[str, Json]:
@@ -117,8 +117,8 @@ def _annotate(api: Api, volume: Json, command: str | None) -> None:
 def _hold(api: Api, name: str, volume: LocalVolume) -> None:
     try:
         node.run(api, volume, "hold")
-    except AgentError as error:
-        if not error.problem.endswith("is in place"):  # version 0.4.0 holds intact data only while it replaces the data
+    except AgentError:
+        if not is_outdated(api, volume):
             raise
         if pods := claim_pods.find(api, [name]):
             raise AgentError(
@@ -130,8 +130,8 @@ def _hold(api: Api, name: str, volume: LocalVolume) -> None:
 def _release(api: Api, volume: LocalVolume) -> None:
     try:
         node.run(api, volume, "release")
-    except AgentError as error:
-        if not is_outdated(error):
+    except AgentError:
+        if not is_outdated(api, volume):
             raise
         # After a rollback. Version 0.4.0 releases a volume when it is asked to finish the recorded swap.
         for source in node.run(api, volume, "inspect")["replaced"]:

@@ -201,6 +201,7 @@ class Copy:
         run: Counts the runs that have written to the target. It orders the copies, because a clock can be wrong.
         doubt: Why the copy is not consistent, if that is known, or "".
         fingerprint: The result of still.fingerprint() for the volume, or "".
+        continues: The series that a restore had given to the claim, or "". See series.py.
     """
 
     snapshot: str

@@ -264,12 +264,13 @@ def _workload_of(api: Api, item: Json) -> Json:
 
 def _move(api: Api, volume: LocalVolume, label: str, *options: str) -> Json:
     """Replace the data with set-aside data on the same disk, or with nothing."""
-    try:
-        return node.run(api, volume, "replace", *options, f"--label={label}")
-    except AgentError as error:
-        if not is_outdated(error):
-            raise
-        return node.run(api, volume, "replace", *options)
+    if label:
+        try:
+            return node.run(api, volume, "replace", *options, f"--label={label}")
+        except AgentError:
+            if not is_outdated(api, volume):
+                raise
+    return node.run(api, volume, "replace", *options)
 
 
 def _series_of(source: Source, claim: Json, volume: Json) -> str:

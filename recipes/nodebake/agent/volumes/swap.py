@@ -123,7 +123,7 @@ def target(directory: Directory, subdirectory: str) -> Path:
 
 def _write(directory: Directory, source: str, aside: str) -> None:
     """Replace the record. The pods of a mount point may still be running."""
-    with pinned(directory.work, create=True) as work:
+    with pinned(without_links(directory.work), create=True) as work:
         draft = work / f"{_RECORD}.new"
         for path in (draft, work / _RECORD):
             if path == draft or not path.is_symlink():

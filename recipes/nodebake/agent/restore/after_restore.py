@@ -15,7 +15,8 @@ from ..host.log import abbreviate, printable
 from ..host.system import System
 from ..kube import masters
 from ..kube.as_node import is_ready
-from . import claim_pods, save, turn
+from ..volumes import claim_pods, save, turn
+from . import bundles
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +42,7 @@ def after_restore(system: System, names: Collection[str]) -> bool:
         is_complete = False
     try:
         backups.create(identity.environment(system))
-        uploads.upload(system)
+        uploads.upload(system, bundles.upload)
     except (AgentError, OSError) as error:
         remedy = "Run later: kubectl nodebake backup && kubectl nodebake backup upload"
         log.warning("WARNING: cannot back up etcd to the target: %s\n  %s", error, remedy)
