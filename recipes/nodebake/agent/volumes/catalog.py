@@ -150,6 +150,7 @@ def copy_of(contents: Contents, moment: Moment, entry: Entry) -> Copy:
         run=moment.run,
         doubt=entry.taken.doubt,
         fingerprint=entry.taken.fingerprint,
+        continues=entry.continues,
     )
 
 

@@ -50,6 +50,7 @@ class Entry:
         repository: The name of the claim's repository.
         time: The beginning of the copy, in seconds since 1970.
         taken: The node's report.
+        continues: The series that a restore had given to the claim, or "". See series.py.
     """
 
     claim: str
@@ -58,6 +59,7 @@ class Entry:
     repository: str
     time: float
     taken: Taken
+    continues: str = ""
 
 
 @dataclass(frozen=True)

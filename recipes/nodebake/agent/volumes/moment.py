@@ -17,7 +17,7 @@ from nodebake.protocol.types import Json
 from ..host import generations
 from ..kube import masters
 from ..kube.client import Api
-from . import catalog, objects, repair, schedule, survey, transfer, turn, upkeep
+from . import catalog, objects, repair, schedule, series, survey, transfer, turn, upkeep
 from .collector import Collector
 from .directory import LocalVolume
 from .index import Entry, Index, Moment
@@ -229,7 +229,9 @@ def _groups(chosen: Sequence[Claim]) -> list[list[Claim]]:
 
 def _entry(order: Order, began: float, taken: Taken) -> Entry:
     claim = order.claim
-    return Entry(claim.name, claim.uid, _node_of(claim), order.repository.name, began, taken)
+    return Entry(
+        claim.name, claim.uid, _node_of(claim), order.repository.name, began, taken, series.continued_by(claim.volume)
+    )
 
 
 def _node_of(claim: Claim) -> str:

@@ -64,6 +64,8 @@ def inspect(name: str, path: str, bound_at: int) -> None:
     is_lost = directory.is_lost(bound_at)
     label = swap.whole_label(directory, bound_at)
     replaced = {entry.name for kind in (swap.REPLACED, "before-") for entry in directory.work.glob(f"{kind}*")}
+    if label and Entry(path, label).is_valid:
+        replaced.add(label)  # to repeat the command
     usable_bytes = tree.usable_bytes(existing)
     if is_lost and (unfinished := swap.Swap.read(directory)) and not unfinished.source.startswith(swap.WHOLE):
         replaced |= {unfinished.source, unfinished.aside} - {_NEW}  # to repeat the command, or to go back
@@ -257,9 +259,11 @@ def _finish_swap(directory: Directory, bound_at: int, label: str = "") -> list[s
     record = swap.Swap.read(directory) if directory.is_lost(bound_at) else None
     if record is None:
         return []
+    if record.source.startswith(swap.WHOLE):
+        aside = directory.work / record.aside
+        return [str(aside)] if aside.exists() else []
     replaced = record.finish(directory)
-    if not record.source.startswith(swap.WHOLE):
-        swap.record_whole(directory, bound_at, label or record.source[: swap.MAX_LABEL], record.aside)
+    swap.record_whole(directory, bound_at, label or record.source[: swap.MAX_LABEL], record.aside)
     return replaced
 
 

@@ -66,8 +66,6 @@ class Swap:
         """Do the remaining steps. Return the path of the old data, if there was any."""
         source = without_links(directory.work / self.source)
         aside = without_links(directory.work / self.aside)
-        if self.source.startswith(WHOLE):
-            return [str(aside)] if aside.exists() else []
         if source.exists():
             destination = target(directory, subdirectory_of(self.aside))
             if destination == directory.path:

@@ -407,7 +407,7 @@ def test_a_kill_does_not_release_a_lost_volume(volume: Volume) -> None:
 def test_the_remains_of_a_transfer_count_as_free_space(volume: Volume) -> None:
     volume.fill(OLD)
     before = volume.inspect()["usable_bytes"]
-    assert killed(volume, 2, {"large": "x" * 600_000})
+    assert killed(volume, 4, {"large": "x" * 600_000})
     assert shutil.disk_usage(volume.directory.path).used > 600_000
     assert volume.inspect()["usable_bytes"] == before
 
