@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.cli import cluster_diagnose, cluster_status
-from nodebake.agent.cli.cluster_status import MachineRow, ReportedHealth
+from nodebake.agent.cli import cluster_diagnose, machine_rows
+from nodebake.agent.cli.machine_rows import MachineRow, ReportedHealth
 from nodebake.agent.content.client import ContentError
 from nodebake.agent.host.system import System
 from nodebake.agent.status import diagnose, send_diagnosis
@@ -52,7 +52,7 @@ def test_the_archive_has_each_machine_or_a_reason(
 
     monkeypatch.setattr(paths, "UPDATE_RUNTIME", tmp_path)
     monkeypatch.setattr(send_diagnosis, "run", lambda words, **_: Path(words[-1].split("=")[1]).write_bytes(content))
-    monkeypatch.setattr(cluster_status, "read_rows", lambda: rows)
+    monkeypatch.setattr(machine_rows, "read", lambda: rows)
     monkeypatch.setattr(cluster_diagnose, "_BATCH_SIZE", 1)
     monkeypatch.setattr(cluster_diagnose, "_MAX_BYTES", len(content))
     monkeypatch.setattr(cluster_diagnose, "local_content_service", lambda _: client(plane))

@@ -83,7 +83,7 @@ def repair_a_node(operator: Operator) -> None:
     lab.machine("worker-1").run("systemctl stop kubelet containerd")
     wait_for_row(lab, "worker-1 worker not healthy NotReady")
     operator.follow("fix-a-notready-node", "worker-1", {3: None}, NAME="worker-1")
-    wait_for_row(lab, "All machines are healthy")
+    wait_for_row(lab, "worker-1 worker healthy Ready v1")
     assert checks.web_containers(lab) == before
 
 

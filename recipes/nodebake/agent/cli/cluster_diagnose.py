@@ -10,7 +10,7 @@ from ..content.client import ContentError
 from ..host.log import abbreviate
 from ..status.diagnose import DiagnosticArchive
 from ..status.send_diagnosis import TIMEOUT_S
-from . import cluster_status
+from . import cluster_screen, cluster_status, machine_rows
 from .requirements import local_content_service
 
 log = logging.getLogger(__name__)
@@ -22,11 +22,11 @@ _POLL_S = 3
 
 def add_machines(archive: DiagnosticArchive) -> None:
     """Add the status of all machines, and their own archives. Unhealthy machines come first, healthy workers last."""
-    rows = cluster_status.read_rows()
-    archive.add_text("status.txt", cluster_status.text(rows) + "\n")
+    rows = machine_rows.read()
+    archive.add_text("status.txt", cluster_screen.text(rows, cluster_status.read_overview(rows)) + "\n")
     names: list[str] = []
     for row in sorted(rows, key=lambda row: (not row.needs_attention, row.role == "worker")):
-        if row.health == cluster_status.ReportedHealth.NO_REPORT:
+        if row.health == machine_rows.ReportedHealth.NO_REPORT:
             archive.record_missing(f"{row.name}: no report. Run on that machine: sudo nodebake diagnose")
         else:
             names.append(row.name)

@@ -10,7 +10,7 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
-from nodebake.protocol.errors import AgentError
+from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 
 from ..host.system import System
@@ -22,12 +22,14 @@ from ..status.network import checks as network_checks
 log = logging.getLogger(__name__)
 
 
-def status(*, as_json: bool, whole_cluster: bool) -> ExitCode:
-    """Print the state of this machine, or of all machines. Return FAILURE unless they are installed and healthy."""
+def status(*, as_json: bool, whole_cluster: bool, is_strict: bool = False) -> ExitCode:
+    """Print the state of this machine, or of the cluster. Return FAILURE unless the machines are healthy."""
+    if is_strict and not whole_cluster:
+        raise UsageError("--strict needs --cluster", "Run on a control plane: sudo nodebake status --cluster --strict")
     if whole_cluster:
         from .cluster_status import show  # `nodebake health` runs often, and does not need its imports
 
-        return show(as_json=as_json)
+        return show(as_json=as_json, is_strict=is_strict)
     state = collect.gather(System())
     if as_json:
         print(state.json())

@@ -30,7 +30,7 @@ def time_of(seconds: float) -> datetime | None:
 
 
 def etcd_time(system: System, record: Record) -> datetime | None:
-    """Return the time of the newest backup of etcd at the target. This machine's upload may be newer than the record."""
+    """Return the time of the newest backup of etcd at the target. An upload may be newer than the record."""
     return max(filter(None, (time_of(record.etcd_backup), uploads.newest_time(system))), default=None)
 
 

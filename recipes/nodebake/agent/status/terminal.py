@@ -49,6 +49,11 @@ def supports_colour() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM", "dumb") != "dumb"
 
 
+def verdict(text: str, *, is_good: bool) -> str:
+    """Return a text in green or in red."""
+    return f"\x1b[{_Colour.GREEN if is_good else _Colour.RED}m{text}\x1b[0m"
+
+
 def lines(status: Status, *, colour: bool, summarize: bool = False, now: datetime | None = None) -> list[str]:
     """Return the status as text: with `summarize` for a console, otherwise with every check for `nodebake diagnose`."""
     now = now or datetime.now(UTC)

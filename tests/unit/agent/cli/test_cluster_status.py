@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
+from copy import deepcopy
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.cli import cluster_status
-from nodebake.agent.status import deleted_objects
+from nodebake.agent.cli import cluster_status, machine_rows, status
+from nodebake.agent.kube import masters
+from nodebake.agent.status import applications, cluster_objects
+from nodebake.agent.status.overview import Application, Kind, Overview, Problem, Release
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.volumes.listing import ANNOTATION
+from nodebake.protocol.errors import UsageError
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.types import Json
 from tests.support.generations import target_after
@@ -26,14 +32,16 @@ def node(*conditions: str, cordoned: bool = False) -> Json:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """A healthy cluster, whose `problems`, `positions` and `nodes` a test can change."""
+    """A healthy cluster, whose `problems`, `positions`, `nodes` and `overview` a test can change."""
     nodes = {"control-1": node("Ready"), "worker-9": node("Ready", cordoned=True), "worker-10": node("Ready")}
     cluster = Mock(problems=dict.fromkeys(ROLES, ""), positions=dict.fromkeys(ROLES, ("at target", "")), nodes=nodes)
     content = Mock(call=lambda method, path: {"/health": cluster.problems, "/positions": cluster.positions}[path])
     monkeypatch.setattr(machine_list, "read", lambda _: Mock(roles=ROLES))
-    monkeypatch.setattr(cluster_status, "local_content_service", lambda _: content)
-    monkeypatch.setattr(cluster_status, "_read_nodes", lambda: cluster.nodes)
-    monkeypatch.setattr(deleted_objects, "warnings", lambda system: [])
+    monkeypatch.setattr(machine_rows, "local_content_service", lambda _: content)
+    monkeypatch.setattr(machine_rows, "_read_nodes", lambda: cluster.nodes)
+    cluster.overview = Overview()
+    monkeypatch.setattr(masters, "connect", lambda *_: nullcontext())
+    monkeypatch.setattr(applications, "read", lambda *_: deepcopy(cluster.overview))
     return cluster
 
 
@@ -51,8 +59,10 @@ def test_each_machine_has_a_row(cluster: Mock, capsys: pytest.CaptureFixture[str
         "worker-10  worker         no report    missing          -        unknown",
         "",
         "problems",
-        "  etcd-1  etcd is not running",
+        "  machine  old, worker-10: no report",
+        "  machine  etcd-1: etcd is not running",
         "",
+        "2 problems: machine (2).",
         "Run sudo nodebake status on: old, etcd-1, worker-10",
     ]
 
@@ -75,7 +85,9 @@ def test_pressure_is_a_failure_and_a_cordon_is_not(cluster: Mock) -> None:
 def test_health_is_shown_without_an_api_server(cluster: Mock, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.nodes = None
     assert cluster_status.show(as_json=True) == 1
-    plane = json.loads(capsys.readouterr().out)["machines"][0]
+    document = json.loads(capsys.readouterr().out)
+    assert document["problems"][-1]["text"].startswith("cannot check the applications and backups")
+    plane = document["machines"][0]
     assert (plane["name"], plane["health"], plane["node"]) == ("control-1", "healthy", ["unknown"])
 
 
@@ -89,7 +101,7 @@ def test_a_healthy_machine_that_is_not_at_the_target_is_named(
     cluster.positions["worker-9"] = (position, "the reason")
     assert cluster_status.show(as_json=False) == exit_code
     output = capsys.readouterr().out
-    assert "not at the target\n  worker-9  the reason" in output and "All machines are healthy." not in output
+    assert "worker-9: not at the target: the reason" in output and "All machines are healthy" not in output
     assert output.endswith("doit update since=2\n")
 
 
@@ -102,14 +114,55 @@ def test_the_reason_of_a_pause_is_wrapped(monkeypatch: pytest.MonkeyPatch, capsy
     assert max(map(len, output.splitlines())) <= 80
 
 
+@pytest.mark.parametrize("kind", [kind for kind in Kind if kind != Kind.MACHINE])
+def test_any_problem_decides_the_headline_and_the_strict_exit_code(cluster: Mock, capsys, kind: Kind) -> None:
+    assert cluster_status.show(as_json=False, is_strict=True) == 0
+    assert "All machines are healthy" in capsys.readouterr().out
+    cluster.overview.problems.append(Problem(kind, ["shop"], "shop is broken"))
+    assert cluster_status.show(as_json=False, is_strict=True) == 1
+    output = capsys.readouterr().out
+    assert f"{kind}  shop is broken" in output and f"1 problem: {kind}." in output and "are healthy" not in output
+    assert cluster_status.show(as_json=True) == 0
+    document = json.loads(capsys.readouterr().out)
+    assert document["healthy"] and not document["ok"]
+    assert document["problems"] == [{"kind": kind, "names": ["shop"], "text": "shop is broken"}]
+    assert bool(document["warnings"]) == (kind in (Kind.CLUSTER, Kind.BACKUP))
+
+
 @pytest.mark.usefixtures("cluster")
-@pytest.mark.parametrize("as_json", [False, True])
-def test_deleted_objects_are_named(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], as_json: bool
-) -> None:
-    monkeypatch.setattr(deleted_objects, "warnings", lambda system: ["deleted: coredns"])
-    cluster_status.show(as_json=as_json)
-    assert "deleted: coredns" in capsys.readouterr().out
+def test_a_cluster_that_waits_for_its_restore_is_not_green(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    monkeypatch.setattr(cluster_objects, "waiting", lambda _: "an earlier installation was found")
+    assert cluster_status.show(as_json=False, is_strict=True) == 1
+    assert "an earlier installation" in capsys.readouterr().out
+
+
+def test_strict_needs_the_cluster() -> None:
+    with pytest.raises(UsageError, match="--strict needs --cluster"):
+        status.status(as_json=False, whole_cluster=False, is_strict=True)
+
+
+def application(name: str, hours: float, *, ok: bool = True) -> Application:
+    copied = datetime.now(UTC) - timedelta(hours=hours)
+    return Application(name, ok, 2 if ok else 1, 2, copied, [Release("web", "nginx", "1.2.3", "deployed")])
+
+
+def test_each_application_shows_its_release_and_the_age_of_its_copy(cluster: Mock, capsys) -> None:
+    cluster.overview = Overview(applications=[application("shop", 5.5)], has_target=True)
+    cluster.overview.etcd_backup = datetime(2020, 1, 2, 3, 4, 5, tzinfo=UTC)
+    cluster_status.show(as_json=False)
+    assert "shop ok 2/2 5 h ago web 1.2.3 Last backup of etcd" in " ".join(capsys.readouterr().out.split())
+    cluster_status.show(as_json=True)
+    assert json.loads(capsys.readouterr().out)["etcd_backup"] == "2020-01-02T03:04:05Z"
+
+
+def test_fifty_applications_fit_a_console(cluster: Mock, capsys) -> None:
+    fine = [application(f"app-{number}", 1 + number / 100) for number in range(49)]
+    problem = Problem(Kind.WORKLOAD, ["shop/web"], "Deployment shop/web: pod web-1: container web: CrashLoopBackOff")
+    cluster.overview = Overview([problem], [], [*fine, application("shop", 3.5, ok=False)], has_target=True)
+    cluster_status.show(as_json=False)
+    output = capsys.readouterr().out
+    assert len(output.splitlines()) < 24 and max(map(len, output.splitlines())) <= 80, output
+    assert all(f"{item.namespace}," in output for item in fine[:-1]) and "3 h ago" in output
 
 
 def test_the_deadlines_of_certificates_are_shown(
