@@ -26,7 +26,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import copies as commands
-from nodebake.agent.cli import restore_source
+from nodebake.agent.cli import restore_source, start_over
 from nodebake.agent.etcd import backup_target, backups, database, uploads
 from nodebake.agent.host import generations
 from nodebake.agent.host.files import write_atomic
@@ -634,11 +634,11 @@ def test_a_new_start_leaves_what_the_restore_of_a_site_needs(disk_site: Site, mo
     disk_site.claim("shop/files")
     disk_site.save("shop/files")
     write_atomic(disk_site.system.path(paths.UPDATE_KEY), "key")
-    monkeypatch.setattr(commands, "System", lambda: disk_site.system)
+    monkeypatch.setattr(start_over, "System", lambda: disk_site.system)
     monkeypatch.setattr(backups, "create", Mock())
     monkeypatch.setattr(uploads, "upload", upload)
     monkeypatch.setattr(bundles, "local_client", lambda seconds: Mock(send=Mock(return_value=b"{}")))
-    commands.start_over(yes=True)
+    start_over.start_over(yes=True)
     assert bundles.read_index(disk_site.system).installation == "uid"
     assert disk_site.copies() == [] and survey.Record.read(disk_site.plane.admin).targets == {}
     assert disk_site.scheduled_run() == {"shop/files": ""} and disk_site.warnings() == ""

@@ -10,7 +10,7 @@ from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
 
-from ..etcd import backup_target, backups, uploads
+from ..etcd import backup_target, uploads
 from ..host import generations, identity
 from ..host.log import printable
 from ..host.system import System
@@ -114,24 +114,6 @@ def check() -> None:
     if problems := save.check(system):
         raise AgentError("\n  ".join(["the check has found problems:", *problems]))
     print("The backup of the claims is intact.")
-
-
-def start_over(*, yes: bool) -> None:
-    """Set all backups at the target aside, and upload a new backup of etcd."""
-    system = _control_plane()
-    from ..update.command.control import ask
-    from ..volumes import session
-
-    print(
-        "This renames the cluster's directory at the backup target, and deletes nothing.\n"
-        "Nodebake no longer finds those backups, so `nodebake restore` cannot use them."
-    )
-    if not yes and ask("Start over? [y/N] ") not in ("y", "yes"):
-        raise AgentError("cannot start over without confirmation", "Nothing was changed. Answer y, or add: --yes")
-    print(f"The earlier backups, if there were any, are now in {session.start_over(system)} at the target.")
-    backups.create(identity.environment(system))  # older backups of etcd expect the earlier repository
-    uploads.upload(system, bundles.upload)  # no site can be restored without the index
-    print("The target has a new backup of etcd. To copy the claims now: sudo nodebake backup volumes")
 
 
 def _control_plane() -> System:

@@ -286,8 +286,12 @@ def _add_etcd_commands(commands: _Commands) -> None:
     actions.add("list", "cli.copies:list_backups", "list backups", help="list the backups at the backup target")
     actions.add("check", "cli.copies:check", "check the copies", help="read all copies of claims, and report damage")
     start_over = actions.add(
-        "start-over", "cli.copies:start_over", "start over", help="set the target's backups aside, and begin new ones"
+        "start-over",
+        "cli.start_over:start_over",
+        "start over",
+        help="set the target's backups aside, and start the applications of a new cluster that waits",
     )
+    start_over.add_argument("--keep-backups", action="store_true", help="only start the applications")
     start_over.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     download = actions.add(
         "download", "cli.etcd:download_backup", "download a backup", help="copy a backup to the current directory"

@@ -38,15 +38,17 @@ from nodebake.protocol.types import Json
 from ..host.files import write_atomic
 from ..host.log import short_reason
 from ..kube.backoff import KeyedBackoff, RetryLoop
-from ..kube.client import Api, ApiError
+from ..kube.client import Api, ApiError, get_object
 from ..kube.client_certificates import Authority, Identity
 from ..kube.events import warn
-from . import credential_objects, deployment, inventory_configmap, object_rollback, pending_removals
+from ..kube.resources import CONFIG_MAPS
+from . import credential_objects, deployment, inventory_configmap, object_record, object_rollback, pending_removals
 from .apply_report import ApplyReport, compare, describe_refusal
 from .apply_round import ApplyRound
 from .charts import hooks
 from .data_objects import describe_obstacle
 from .deployment import Deployment, Plan
+from .first_start import FirstStart
 from .inventory import DesiredState, Inventory, file_stamps, read_artifact
 from .inventory_configmap import InventoryRecord
 from .server_side_apply import ServerSideApply
@@ -60,6 +62,7 @@ _RESYNC_S = 300.0  # between two checks of the record, even if nothing has chang
 _ADOPTION_S = 10.0  # between two checks of an artifact that was built with after=
 _PENDING_S = 10.0  # between two checks while removals are pending
 _PLAN_S = 5.0  # between two checks of the rollout while a plan has objects left
+_LOOK_S = 1.0  # between two checks of the Nodes while a new cluster looks for an earlier installation
 _TIMEOUT_S = 60.0  # for an answer; admission webhooks may take half of this time
 _PERMISSION_CHECKS = 40  # new permissions take effect a moment after they were applied
 _EVENT_AFTER_S = 4.0  # no Event for a shorter pause, because the object may only be waiting for its definition
@@ -124,6 +127,7 @@ class Applier:
         self._loaded_stamps: object = None
         self._backoff = _new_backoff()
         self._last_report: ApplyReport | None = None
+        self._first_start = FirstStart(config.artifact)
 
     def desired_state(self) -> DesiredState | None:
         """Return the content of this machine's artifact, or None until the artifact was read."""
@@ -133,7 +137,7 @@ class Applier:
         """Return the target of the last plan if the record shows that its objects were applied."""
         plan = self._plan
         local = self._desired
-        if not (plan and local and record.deployed and record.has_deployed(plan.target)):
+        if not (plan and local and record.deployed and record.has_deployed(plan.target)) or record.withholds:
             return None
         if local.inventory.is_of(plan.target.build):
             return Deployment(plan.target, local.inventory, self._config.artifact)
@@ -188,7 +192,9 @@ class Applier:
             return delay
         self._backoff.extend(inventory_configmap.NAME)
         with self._config.connect(self._masters, _TIMEOUT_S) as api:
-            record = self._publish_inventory(api, desired.inventory)
+            # An administrator may have deleted the record of a running cluster, which has the roles and other records.
+            withholds = not is_authorized and self._first_start.must_look(desired) and not _has_objects(api)
+            record = self._publish_inventory(api, desired.inventory, withholds=withholds)
             if not is_authorized:
                 self._grant_permissions(api, desired)
             self._apply_due(api, api, desired, record)
@@ -197,10 +203,16 @@ class Applier:
     def _follow_plan(self, local: DesiredState, record: InventoryRecord) -> float:
         with self._config.connect(self._masters, _TIMEOUT_S) as masters:
             plan, delay = self._apply_due(self._api, masters, local, record)
-        if not delay:
-            return 1.0
+            if not delay:
+                return 1.0
+            reviewed, waiting = self._first_start.review(self._api, local.inventory, record)
+            if reviewed != record:
+                inventory_configmap.put(masters, reviewed)
+                return 0.0
         pending = self._pending_removals(record)
-        self._report(compare(local.inventory, record, plan), pending)
+        self._report(replace(compare(local.inventory, record, plan), waiting=waiting), pending)
+        if record.withholds and not record.earlier:
+            delay = min(delay, _LOOK_S)
         if plan.target.sequence and not plan.target.is_finished:
             delay = min(delay, _PLAN_S)
         # The confirmation of an adoption may reach this machine's disk after the artifact.
@@ -250,7 +262,7 @@ class Applier:
         return 0
 
     def _pending_removals(self, record: InventoryRecord) -> list[str]:
-        if record.deployed is None:
+        if record.deployed is None or record.withholds:
             return []
         try:
             with self._config.connect(self._masters, _TIMEOUT_S) as masters:
@@ -296,8 +308,12 @@ class Applier:
         self.authorized.set()
         return True, record
 
-    def _publish_inventory(self, api: Api, inventory: Inventory) -> InventoryRecord:
-        """Write this machine's inventory into the record, if it is newer than the cluster's. Return the record."""
+    def _publish_inventory(self, api: Api, inventory: Inventory, *, withholds: bool) -> InventoryRecord:
+        """Write this machine's inventory into the record, if it is newer than the cluster's. Return the record.
+
+        Args:
+            withholds: InventoryRecord.withholds, if this is the first record.
+        """
         while True:
             record = inventory_configmap.get(api)
             if record is not None and record.holds(inventory):
@@ -312,7 +328,8 @@ class Applier:
                     "replacing the ConfigMap %s, because its content is damaged",
                     inventory_configmap.NAME,
                 )
-            inventory_configmap.put(api, replace(record or InventoryRecord(None), inventory=inventory, applied=False))
+            record = record or InventoryRecord(None, withholds=withholds)
+            inventory_configmap.put(api, replace(record, inventory=inventory, applied=False))
 
     def _grant_permissions(self, api: Api, desired: DesiredState) -> None:
         """Apply the controller's roles and bindings, even if somebody changed them. Wait until they take effect."""
@@ -355,6 +372,10 @@ class Applier:
                 log.log(logging.WARNING if report.warnings else logging.INFO, "%s", report.state)
         write_atomic(self._config.runtime / "status.json", json.dumps(asdict(report)), mode=0o600)
         self._last_report = report
+
+
+def _has_objects(api: Api) -> bool:
+    return bool(get_object(api, f"{CONFIG_MAPS}/{object_record.NAME}"))
 
 
 def _new_backoff() -> KeyedBackoff:

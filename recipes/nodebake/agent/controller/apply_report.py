@@ -55,6 +55,8 @@ def compare(inventory: Inventory, record: InventoryRecord, plan: Plan) -> ApplyR
     is_at_target = deployed.is_of(target.build)
     state = f"generation {target.build.number if is_at_target else deployed.generation} of {_OBJECTS} is applied"
     warnings = [describe_refusal(title, reason) for title, reason in record.refused.items()][:_MAX_WARNINGS]
+    if record.withholds:
+        state += ", except the applications"
     if record.refused:
         state += f", except {len(record.refused)} objects that the API server rejected"
     if (record.refused or not is_at_target) and not (plan.is_running or target.keeps_objects):

@@ -11,7 +11,7 @@ from nodebake.protocol.types import Json
 
 from ..kube.backoff import KeyedBackoff
 from ..kube.client import Api, is_unavailable
-from . import authorities, credential_objects, inventory_configmap
+from . import authorities, credential_objects, first_start, inventory_configmap
 from .checkpoint import Checkpoint
 from .deployment import Plan
 from .inventory import DesiredState
@@ -45,7 +45,9 @@ class ApplyRound:
         self._is_newest = record.holds(local.inventory)
         self._credentials = credential_objects.maintained(local) if self._is_newest else {}
         self._superseded = {} if self._is_newest else identity
-        self._objects = {**self._credentials, **(self._local.objects if self._deploys else {})}
+        self._withholds = record.withholds
+        allowed = first_start.without_applications(self._local) if record.withholds else self._local.objects
+        self._objects = {**self._credentials, **(allowed if self._deploys else {})}
         self._has_new_credentials = self._is_newest and not record.applied
         is_next_round = self._has_new_credentials and plan.target.sequence > 0  # of a key rotation
         self._is_full = self._deploys and (is_next_round or not record.has_deployed(plan.target))
@@ -104,6 +106,8 @@ class ApplyRound:
 
     def _with_results(self, record: InventoryRecord, refused: Mapping[str, str]) -> InventoryRecord:
         """Return the next record. An object that another control plane has applied meanwhile is not refused."""
+        if record.withholds != self._withholds:  # the next round has the applications too
+            return record
         is_newest = self._is_newest and record.holds(self._local.inventory)
         remaining = {
             name: refused.get(name, reason)

@@ -45,6 +45,7 @@ class Kubelet:
         labels: All labels that the controller sets on the Node.
         denied: True if the machine must get no certificate.
         taints: Its taints as "key=value:Effect".
+        has_disks: True if it has data disks, which can outlive its installation.
     """
 
     name: str
@@ -55,6 +56,7 @@ class Kubelet:
     labels: Mapping[str, str]
     denied: bool
     taints: tuple[str, ...]
+    has_disks: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +159,7 @@ class _ListedKubelet:
     denied: bool
     taints: tuple[str, ...]
     install_by: Annotated[datetime | None, Key("installBy")] = None  # if it differs from that of the inventory
+    has_disks: Annotated[bool, Key("hasDisks")] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +210,7 @@ def _kubelet(entry: _ListedKubelet, install_by: datetime) -> Kubelet:
         labels=labels,
         denied=entry.denied,
         taints=entry.taints,
+        has_disks=entry.has_disks,
     )
 
 

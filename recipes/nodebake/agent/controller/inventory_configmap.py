@@ -3,6 +3,7 @@
     data.generation                     the inventory's generation, for administrators
     data.applied                        the same generation after the objects that it makes due were applied, "0" before
     data.plan                           the sequence of the last plan whose objects were applied, "" in an empty cluster
+    data.withheld                       only while a new cluster starts no application: InventoryRecord.earlier
     binaryData["inventory.json.gz"]     the inventory, unchanged from the artifact
     binaryData["deployed.json.gz"]      the inventory of that plan's target, if it is another one
     binaryData["refused.json.gz"]       objects that the API server refused: title -> reason
@@ -49,6 +50,8 @@ class InventoryRecord:
         version: The ConfigMap's resourceVersion, or None if the record is new.
         deployed: The inventory of the last target whose objects were all applied or refused. None in an empty cluster.
         sequence: ClusterTarget.sequence of that target.
+        withholds: True while a new cluster starts no application. See first_start.py.
+        earlier: The trace of an earlier installation that is the reason, or "" while the machines look for one.
         damage: Why the record is not valid, or "".
     """
 
@@ -58,6 +61,8 @@ class InventoryRecord:
     version: str | None = None
     deployed: Inventory | None = None
     sequence: int = 0
+    withholds: bool = False
+    earlier: str = ""
     damage: str = field(default="", compare=False)
 
     @property
@@ -80,6 +85,7 @@ class InventoryRecord:
 class _Data(NamedTuple):
     applied: str
     plan: str
+    withheld: str | None = None
 
 
 class _BinaryData(NamedTuple):
@@ -115,7 +121,14 @@ def read(config_map: Json) -> InventoryRecord:
         return InventoryRecord(None, version=version, damage=error.problem)
     is_applied = data.applied == str(inventory.generation)
     return InventoryRecord(
-        inventory, is_applied, refused, version, deployed if data.plan else None, int(data.plan or 0)
+        inventory,
+        is_applied,
+        refused,
+        version,
+        deployed if data.plan else None,
+        int(data.plan or 0),
+        withholds=data.withheld is not None,
+        earlier=data.withheld or "",
     )
 
 
@@ -137,6 +150,8 @@ def config_map(record: InventoryRecord) -> Json:
     data = {"generation": str(record.generation), "applied": str(record.generation if record.applied else 0)}
     binary = {_INVENTORY: pack(record.inventory.document), _REFUSED: pack(json.dumps(reasons).encode())}
     data["plan"] = str(record.sequence) if record.deployed else ""
+    if record.withholds:
+        data["withheld"] = record.earlier
     if record.deployed and not record.holds(record.deployed):
         binary[_DEPLOYED] = pack(record.deployed.document)
     return {

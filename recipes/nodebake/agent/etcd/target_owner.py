@@ -14,6 +14,11 @@ _INSTALLATION = "installation"  # has the UID of the namespace kube-system
 _MOVING = "moving to "  # replaces that UID while set_aside() works, followed by the directory's new name
 
 
+def installation_of(target: Target) -> str:
+    """Return the installation that the target belongs to, or "". During set_aside(), it matches no installation."""
+    return target.read(_INSTALLATION)
+
+
 def require_own(target: Target, installation: str) -> None:
     """Raise AgentError if the target belongs to another installation. Otherwise mark it as that of this one.
 

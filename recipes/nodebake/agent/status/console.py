@@ -20,6 +20,7 @@ from ..host.log import printable
 from ..host.system import System, run
 
 _MAX_PROBLEMS = 3  # the text fits on a screen of 25 lines
+_MAX_LINE = 240  # characters
 _OWN_LINK_KINDS = (None, "bond", "vlan")  # a network card has no kind. Other links may be the pod network's
 
 
@@ -30,12 +31,14 @@ class Console:
         self._system = system
         self._shown: list[tuple[str, str]] = []
 
-    def show(self, problems: list[str], *, is_installed: bool) -> None:
-        """Print the text again if it has changed."""
+    def show(self, problems: list[str], *, is_installed: bool, waiting: str = "") -> None:
+        """Print the text again if it has changed. `waiting` says why a new cluster starts no application."""
         if not is_installed:
             self._show("yellow", "installing", problems)
         elif problems:
-            self._show("lightred", "not healthy", problems)
+            self._show("lightred", "not healthy", [waiting, *problems] if waiting else problems)
+        elif waiting:
+            self._show("yellow", "healthy, but waiting", [waiting])
         else:
             self._show("lightgreen", "healthy", [])
 
@@ -48,7 +51,7 @@ class Console:
         if rows == self._shown:
             return
         changed = ("last change", f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC")
-        text = table([(label, printable(value)) for label, value in [*rows, changed]], indent=2)
+        text = table([(label, printable(value, _MAX_LINE)) for label, value in [*rows, changed]], indent=2)
         text = text.replace("\\", "\\\\")  # agetty has escape sequences of its own
         text = re.sub(r"(?m)^(  health +)(.*)", rf"\1\\e{{{colour}}}\2\\e{{reset}}", text)
         write_atomic(self._system.path(paths.CONSOLE_TEXT), f"{text}\n\n", mode=0o644)

@@ -6,7 +6,7 @@ from nodebake.protocol import paths
 
 from ..host.system import System
 from ..volumes import expiry, watch
-from . import health, rejected_token
+from . import cluster_objects, health, rejected_token
 from .console import Console
 
 # Seconds until the next check
@@ -37,7 +37,7 @@ class HealthMonitor:
         problems = health.find_problems(self._system) if is_installed else ["the installation has not finished"]
         self.problems = problems + watch.problems(self._system) + expiry.problems(self._system)
         if self._console and is_installed:
-            self._console.show(self.problems, is_installed=True)
+            self._console.show(self.problems, is_installed=True, waiting=cluster_objects.waiting(self._system))
         elif self._console:  # first boot's messages may be hours old when somebody looks at the console
             problem = rejected_token.explain(self._system) or self._system.text(paths.BEHIND)
             self._console.show([problem] if problem else [], is_installed=False)

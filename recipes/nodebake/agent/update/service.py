@@ -22,6 +22,7 @@ from ..host.system import System
 from ..kube.backoff import RetryLoop
 from ..metrics.snapshot import Snapshot
 from ..status.console import Console
+from ..status.earlier_installation import Reporter
 from ..status.monitor import HealthMonitor
 from ..volumes import clone_space, proofs
 from ..volumes.after_plan import AfterPlan
@@ -56,6 +57,7 @@ def main() -> None:
         loops["look after the data that was set aside"] = expiry.reconcile
         loops["delete the clones that an interrupted copy has left"] = partial(clone_space.sweep, system)
         loops["list the data that was set aside"] = Publisher(system, machine.node).reconcile
+        loops["look for an earlier installation"] = Reporter(system, machine, monitor.refresh).reconcile
     loops["collect this machine's metrics"] = Snapshot(system, monitor).refresh
     loops["check which cluster this machine works for"] = guard_for(machine.role)
     if machine.role == "control-plane":

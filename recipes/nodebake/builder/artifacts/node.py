@@ -288,6 +288,8 @@ def inventory_document(cluster: Cluster, secrets: store.Secrets, generation: int
         }
         if install_by[node.name] != latest:
             entry["installBy"] = install_by[node.name]
+        if node.system and node.system.disks:
+            entry["hasDisks"] = True
         kubelets.append(entry)
     return {
         "clusterId": secrets.cluster_id,

@@ -81,6 +81,13 @@ def test_the_console_describes_the_machine(screen: Screen) -> None:
     ]
 
 
+def test_the_console_says_why_no_application_starts(screen: Screen) -> None:
+    report = {"artifact": "", "state": "", "problems": [], "warnings": [], "waiting": "no application starts"}
+    write_atomic(screen.system.path(paths.CONTROLLER_STATUS), json.dumps(report))
+    assert "healthy, but waiting\n  problem      no application starts" in screen.refreshed()
+    assert screen.monitor.problems == []
+
+
 def test_only_a_change_is_printed(screen: Screen) -> None:
     assert screen.refreshed() == screen.refreshed()
     assert screen.reloads == 1

@@ -20,6 +20,7 @@ from ...host.log import abbreviate
 from ...host.system import System
 from ...kube.backoff import RetryLoop
 from ...kube.client import ApiError
+from ...status import cluster_objects
 from ..coordinator import main as coordinator
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from .control import halt, modify
@@ -83,6 +84,8 @@ def offered(
     Args:
         may_halt: Pause the last rollout if it runs again, for example because a late machine has come back.
     """
+    if not offer.is_reboot and (reason := cluster_objects.waiting(system)):
+        raise UpdateError(f"cannot update the cluster now: {reason}")
     planned_after = config_map.confirmed and config_map.confirmed.started
 
     def cover(_: Rollout | None) -> Rollout:
