@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 from itertools import groupby
 
+from nodebake.protocol.claims import ENABLED
 from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.tables import table
@@ -19,6 +20,7 @@ from ..restore import bundles
 from ..volumes import catalog
 from ..volumes.repository import REMEDY
 from .requirements import local_content_service, require_root
+from .upload import note_etcd_backup
 
 log = logging.getLogger(__name__)
 
@@ -37,10 +39,12 @@ def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
         if name not in claims:
             remedy = "Name a bound claim from `kubectl get pvc --all-namespaces` as NAMESPACE/CLAIM"
             raise UsageError(f"cannot copy {name}: there is no such claim with a volume", remedy)
-    left_out = [claims[name] for name in names or claims if not claims[name].is_covered]
-    for claim in left_out:
-        print(f"{claim.name}: not copied: {claim.coverage.reason or claim.coverage.method}")
-    has_failed = bool(names and left_out)
+    has_failed = False
+    for claim in (claims[name] for name in names or claims):
+        if claim.coverage.reason or not claim.is_covered:
+            extent = "not copied whole" if claim.is_covered else "not copied"
+            print(f"{claim.name}: {extent}: {claim.coverage.reason or claim.coverage.method}")
+            has_failed |= bool(names or claim.coverage.reason)  # an opt-out names the omission
     for outcome in save.save(system, names or None):
         print(printable(outcome.describe(), 2000))
         has_failed |= bool(outcome.problem)
@@ -48,6 +52,8 @@ def save_claims(names: Sequence[str], *, due: bool) -> ExitCode:
         print("The cluster has no claim with a volume.")
     if not names:
         _save_images(system)
+    if any(claims[name].coverage.reason for name in names or claims):
+        print(f"To accept that a claim has no backup, give it the annotation {ENABLED}=false. {REMEDY}")
     return ExitCode.FAILURE if has_failed else ExitCode.OK
 
 
@@ -60,6 +66,7 @@ def _save_due(system: System) -> ExitCode:
         for outcome in save.save_due(system):
             log.log(logging.WARNING if outcome.problem else logging.INFO, "%s", printable(outcome.describe(), 2000))
         uploads.complete_pair(system, plan, bundles.upload)
+        note_etcd_backup(system)
         _save_images(system, is_scheduled=True)
     except ApiError:
         raise

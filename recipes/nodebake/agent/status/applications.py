@@ -18,10 +18,10 @@ from nodebake.protocol.types import Json
 from ..controller import object_record
 from ..controller.charts import state as charts
 from ..controller.inventory import title
-from ..host.log import printable
+from ..host.log import abbreviate, printable
 from ..host.system import System
 from ..kube.client import Api
-from ..volumes import collector, namespace_restores, survey
+from ..volumes import collector, downtime, namespace_restores, survey
 from . import copies, deleted_objects, deleted_workloads, last_backups, running
 from .overview import Application, Kind, Overview, Problem, Release
 from .running import Running
@@ -70,11 +70,17 @@ class _Reader:
             self._problems.append(Problem(kind, [], f"cannot {action}: {printable(error, 600)}"))
 
     def _check_restores(self) -> None:
+        held = defaultdict(list)
+        for claim, command in downtime.unfinished(self._api).items():
+            held[command].append(claim)
         for namespace in namespace_restores.read(self._api):
             command = namespace_restores.command(namespace)
             text = f"the restore of the namespace {namespace} is not finished. To finish it: {command}"
-            self._problems.append(Problem(Kind.RESTORE, [namespace], text))
+            self._problems.append(Problem(Kind.RESTORE, [namespace, *held.pop(command, ())], text))
             self._names.add(namespace)
+        for command, names in held.items():
+            text = f"the restore of {abbreviate(names)} is not finished, so pods wait. To finish it: {command}"
+            self._problems.append(Problem(Kind.RESTORE, names, text))
 
     def _check_releases(self) -> None:
         self._releases = charts.states(self._api)
