@@ -177,13 +177,17 @@ def test_the_plan_names_bare_pods_and_counts_those_with_empty_dirs(
     declare(cluster, "declared", **SCRATCH)
     add("bare", "worker-1")
     add("cache", "worker-1", "ReplicaSet", **SCRATCH)
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    ephemeral = {"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}
+    add("claim", "worker-1", "ReplicaSet", volumes=[ephemeral])
     add("stays", "worker-1", "DaemonSet", **SCRATCH)
     add("not-drained", "worker-2", **SCRATCH)
     add("completed", "worker-1", **SCRATCH)
     cluster.set_status(f"{PODS}/completed", {"phase": "Succeeded"})
     assert node_plan.describe(System(), roles, reports) == [
         "WARNING: pods on drained Nodes that are deleted, and that nothing creates again: default/bare",
-        "pods on drained Nodes that lose their emptyDir data: 2 (default/cache, default/declared)",
+        "pods on drained Nodes that lose their emptyDir or ephemeral volumes: 3"
+        " (default/cache, default/claim, default/declared)",
     ]
     monkeypatch.setattr(node_plan, "_MAX_PODS", 1)
     assert node_plan.describe(System(), roles, cluster.reports)[0].endswith("again: default/bare and 1 more")

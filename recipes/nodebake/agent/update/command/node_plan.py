@@ -110,13 +110,14 @@ def _lost_pods(api: Api, nodes: Sequence[str], kind: str, returning: object_reco
             name = f"{metadata['namespace']}/{metadata['name']}"
             if not (drain.has_controller(pod) or evicted_pods.entry_of(returning, metadata)):
                 bare.append(name)
-            if any("emptyDir" in volume for volume in pod["spec"].get("volumes", ())):
+            if any("emptyDir" in volume or "ephemeral" in volume for volume in pod["spec"].get("volumes", ())):
                 with_data.append(name)
     if bare:
         more = f" and {len(bare) - _MAX_PODS} more" if len(bare) > _MAX_PODS else ""
         names = ", ".join(sorted(bare)[:_MAX_PODS])
         yield f"WARNING: pods on {kind} Nodes that are deleted, and that nothing creates again: {names}{more}"
     if with_data:
-        yield f"pods on {kind} Nodes that lose their emptyDir data: {len(with_data)} ({abbreviate(sorted(with_data))})"
+        names = abbreviate(sorted(with_data))
+        yield f"pods on {kind} Nodes that lose their emptyDir or ephemeral volumes: {len(with_data)} ({names})"
     if unchecked:
         yield f"WARNING: more pods may be affected. Not checked within {_SURVEY_S} s: {abbreviate(unchecked)}"
