@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 def is_on_a_node(copy_id: str) -> bool:
     """Return whether the value of --copy names data on a node, and not at the backup target."""
-    return copy_id.startswith((DELETED, REPLACED, EXISTING))
+    return copy_id.startswith((DELETED, REPLACED, "before-", EXISTING))
 
 
 def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeState | None) -> Kept | str | None:
@@ -42,6 +42,8 @@ def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeSta
     Raises:
         AgentError: The named data does not exist, or the operator has to choose.
     """
+    if state and state.restored and copy_id in ("", state.restored):
+        return state.restored
     own = state.replaced if state else []
     if copy_id == EXISTING or copy_id in own:
         return copy_id
@@ -72,8 +74,8 @@ def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeSta
 
 
 @contextmanager
-def at_target(system: System, api: Api | None, name: str, copy_id: str) -> Iterator[tuple[Copy, catalog.Catalog]]:
-    """Yield the copy of NAMESPACE/CLAIM that a restore uses, and the contents of the backup target.
+def at_target(system: System, api: Api | None, name: str, copy_id: str) -> Iterator[Copy]:
+    """Yield the copy of NAMESPACE/CLAIM that a restore uses. It can be read until the block ends.
 
     Args:
         system: This control plane.
@@ -85,7 +87,7 @@ def at_target(system: System, api: Api | None, name: str, copy_id: str) -> Itera
         problem = f"this cluster has no backup target, and no node reports data of a deleted claim {name}"
         raise AgentError(problem, _without_data(name))
     with catalog.opened(system) as found:
-        yield _choose_copy(found, name, copy_id, Record.read(api).targets if api else {}), found
+        yield _choose_copy(found, name, copy_id, Record.read(api).targets if api else {})
 
 
 def _named(found: Sequence[Kept], copy_id: str, own: Sequence[str], doubts: Sequence[str]) -> Kept:
@@ -116,12 +118,6 @@ def _choose_copy(found: catalog.Catalog, name: str, copy_id: str, targets: Mappi
     if copy := repository.last_good(copies, name):
         if not copy_id and (objection := found.objection(copy, targets)):
             raise objection
-        # An application fills a new claim at once, so the newest copy may have only its initial files.
-        if earlier := repository.last_good([other for other in copies if other.uid != copy.uid], name):
-            print(
-                f"warning: an earlier claim with this name has the copy {earlier.describe()}."
-                f" To restore that copy instead, add: --copy {earlier.id}"
-            )
         return copy
     problem = f"{name} has no readable copy {copy_id}".strip()
     raise AgentError(problem, f"See `kubectl nodebake backup list`. {_without_data(name)}")

@@ -79,6 +79,13 @@ def end(api: Api, names: Collection[str]) -> None:
         _annotate(api, volume, None)
 
 
+def cancel(api: Api, name: str) -> None:
+    """Do end() for a claim, even if only its node knows of the restore, as after a restore of etcd."""
+    for volume in _volumes(api, [name]).values():
+        _annotate(api, volume, f"kubectl nodebake restore {name} --cancel")
+    end(api, [name])
+
+
 def unfinished(api: Api) -> dict[str, str]:
     """Return claim -> the command that finishes the work, for the claims between begin() and end()."""
     commands = {_claim_of(volume): finishing_command(volume) for volume in api.items(VOLUMES)}

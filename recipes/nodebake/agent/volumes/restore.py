@@ -88,12 +88,16 @@ def inspect(api: Api, claim: Json) -> VolumeState:
     )
 
 
-def label_of(source: Source) -> str:
-    """Return the name by which a node recognizes data that it has restored already."""
+def name_of(source: Copy | Kept | str) -> str:
+    """Return the value of --copy that chooses this data."""
     if isinstance(source, Copy):
         return source.id
-    name = source.entry.name if isinstance(source, Kept) else source
-    return (name or _EMPTY)[: swap.MAX_LABEL]
+    return source.entry.name if isinstance(source, Kept) else source
+
+
+def label_of(source: Source) -> str:
+    """Return the name by which a node recognizes data that it has restored already."""
+    return _EMPTY if source is None else name_of(source)[: swap.MAX_LABEL]
 
 
 def replace(api: Api, claim: Json, source: Source) -> list[str]:

@@ -95,6 +95,14 @@ def whole_label(directory: Directory, bound_at: int) -> str | None:
     return None
 
 
+def is_unfinished(directory: Directory, bound_at: int) -> bool:
+    """Return whether a restore holds the volume, and has complete data for it."""
+    record = Swap.read(directory)
+    if record is None or record.source.startswith(WHOLE):
+        return whole_label(directory, bound_at) is not None
+    return directory.is_lost(bound_at) and directory.content.exists()
+
+
 def forget(directory: Directory) -> None:
     """Delete the record of a finished swap."""
     record = without_links(directory.work) / _RECORD

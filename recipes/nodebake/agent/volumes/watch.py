@@ -22,7 +22,7 @@ from ..host.files import write_atomic
 from ..host.system import System
 from ..kube.as_node import connect_as_node
 from ..kube.client import ApiError, Connection
-from . import set_aside
+from . import set_aside, swap
 from .directory import EXISTING, BusyError, Directory, LocalVolume
 
 log = logging.getLogger(__name__)
@@ -134,6 +134,12 @@ class Watcher:
                 return (
                     f"the volume of the claim {claim} has the data of an earlier installation. Run `nodebake restore"
                     f" site`, or use the data as it is: kubectl nodebake restore {claim} --copy {EXISTING}\n"
+                )
+            if swap.is_unfinished(directory, volume.bound_at):
+                return (
+                    f"the pods of the claim {claim} wait for a restore that is not finished. To see the command that"
+                    " finishes it, run `kubectl nodebake status --cluster`."
+                    f" To give up: kubectl nodebake restore {claim} --cancel\n"
                 )
             if directory.is_lost(volume.bound_at):
                 return (

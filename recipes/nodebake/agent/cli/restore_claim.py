@@ -1,0 +1,225 @@
+"""The command `nodebake restore NAMESPACE/CLAIM`."""
+
+from __future__ import annotations
+
+import logging
+import re
+import shlex
+from contextlib import ExitStack
+from pathlib import Path
+
+from nodebake.protocol.claims import Kind
+from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.types import Json
+
+from ..host import files
+from ..host.log import printable
+from ..host.system import System
+from ..kube.client import Api, get_object
+from ..update.command.control import ask
+from ..volumes import delivery, downtime, node, recall, tree
+from ..volumes import restore as volumes
+from ..volumes.directory import EXISTING
+from ..volumes.recall import Kept
+from ..volumes.repository import Copy
+from ..volumes.restore import Source, VolumeState
+from . import restore_source
+from .requirements import local_content_service
+
+log = logging.getLogger(__name__)
+
+_NAME = "[a-z0-9][a-z0-9.-]*"
+
+
+def restore(
+    subject: str, copy_id: str, other_name: str, output: Path | None, *, empty: bool, dry_run: bool, yes: bool
+) -> None:
+    """Replace the data of a claim, or write a copy to a file. The parser's help describes the options."""
+    _require_valid_names(subject, other_name)
+    if (empty or copy_id == EXISTING) and other_name:
+        raise UsageError("--as needs a copy, or data that was set aside", "Remove the option")
+    if (empty or restore_source.is_on_a_node(copy_id)) and output:
+        raise UsageError("--output needs a copy from the backup target", "Remove the option")
+    local_content_service()
+    from ..kube import masters  # these modules need `cryptography`, which only control planes have
+    from ..restore.after_restore import after_restore
+
+    system = System()
+    if output:
+        with restore_source.at_target(system, None, subject, copy_id) as copy:
+            _write_archive(copy, output, dry_run=dry_run)
+        return
+    name = f"{subject.partition('/')[0]}/{other_name}" if other_name else subject
+    with masters.connect(system, "nodebake:restore") as api, ExitStack() as stack:
+        claim = get_object(api, volumes.claim_path(name))
+        is_trial = not claim and name != subject
+        state = volumes.inspect(api, claim) if volumes.is_bound(claim) else None
+        source: Source = None if empty else restore_source.on_nodes(system, api, subject, copy_id, state)
+        if source is None and not empty:
+            source = stack.enter_context(restore_source.at_target(system, api, subject, copy_id))
+        if not claim and not other_name and not isinstance(source, Kept):
+            remedy = "Create the claim first"
+            if isinstance(source, Copy):
+                remedy += f", or let this command create it: add --as {name.partition('/')[2]}"
+            raise AgentError(f"the claim {name} does not exist", remedy)
+        plan = [*_plan(api, name, claim, state, source), *downtime.describe(api, [name])]
+        command = _command(subject, other_name, source)
+        if (earlier := downtime.unfinished(api).get(name, command)) != command:
+            plan.append(f"ends the unfinished work of this command: {earlier}")
+        if not _is_confirmed(name, plan, dry_run=dry_run, yes=yes):
+            return
+        print(f"If this command is interrupted, continue with: {command}", flush=True)
+        if not claim:
+            claim = _create_claim(api, name, _size_of(source))
+        if not volumes.is_bound(claim):
+            if isinstance(source, Kept):
+                recall.attract(api, claim, source)
+            claim = volumes.bind(api, claim, source.node if isinstance(source, Copy | Kept) else "")
+        report = _replace(api, name, claim, source, command)
+    print(f"The claim {name} is {'empty' if empty else 'restored'}, and its pods can start.", *report, sep="\n")
+    if not is_trial:
+        after_restore(system, [name])
+
+
+def cancel(name: str, *, dry_run: bool, yes: bool) -> None:
+    """Give up an unfinished restore, and let the claim's pods start with the data that the volume has."""
+    _require_valid_names(name, "")
+    local_content_service()
+    from ..kube import masters  # needs `cryptography`, which only control planes have
+
+    with masters.connect(System(), "nodebake:restore") as api:
+        claim = get_object(api, volumes.claim_path(name))
+        if not volumes.is_bound(claim):
+            raise AgentError(f"the cluster has no claim {name} with a volume", "See: kubectl get pvc --all-namespaces")
+        state = volumes.inspect(api, claim)
+        if state.is_lost:
+            plan = ["data: that of the restore, if it had begun to move into place. Otherwise the pods keep waiting"]
+        elif state.restored:
+            plan = [f"data: {state.restored}, which the restore has put in place already"]
+        else:
+            plan = ["data: as before the restore"]
+        if command := downtime.unfinished(api).get(name):
+            plan.append(f"gives up the work of this command: {command}")
+        if not _is_confirmed(name, plan, dry_run=dry_run, yes=yes):
+            return
+        downtime.cancel(api, name)
+        if volumes.inspect(api, claim).is_lost:
+            remedy = f"Restore it, or accept an empty volume with --empty: kubectl nodebake restore {name}"
+            raise AgentError(f"the restore is given up, but the claim {name} has no data", remedy)
+    print(f"The pods of the claim {name} can start.")
+
+
+def _require_valid_names(subject: str, other_name: str) -> None:
+    if not re.fullmatch(f"{_NAME}/{_NAME}", subject) or not re.fullmatch(f"({_NAME})?", other_name):
+        raise UsageError("the claim's name is invalid", "Write NAMESPACE/CLAIM, and only CLAIM after --as")
+
+
+def _is_confirmed(name: str, plan: list[str], *, dry_run: bool, yes: bool) -> bool:
+    """Print the plan, and ask. Return False for a dry run, and raise AgentError if the operator declines."""
+    print(f"Plan for the claim {name}", *(f"  {line}" for line in plan), sep="\n")
+    if not dry_run and not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
+        raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
+    return not dry_run
+
+
+def _command(subject: str, other_name: str, source: Source) -> str:
+    """Return the command that restores exactly this data."""
+    words = ["kubectl", "nodebake", "restore", subject]
+    words += ["--empty"] if source is None else ["--copy", volumes.name_of(source)]
+    if other_name:
+        words += ["--as", other_name]
+    return shlex.join(words)
+
+
+def _replace(api: Api, name: str, claim: Json, source: Source, command: str) -> list[str]:
+    """Replace the data while the pods are stopped. After an error, they start again unless they were stopped before."""
+    was_stopped = name in downtime.unfinished(api)
+    try:
+        downtime.begin(api, [name], command)
+        report = volumes.replace(api, claim, source)
+    except AgentError:
+        if not was_stopped:
+            try:
+                downtime.end(api, [name])
+            except AgentError as error:
+                log.warning("WARNING: the pods of %s still wait: %s", name, error.problem)
+        raise
+    downtime.end(api, [name])
+    return report
+
+
+def _plan(api: Api, name: str, claim: Json, state: VolumeState | None, source: Source) -> list[str]:
+    """Return the plan. Raise AgentError if it cannot work."""
+    lines = [f"new data: {source or 'none. The volume becomes EMPTY'}"]
+    if isinstance(source, Kept):
+        node.require_ready(api, source.node)
+        lines = [f"new data: {source.describe()}"]
+    if isinstance(source, Copy):
+        lines = [f"new data: the copy {source.describe()}, {source.size / 1e6:.0f} MB"]
+        if not source.is_consistent:
+            cause = "" if source.kind == Kind.LIVE_FILES else f" ({source.doubt})"
+            lines.append(f"warning: this copy is not consistent{cause}. A database in it may be corrupt")
+    if isinstance(source, Copy | Kept) and source.directory:
+        lines.append(f"replaces only the directory {printable(source.directory)} in the volume")
+    if not claim and not get_object(api, _namespace_path(name)):
+        lines.append("namespace: a new one, without the labels and the objects that it had")
+    if state is None:
+        if isinstance(source, str):
+            raise AgentError("the claim has no volume", "Choose a copy from `kubectl nodebake backup list`")
+        origin = "" if claim else ", for a new claim of the default StorageClass"
+        return [*lines, f"volume: a new one, preferably on the data's node{origin}"]
+    if state.restored == volumes.label_of(source):
+        return [*lines, "an interrupted restore has put this data in place already"]
+    if source == EXISTING and state.is_inherited:
+        return [
+            f"pods get the data that an earlier installation has left in {state.volume.path} on {state.volume.node}"
+        ]
+    if isinstance(source, str) and source not in state.replaced:
+        raise AgentError(f"the volume has no {source}", f"It has: {', '.join(state.replaced) or 'no replaced data'}")
+    is_moved = isinstance(source, Kept) and source.can_move_to(state.volume)
+    if not is_moved and (missing_bytes := _size_of(source) - state.usable_bytes) > 0:
+        remedy = f"Free {missing_bytes / 1e6 + 1:.0f} MB there. The replaced data stays on the disk"
+        raise AgentError(f"the disk of {state.volume.path} on {state.volume.node} is too full", remedy)
+    lines.append(f"volume: {state.volume.path} on {state.volume.node}")
+    is_gone = state.is_lost and not state.is_inherited
+    lines.append("old data: gone. Any remains are set aside" if is_gone else "old data: set aside on that node")
+    return lines + [f"set aside earlier: {entry}" for entry in state.replaced]
+
+
+def _size_of(source: Source) -> int:
+    """Return the bytes that a transfer of the new data needs, as far as they are known."""
+    if isinstance(source, Kept):
+        return source.entry.size or 0
+    return source.size if isinstance(source, Copy) else 0
+
+
+def _namespace_path(name: str) -> str:
+    return f"/api/v1/namespaces/{name.partition('/')[0]}"
+
+
+def _create_claim(api: Api, name: str, size: int) -> Json:
+    if not get_object(api, _namespace_path(name)):
+        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": name.partition("/")[0]}})
+    collection, _, claim = volumes.claim_path(name).rpartition("/")
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": f"{(size >> 30) + 1}Gi"}}}
+    return dict(api.call("POST", collection, {"metadata": {"name": claim}, "spec": spec}))
+
+
+def _write_archive(copy: Copy, output: Path, *, dry_run: bool) -> None:
+    if output.exists():
+        raise UsageError(f"{output} exists", "Choose another file")
+    if copy.size > tree.usable_bytes(output.parent):
+        raise AgentError(f"the disk has no room for {copy.size / 1e6:.0f} MB", "Log in, and write to a larger disk")
+    print(f"The copy {copy.describe()}, belongs in the volume's directory /{printable(copy.directory)}")
+    if dry_run:
+        return
+    partial = files.temporary(output)
+    files.remove(partial)
+    try:
+        partial.touch(mode=0o600, exist_ok=False)
+        with partial.open("wb") as file:
+            file.writelines(delivery.chunks_of(copy))
+        files.rename_durably(partial, output)
+    finally:
+        files.remove(partial)
+    print(f"Wrote the tar archive {output}. It is not encrypted")
