@@ -34,7 +34,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.metrics import copies as metrics
 from nodebake.agent.metrics.gauges import exposition
-from nodebake.agent.restore import bundles
+from nodebake.agent.restore import after_restore, bundles
 from nodebake.agent.status import copies as status
 from nodebake.agent.volumes import catalog, objects, repository, save, session, survey, transfer, turn
 from nodebake.agent.volumes.moment import Outcome
@@ -72,7 +72,7 @@ def run(*command: str | Path) -> None:
 
 def choose(site: Site, copy_id: str = "", system: System | None = None) -> str:
     """Return the ID of the copy that a restore of shop/files takes."""
-    with restore_source.at_target(system or site.system, site.plane.admin, "shop/files", copy_id) as (copy, _):
+    with restore_source.at_target(system or site.system, site.plane.admin, "shop/files", copy_id) as copy:
         return copy.id
 
 
@@ -621,7 +621,7 @@ def test_a_restored_claim_stays_due_until_it_has_a_new_copy(disk_site: Site, mon
     disk_site.save("shop/files")
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
         patch.setattr(transfer, "take", Mock(side_effect=SystemExit))
-        list(save.save_restored(disk_site.system, "shop/files"))
+        after_restore.after_restore(disk_site.system, ["shop/files"])
     assert disk_site.scheduled_run() == {"shop/files": ""}
 
 

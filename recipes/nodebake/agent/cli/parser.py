@@ -336,7 +336,8 @@ def _add_restore_command(commands: _Commands) -> None:
         "cli.restore:restore",
         "restore the data",
         help="on a control plane: restore a claim's volume, a deleted claim, or a lost site",
-        description="Show a plan, prompt, and replace the data of a claim. The replaced data is set aside on its node."
+        description="Show a plan, prompt, and replace the data of a claim while its pods are stopped. The replaced"
+        " data is set aside on its node."
         " With `site`, bring back the generation, etcd, added images and volumes on newly installed machines.",
     )
     add = restore.add_argument
@@ -351,6 +352,7 @@ def _add_restore_command(commands: _Commands) -> None:
         " With site: the name of a backup of etcd",
     )
     source("--empty", action="store_true", help="continue with an empty volume")
+    source("--cancel", action="store_true", help="give up a claim's unfinished restore, and let its pods start")
     place = restore.add_mutually_exclusive_group().add_argument
     place("--as", dest="other_name", default="", metavar="NAME", help="restore into this claim, which may be new")
     place("--output", type=Path, metavar="FILE", help="only write the copy to a file, as a tar archive")
@@ -505,7 +507,7 @@ def _add_helper_programs(commands: _Commands) -> None:
 
 def _add_volume_programs(commands: _Commands) -> None:
     commands.add_program("hold-new-volumes", "volumes.on_node:hold_new", "keep pods from volumes with new directories")
-    for verb in ("inspect", "hold", "replace"):
+    for verb in ("inspect", "hold", "replace", "release"):
         add = commands.add_program(f"{verb}-volume", f"volumes.on_node:{verb}", f"{verb} a volume").add_argument
         add("name", help="the PersistentVolume")
         add("path", help="its directory")
@@ -515,6 +517,7 @@ def _add_volume_programs(commands: _Commands) -> None:
             add("--subdirectory", default="", help="the part of the volume that the archive replaces")
             add("--earlier", default="", help="bring back the set-aside data with this name")
             add("--origin", default="", help="the directory of the earlier claim's volume that has this data")
+            add("--label", default="", help="a name for the new data. The volume then stays held")
     listing = commands.add_program("list-set-aside", "volumes.on_node:list_set_aside", "list a claim's set-aside data")
     listing.add_argument("claim", help="NAMESPACE/CLAIM")
     commands.add_program("send-set-aside-data", "volumes.on_node:send_set_aside", "send set-aside data")

@@ -24,7 +24,7 @@ def restore(
     empty: bool,
     dry_run: bool,
     yes: bool,
-    cancel: bool = False,
+    cancel: bool,
 ) -> None:
     """Restore the site or a claim. The parser's help describes the options."""
     if cancel and ("/" not in subject or other_name or output):

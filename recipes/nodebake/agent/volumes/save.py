@@ -65,12 +65,6 @@ def save(system: System, names: Collection[str] | None = None, *, before: int | 
     yield from (Outcome(name, None, problem, claim.result.last_good) for name, claim in missing.items())
 
 
-def save_restored(system: System, name: str) -> Iterator[AnyOutcome]:
-    """Copy a claim like save(). If this process is killed, or the target is missing, the next scheduled run does so."""
-    make_due(system, name)
-    return save(system, [name])
-
-
 def make_due(system: System, name: str) -> None:
     """Let the next scheduled run copy the claim NAMESPACE/CLAIM."""
     with masters.connect(system, turn.USER) as api:
