@@ -18,6 +18,7 @@ from ..host.system import System
 from ..kube.client import ApiError
 from ..restore import bundles
 from ..volumes import catalog
+from ..volumes.index import Contents
 from ..volumes.repository import REMEDY
 from .requirements import local_content_service, require_root
 from .upload import note_etcd_backup
@@ -94,21 +95,27 @@ def _save_images(system: System, *, is_scheduled: bool = False) -> None:
 
 
 def list_backups() -> None:
-    """Print the backups of etcd at the backup target. On a control plane, also print the copies of claims."""
+    """Print the backups of etcd at the backup target. On a control plane, also print the copies and the moments."""
     require_root()
     system = System()
     lines = [f"{copy.size / 1e6:7.1f} MB  {copy.name}" for copy in uploads.listed(system)]
     print("\n".join(lines) or "The backup target has no backup of this cluster's etcd.")
     if identity.identity(system).role != "control-plane":
         return
-    with catalog.opened(system) as found:
-        by_claim = sorted(found.copies, key=lambda copy: copy.name)
+    from ..restore.application import moments  # needs `cryptography`, which only control planes have
+
+    with backup_target.attached(system) as target:
+        contents = Contents(target)
+        found = catalog.read(contents)
+    by_claim = sorted(found.copies, key=lambda copy: copy.name)
     for name, copies in groupby(by_claim, key=lambda copy: copy.name):
         rows = [
             (copy.id, f"{copy.time:%Y-%m-%d %H:%M} UTC", f"{copy.size / 1e6:.1f} MB", ", ".join(copy.remarks))
             for copy in copies
         ]
         print(f"\n{table([[f'copies of {name}']])}\n{table(rows, indent=2)}")
+    for text in moments.listing(contents.index):
+        print(f"\n{text}")
     if found.problems:
         raise AgentError(f"cannot list all copies of claims: {'; '.join(found.problems)}", REMEDY)
 

@@ -335,13 +335,15 @@ def _add_restore_command(commands: _Commands) -> None:
         "restore",
         "cli.restore:restore",
         "restore the data",
-        help="on a control plane: restore a claim's volume, a deleted claim, or a lost site",
+        help="on a control plane: restore a claim's volume, a namespace, or a lost site",
         description="Show a plan, prompt, and replace the data of a claim while its pods are stopped. The replaced"
         " data is set aside on its node."
+        " With `namespace NAME`, bring back an application's objects, Helm releases and data from one moment."
         " With `site`, bring back the generation, etcd, added images and volumes on newly installed machines.",
     )
     add = restore.add_argument
-    add("subject", metavar="NAMESPACE/CLAIM|site", help="the claim, which may have been deleted, or `site`")
+    add("subject", metavar="NAMESPACE/CLAIM|namespace|site", help="a claim, which may have been deleted, or the word")
+    add("name", nargs="?", default="", metavar="NAME", help="with namespace: its name")
     source = restore.add_mutually_exclusive_group().add_argument
     source(
         "--copy",
@@ -349,7 +351,7 @@ def _add_restore_command(commands: _Commands) -> None:
         default="",
         metavar="ID",
         help="a copy, or set-aside data. Default: the data of the deleted claim, or the newest copy that is not empty."
-        " With site: the name of a backup of etcd",
+        " With namespace: the number of a moment. With site: the name of a backup of etcd",
     )
     source("--empty", action="store_true", help="continue with an empty volume")
     source("--cancel", action="store_true", help="give up a claim's unfinished restore, and let its pods start")
@@ -357,7 +359,15 @@ def _add_restore_command(commands: _Commands) -> None:
     place("--as", dest="other_name", default="", metavar="NAME", help="restore into this claim, which may be new")
     place("--output", type=Path, metavar="FILE", help="only write the copy to a file, as a tar archive")
     add("--target", default="", metavar="PATH|URL", help="with site: use this backup target, and ask for its key")
-    add("--without", dest="absent", action="append", default=[], metavar="NAME", help="with site: leave out a machine")
+    add("--keep-data", action="store_true", help="with namespace: use the claims' newest data, and not the moment's")
+    add(
+        "--without",
+        dest="absent",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="leave out NAMESPACE/CLAIM. With site also a machine, and with namespace also an object, as KIND/NAME",
+    )
     add("--dry-run", action="store_true", help="show the plan, but change nothing")
     add("--yes", action="store_true", help="continue without asking")
 

@@ -8,13 +8,14 @@ from pathlib import Path
 from nodebake.protocol.errors import UsageError
 
 from ..host.system import System
-from . import restore_claim
+from . import restore_claim, restore_namespace
 from .requirements import local_content_service
 from .update import exit_on_signals
 
 
 def restore(
     subject: str,
+    name: str,
     target: str,
     absent: Sequence[str],
     copy_id: str,
@@ -22,16 +23,26 @@ def restore(
     output: Path | None,
     *,
     empty: bool,
+    keep_data: bool,
     dry_run: bool,
     yes: bool,
     cancel: bool,
 ) -> None:
-    """Restore the site or a claim. The parser's help describes the options."""
+    """Restore the site, a namespace or a claim. The parser's help describes the options."""
     if cancel and ("/" not in subject or other_name or output):
         raise UsageError("--cancel is only for one claim", "Run: kubectl nodebake restore NAMESPACE/CLAIM --cancel")
+    if subject == "namespace":
+        if target or empty or other_name or output:
+            remedy = "Remove the option"
+            raise UsageError("`nodebake restore namespace` has no --target, --empty, --as or --output", remedy)
+        exit_on_signals()
+        restore_namespace.restore(name, copy_id, absent, keep_data=keep_data, dry_run=dry_run, yes=yes)
+        return
+    if name or keep_data:
+        raise UsageError("a second name and --keep-data are only for a namespace", "Write: restore namespace NAME")
     if subject != "site":
         if target or absent:
-            raise UsageError("only `nodebake restore site` accepts --target and --without", "Remove the option")
+            raise UsageError("the restore of a claim has no --target or --without", "Remove the option")
         exit_on_signals()
         if cancel:
             restore_claim.cancel(subject, dry_run=dry_run, yes=yes)

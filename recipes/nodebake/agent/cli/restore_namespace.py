@@ -1,0 +1,21 @@
+"""The command `nodebake restore namespace`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from nodebake.protocol.errors import UsageError
+
+from ..host.system import System
+from .requirements import local_content_service
+
+
+def restore(name: str, moment: str, without: Sequence[str], *, keep_data: bool, dry_run: bool, yes: bool) -> None:
+    """Restore a namespace. The parser's help describes the options."""
+    if not re.fullmatch("[a-z0-9][a-z0-9-]{0,62}", name):
+        raise UsageError("the namespace's name is missing or invalid", "Write: restore namespace NAME")
+    local_content_service()
+    from ..restore.application import main, plan  # needs `cryptography`, which only control planes have
+
+    main.restore(System(), plan.Options(name, moment, keep_data, without, dry_run, yes))

@@ -1,0 +1,98 @@
+"""Tell the saved objects apart, order them, and find what their pods need. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+
+from nodebake.protocol import claims
+from nodebake.protocol.types import Json
+
+from ...controller.charts.stored_release import HOOK
+from ...controller.data_objects import EXTENSIONS, api_group
+from ...controller.inventory import title
+from ...volumes.claim_pods import BINDER
+
+CLAIM = "PersistentVolumeClaim"
+DEFINITION = "CustomResourceDefinition.apiextensions.k8s.io"
+RUNS_ONCE = ("Pod", "Job.batch")
+SERVERS = ("Deployment.apps", "StatefulSet.apps", "DaemonSet.apps", "ReplicaSet.apps", "ReplicationController")
+WORKLOADS = (*RUNS_ONCE, *SERVERS, "CronJob.batch")
+
+
+class Stage(IntEnum):
+    """The order of a restore. No pod starts before its Secrets and its data are back."""
+
+    FOUNDATION = 0
+    SETTINGS = 1
+    DATA = 2
+    WORKLOADS = 3
+    EXTENSIONS = 4  # a webhook refuses requests until its pods run
+
+
+def kind_of(item: Json) -> str:
+    """Return the kind with its API group, such as Deployment.apps."""
+    return title(item).partition(" ")[0]
+
+
+def stage_of(item: Json) -> Stage:
+    """Return when an object is written. A custom resource counts as a workload, because its operator may start pods."""
+    kind = kind_of(item)
+    group = api_group(kind)
+    if kind in ("Namespace", DEFINITION):
+        return Stage.FOUNDATION
+    if kind == CLAIM:
+        return Stage.DATA
+    if group in EXTENSIONS:
+        return Stage.EXTENSIONS
+    is_custom = "." in group and not group.endswith(".k8s.io")
+    return Stage.WORKLOADS if kind in WORKLOADS or is_custom else Stage.SETTINGS
+
+
+def option_for(item: Json) -> str:
+    """Return the value of --without that names an object."""
+    if kind_of(item) == CLAIM:
+        return claims.name_of(item)
+    return f"{item['kind'].lower()}/{item['metadata']['name']}"
+
+
+def must_not_run_again(item: Json) -> bool:
+    """Return True for a Job or a pod that was a hook of Helm."""
+    return kind_of(item) in RUNS_ONCE and HOOK in claims.annotations_of(item)
+
+
+def is_helper(item: Json) -> bool:
+    """Return True for an object that a restore creates for a moment. See claim_pods.py."""
+    name: str = item["metadata"]["name"]
+    return kind_of(item) in ("Job.batch", "ResourceQuota") and f"{name}-".startswith(BINDER)
+
+
+def needed_by(items: Iterable[Json]) -> set[str]:
+    """Return the titles of the Secrets, ConfigMaps, ServiceAccounts and claims that the workloads' pods use."""
+    workloads = [item for item in items if kind_of(item) in WORKLOADS]
+    return {f"{kind} {item['metadata']['namespace']}/{name}" for item in workloads for kind, name in _references(item)}
+
+
+def _references(workload: Json) -> Iterator[tuple[str, str]]:
+    spec = workload["spec"]
+    first = spec.get("ordinals", {}).get("start", 0)
+    for template in spec.get("volumeClaimTemplates", ()):
+        for ordinal in range(first, first + min(spec.get("replicas", 1), 1000)):  # a tenant can ask for billions
+            yield CLAIM, f"{template['metadata'].get('name')}-{workload['metadata']['name']}-{ordinal}"
+    spec = spec.get("jobTemplate", workload)["spec"]
+    pod = spec["template"]["spec"] if "template" in spec else spec
+    yield "ServiceAccount", pod.get("serviceAccountName", "default")
+    yield from (("Secret", entry.get("name", "")) for entry in pod.get("imagePullSecrets", ()))
+    sources = list(pod.get("volumes", ()))
+    sources += [source for volume in sources for source in volume.get("projected", {}).get("sources") or ()]
+    for container in (*pod.get("initContainers", ()), *pod["containers"]):
+        sources += container.get("envFrom", ())
+        sources += [variable.get("valueFrom", {}) for variable in container.get("env", ())]
+    for source in sources:
+        for key, reference in source.items():
+            if key == "persistentVolumeClaim":
+                yield CLAIM, reference["claimName"]
+            elif key in ("secret", "secretRef", "secretKeyRef"):
+                yield "Secret", reference.get("secretName") or reference.get("name", "")
+            elif key in ("configMap", "configMapRef", "configMapKeyRef"):
+                yield "ConfigMap", reference.get("name", "")

@@ -1,0 +1,139 @@
+"""The command `nodebake restore namespace`: show the plan, ask, restore, and make a new backup."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from nodebake.protocol import paths
+from nodebake.protocol.errors import AgentError, UsageError
+from nodebake.protocol.typed_json import UnreadableRecord
+
+from ...controller.charts import saved_releases, state
+from ...etcd import backup_target
+from ...host.log import printable
+from ...host.system import System
+from ...kube import masters
+from ...kube.client import Api, get_object
+from ...kube.resources import NODES
+from ...update.command.control import ask
+from ...volumes import listing, namespace_restores, schedule, session, survey
+from ...volumes.index import Contents
+from ...volumes.moment import Saver
+from ..after_restore import after_restore
+from . import moments, plan, work
+from .plan import Options, Plan
+
+log = logging.getLogger(__name__)
+
+_USER = "nodebake:apply"  # the admission policy own-objects.yaml names it
+_TERMINATION_S = 600
+
+
+def restore(system: System, options: Options) -> None:
+    """Restore a namespace. Raise AgentError unless all is back, and its workloads are ready."""
+    namespace = options.namespace
+    if moments.is_reserved(namespace):
+        remedy = f"To restore one of its claims, run: kubectl nodebake restore {namespace}/CLAIM"
+        raise UsageError(f"the namespace {namespace} has the cluster's own state", remedy)
+    with masters.connect(system, _USER) as api:
+        if not system.exists(paths.BACKUP_TARGET):
+            raise _without_target(api, namespace)
+        saved_releases.require_no_update(api)
+        _wait_for_termination(api, namespace)
+        with backup_target.attached(system) as target:
+            planned = plan.create(api, Contents(target), options)
+            lines = [f"  {printable(line, 2000)}" for line in planned.lines(api)]
+            print(f"Plan for the namespace {namespace}", *lines, sep="\n")
+            if options.dry_run:
+                return
+            _confirm(planned, yes=options.yes)
+            saved_releases.require_no_update(api)
+            if not planned.is_resumed and (planned.changes.changed or planned.changes.removed):
+                _save_replaced(system, namespace)
+            attempt = work.Work(api, planned)
+            attempt.restore()
+        try:
+            attempt.finish()
+        except AgentError:
+            _back_up(system, api, namespace)
+            raise
+        _back_up(system, api, namespace)
+        if gone := [release for release in state.missing(api) if release.namespace == namespace]:
+            remedy = "Choose another moment from `kubectl nodebake backup list`, and add it with --copy"
+            raise AgentError(f"the moment is restored, but {gone[0].problem}", remedy)
+    print(f"The namespace {namespace} is restored, from {moments.describe(planned.saved.moment)}.")
+
+
+def _confirm(planned: Plan, *, yes: bool) -> None:
+    if planned.changes.doubtful:
+        print("The objects marked BROUGHT BACK may give access that was taken away on purpose.")
+        if ask("To continue, type `restore`: ") != "restore":
+            remedy = "Nothing was changed. Run the command again, and type `restore`. --yes is not enough"
+            raise AgentError("the plan was not confirmed", remedy)
+    elif not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
+        raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
+
+
+def _wait_for_termination(api: Api, namespace: str) -> None:
+    def terminating() -> list[str]:
+        metadata = get_object(api, f"/api/v1/namespaces/{namespace}").get("metadata", {})
+        return [f"the deletion of the namespace {namespace}"] if "deletionTimestamp" in metadata else []
+
+    if work.wait(terminating, _TERMINATION_S):
+        remedy = f"`kubectl describe namespace {namespace}` shows what remains. Remove that, and run the command again"
+        raise AgentError(f"the namespace {namespace} is still being deleted", remedy)
+
+
+def _save_replaced(system: System, namespace: str) -> None:
+    try:
+        run = _save_objects(system, namespace)
+    except AgentError as error:
+        problem = f"cannot save the objects that the restore would replace: {error.problem}"
+        raise AgentError(problem, f"Nothing was changed. {error.remedy}".strip()) from error
+    command = f"{namespace_restores.command(namespace)} --copy {run} --keep-data"
+    print(f"The present objects are saved as moment {run}. To get them back: {command}")
+
+
+def _save_objects(system: System, namespace: str) -> int:
+    """Save a moment without copies of claims, and return its number."""
+    with session.writing(system) as opened:
+        last_run = opened.contents.index.run
+        [job] = [job for job in schedule.everything(opened) if job.namespace == namespace]
+        outcomes = list(Saver(opened, opened.api, replace(job, chosen=())).run())
+        saved = opened.contents.index.moments[-1]
+        if saved.run == last_run or not saved.objects:
+            raise AgentError("; ".join(outcome.problem for outcome in outcomes) or "the namespace is being deleted")
+        return saved.run
+
+
+def _back_up(system: System, api: Api, namespace: str) -> None:
+    """Make the restored application the namespace's newest moment. A failure is only a warning."""
+    names = [claim.name for claim in survey.read(api, True) if claim.namespace == namespace and claim.is_covered]
+    if not names:
+        try:
+            _save_objects(system, namespace)
+        except AgentError as error:
+            log.warning("WARNING: cannot save the namespace: %s\n  Run later: kubectl nodebake backup volumes", error)
+    after_restore(system, names)
+
+
+def _without_target(api: Api, namespace: str) -> AgentError:
+    """Return the error that says what can be done without saved objects."""
+    lines = ["Create its objects again from your own files. A database needs the password that it had."]
+    if any(release.namespace == namespace for release in state.missing(api)):
+        lines.append(
+            f"For those of the cluster file, run: kubectl nodebake update reapply {state.REINSTALL} {namespace}"
+        )
+    for node in api.items(NODES):
+        try:
+            entries = listing.of_node(node).entries
+        except UnreadableRecord:
+            lines.append(listing.advice(node["metadata"]["name"]))
+            continue
+        for entry in entries:
+            if entry.is_deleted and entry.claim.startswith(f"{namespace}/"):
+                command = f"kubectl nodebake restore {entry.claim} --copy {entry.name}"
+                lines.append(f"Then, for the data that {node['metadata']['name']} has set aside, run: {command}")
+    problem = f"the objects of {namespace} were not saved, because this cluster has no backup target"
+    return AgentError(problem, "\n  ".join(lines))

@@ -1,0 +1,196 @@
+"""Choose the moment from which a namespace is restored.
+
+Scheduled runs go on after an accident. So the newest moment may show the damage, and is then passed over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+
+from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.tables import table
+from nodebake.protocol.types import Json
+
+from ...controller.charts import saved_releases
+from ...controller.charts.saved_releases import SavedRelease
+from ...controller.charts.stored_release import titles_of
+from ...controller.inventory import title
+from ...host.log import abbreviate, printable
+from ...volumes import catalog, objects
+from ...volumes.index import Contents, Index, Moment
+from ...volumes.repository import Copy
+from . import kinds
+
+_SEE_LIST = "`kubectl nodebake backup list` shows the moments"
+_MAX_LINES = 10
+
+
+@dataclass(frozen=True)
+class Saved:
+    """A moment with its content.
+
+    Attributes:
+        moment: Its entry in the index.
+        items: Title -> object.
+        gaps: See Objects.gaps.
+        copies: NAMESPACE/CLAIM -> the copy, if its snapshot exists.
+    """
+
+    moment: Moment
+    items: Mapping[str, Json]
+    gaps: Sequence[str]
+    copies: Mapping[str, Copy]
+
+    @cached_property
+    def releases(self) -> list[SavedRelease]:
+        """The Helm releases."""
+        return saved_releases.describe_saved(self.items.values())
+
+    @cached_property
+    def titles(self) -> set[str]:
+        """The titles of the objects and of the releases."""
+        return {*self.items, *(f"{RELEASE}{self.moment.namespace}/{release.name}" for release in self.releases)}
+
+    @property
+    def has_workloads(self) -> bool:
+        """True if an object may start pods."""
+        return any(kinds.stage_of(item) == kinds.Stage.WORKLOADS for item in self.items.values())
+
+
+class History:
+    """The moments of one namespace that have objects. The methods raise AgentError.
+
+    Attributes:
+        moments: The newest first.
+        copies: The copies of the namespace's claims, the oldest first.
+    """
+
+    def __init__(self, contents: Contents, namespace: str) -> None:
+        self.moments = [moment for moment in reversed(contents.index.moments) if _is_of(moment, namespace)]
+        self._contents = contents
+        self.copies = catalog.listed_copies(contents, namespace)
+        self._titles: dict[str, tuple[set[str], bool]] = {}  # by the name of the file, which moments share
+        if not self.moments:
+            remedy = f"{_SEE_LIST}. To restore only a claim, run: kubectl nodebake restore {namespace}/CLAIM"
+            raise AgentError(f"the backup target has no moment of the namespace {namespace}", remedy)
+
+    def load(self, moment: Moment) -> Saved:
+        """Download the objects of a moment."""
+        stored = objects.load(self._contents.target, moment.objects)
+        copies = {copy.name: copy for copy in self.copies if copy.run == moment.run}
+        return Saved(moment, {title(item): item for item in stored.items}, stored.gaps, copies)
+
+    def named(self, number: str) -> Saved:
+        """Return the moment with the number that an operator has typed."""
+        for moment in self.moments:
+            if str(moment.run) == number:
+                return self.load(moment)
+        raise AgentError(f"the namespace has no moment {printable(number)}", _SEE_LIST)
+
+    def newest_usable(self, expected: Collection[str]) -> tuple[Saved, list[str]]:
+        """Return the newest moment without a flaw, and the lines about the newer ones.
+
+        Args:
+            expected: The titles of the releases and the objects that the cluster file has in this namespace.
+        """
+        flawed: list[str] = []
+        for moment in self.moments:
+            try:
+                saved = self.load(moment)
+            except AgentError as error:
+                flaw = error.problem
+            else:
+                flaw = self.flaw(saved, expected)
+            if not flaw:
+                return saved, _shortened([f"passed over: {line}" for line in flawed])
+            flawed.append(f"{describe(moment)}: {flaw}")
+        lines = ["To choose one nevertheless, add --copy with its number:", *_shortened(flawed)]
+        raise AgentError("no moment has the whole application", "\n  ".join(lines))
+
+    def newest(self) -> Saved:
+        """Return the newest moment that can be read."""
+        for moment in self.moments[:-1]:
+            with suppress(AgentError):
+                return self.load(moment)
+        return self.load(self.moments[-1])
+
+    def offer(self, copy: Copy, claim: str) -> str:
+        """Return the line that says how to choose the last moment with this copy's claim."""
+        runs = {other.run for other in self.copies if other.uid == copy.uid and not other.is_empty}
+        candidates = [moment for moment in self.moments if moment.run in runs]
+        if moment := min(candidates, key=lambda moment: not moment.is_whole, default=None):
+            return f"For {claim}, in {describe(moment)}, add: --copy {moment.run}"
+        return f"For {claim}, which no moment has, first run: kubectl nodebake restore {copy.name} --copy {copy.id}"
+
+    def flaw(self, saved: Saved, expected: Collection[str]) -> str:
+        """Return why a moment may not have the whole application, or "". See newest_usable()."""
+        if not saved.moment.is_whole:
+            return "it is not whole"
+        for entry in saved.moment.entries:
+            if entry.claim not in saved.copies or not saved.copies[entry.claim].is_consistent:
+                return f"its copy of {entry.claim} is missing or damaged"
+        if unsettled := [release for release in saved.releases if release.status == "uninstalling"]:
+            return f"the Helm release {unsettled[0].name} was being uninstalled"
+        wanted = {*expected, *kinds.needed_by(saved.items.values())}
+        wanted |= {name for release in saved.releases for name in titles_of(release.objects)}
+        lacking = {name for name in wanted - saved.titles if name.partition(" ")[0] not in kinds.RUNS_ONCE}
+        # Only what an earlier moment has can be lost. A controller creates some objects, and others are optional.
+        if lacking or not saved.has_workloads:
+            for titles, has_workloads in self._earlier(saved.moment):
+                if lost := sorted(lacking & titles):
+                    return f"it lacks {printable(abbreviate(lost), 500)}"
+                if has_workloads and not saved.has_workloads:
+                    return "it has no workload"
+        return ""
+
+    def _earlier(self, moment: Moment) -> Iterator[tuple[set[str], bool]]:
+        """Yield Saved.titles and Saved.has_workloads for the readable moments before this one."""
+        for other in self.moments[self.moments.index(moment) + 1 :]:
+            if other.objects not in self._titles:
+                try:
+                    saved = self.load(other)
+                except AgentError:  # damage to an old moment must not stop the restore of a newer one
+                    continue
+                self._titles[other.objects] = saved.titles, saved.has_workloads
+            yield self._titles[other.objects]
+
+
+def describe(moment: Moment) -> str:
+    """Return the number and the time."""
+    return f"moment {moment.run} of {_time_of(moment)}"
+
+
+def listing(index: Index) -> Iterator[str]:
+    """Yield a table for each namespace that can be restored."""
+    for namespace in sorted({moment.namespace for moment in index.moments}):
+        moments = [moment for moment in index.moments if _is_of(moment, namespace)]
+        if moments and not is_reserved(namespace):
+            rows = [(str(moment.run), _time_of(moment), _remarks(moment)) for moment in moments]
+            yield f"moments of the namespace {namespace}\n{table(rows, indent=2)}"
+
+
+def is_reserved(namespace: str) -> bool:
+    """Return whether a namespace has the cluster's own state, which must not go back in time."""
+    return namespace in ("kube-system", "kube-public", "kube-node-lease")
+
+
+def _is_of(moment: Moment, namespace: str) -> bool:
+    return moment.namespace == namespace and bool(moment.objects)
+
+
+def _time_of(moment: Moment) -> str:
+    return f"{datetime.fromtimestamp(moment.time, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def _remarks(moment: Moment) -> str:
+    update = "" if moment.before is None else f", before generation {moment.before}"
+    return f"{'whole' if moment.is_whole else 'not whole'}{update}"
+
+
+def _shortened(lines: list[str]) -> list[str]:
+    return lines if len(lines) <= _MAX_LINES else [*lines[:_MAX_LINES], f"and {len(lines) - _MAX_LINES} more moments"]

@@ -1,0 +1,151 @@
+"""Make the plan for the restore of a namespace. This only reads. The functions raise AgentError or OSError."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from nodebake.protocol.consent import RELEASE
+from nodebake.protocol.errors import AgentError, UsageError
+
+from ...controller import object_record
+from ...controller.charts import ledger
+from ...host.log import printable
+from ...kube.client import Api
+from ...volumes import downtime, namespace_restores, series
+from ...volumes.index import Contents
+from ...volumes.namespace_restores import Progress
+from ...volumes.repository import Copy
+from ...volumes.survey import Record
+from . import data, kinds, moments, pods
+from .changes import Changes
+from .moments import History, Saved
+
+
+@dataclass(frozen=True)
+class Options:
+    """The operator's choices. The parser's help describes them."""
+
+    namespace: str
+    moment: str = ""
+    keeps_data: bool = False
+    without: Sequence[str] = ()
+    dry_run: bool = False
+    yes: bool = False
+
+
+@dataclass(frozen=True)
+class Plan:
+    """All that a restore does.
+
+    Attributes:
+        saved: The moment.
+        copies: All copies of the namespace, the oldest first.
+        progress: The record to begin with.
+        is_resumed: An earlier attempt has begun this restore.
+        remarks: Lines about the choice of the moment.
+        changes: The plan for the objects.
+        steps: The plan for the claims.
+    """
+
+    saved: Saved
+    copies: Sequence[Copy]
+    progress: Progress
+    is_resumed: bool
+    remarks: Sequence[str]
+    changes: Changes
+    steps: Sequence[data.Step]
+
+    def lines(self, api: Api) -> Iterator[str]:
+        """Yield the text for the operator. Raise AgentError if the claims' pods cannot be stopped."""
+        yield f"from: {moments.describe(self.saved.moment)}"
+        yield from self.remarks
+        for release in self.saved.releases:
+            chart = f"chart {release.chart} {release.version}, revision {release.revision}, {release.status}"
+            yield f"Helm release {release.name}: {chart}. No hook runs"
+        yield from self.changes.lines()
+        for step in self.steps:
+            yield from (f"claim {step.name}: {line}" for line in step.lines)
+        yield from downtime.describe(api, [step.name for step in self.steps if step.sources])
+        for workload in pods.readers(api, self.saved.moment.namespace, self.progress.stale):
+            yield f"restarts, because it has read a replaced Secret or ConfigMap: {workload}"
+        if any(step.has_newer for step in self.steps):
+            yield "To bring back only the objects, and use the NEWER data, add: --keep-data"
+
+
+def create(api: Api, contents: Contents, options: Options) -> Plan:
+    """Return the plan that finishes an interrupted restore, or else that of a new one."""
+    history = History(contents, options.namespace)
+    earlier = namespace_restores.read(api).get(options.namespace)
+    expected = _expected(api, options.namespace)
+    if earlier and not options.moment and earlier.target != contents.index.id:
+        remedy = "Attach that target. Or choose a moment from `kubectl nodebake backup list`, and add it with --copy"
+        raise AgentError("the unfinished restore of this namespace has used another backup target", remedy)
+    if options.moment or earlier:
+        saved = history.named(options.moment or str(earlier and earlier.run))
+        remarks = [f"warning: {flaw}" for flaw in (history.flaw(saved, expected), *saved.gaps) if flaw]
+    else:
+        saved, remarks = history.newest_usable(expected)
+        _require_no_choice(api, contents, history, saved, options.without)
+    _check_omissions(saved, options.without)
+    _require_trusted(api, saved)
+    progress = Progress(contents.index.id, saved.moment.run, options.keeps_data, list(options.without))
+    is_resumed = False
+    if earlier and (earlier.target, earlier.run) == (progress.target, progress.run):
+        is_resumed = True
+        remarks.insert(0, "finishes the restore that was begun earlier")
+        without = sorted({*earlier.without, *options.without})
+        progress = replace(earlier, keeps_data=earlier.keeps_data or options.keeps_data, without=without)
+    changes = Changes(api, saved, history.newest(), progress.without, keeps_data=progress.keeps_data)
+    stale = {name for name in changes.changed if name.startswith(("Secret ", "ConfigMap "))}
+    stale &= {name for name, fields in changes.changed.items() if not all(map(_is_metadata, fields))}
+    progress = replace(progress, stale=sorted({*stale, *(earlier.stale if earlier else ())}))
+    steps = data.plan(api, saved, history.copies, progress, changes.created)
+    return Plan(saved, history.copies, progress, is_resumed, remarks, changes, steps)
+
+
+def _is_metadata(field: str) -> bool:
+    return field.startswith(".metadata.")
+
+
+def _expected(api: Api, namespace: str) -> set[str]:
+    """Return the titles of the releases and the objects that Nodebake has installed in a namespace."""
+    record = object_record.get(api)
+    titles = {name for name in record.wanted if record.entries[name].namespace == namespace}
+    return titles | {f"{RELEASE}{name}" for name in ledger.get(api).releases if name.startswith(f"{namespace}/")}
+
+
+def _require_no_choice(api: Api, contents: Contents, history: History, saved: Saved, without: Sequence[str]) -> None:
+    """Raise AgentError if another moment may be the right one."""
+    option = f"to restore {moments.describe(saved.moment)}, add: --copy {saved.moment.run}"
+    if contents.problems or contents.unknown_keys:
+        problem = "the newest moment may be among those that cannot be read"
+        raise AgentError(problem, f"`kubectl nodebake backup list` shows the cause. Or, {option}")
+    others = [used for target, used in Record.read(api).targets.items() if target != contents.index.id]
+    if max(others, default=0) > saved.moment.time:
+        raise AgentError("the newest moment may be on another backup disk", f"Attach that disk. Or, {option}")
+    for name in sorted({copy.name for copy in history.copies} & saved.copies.keys() - set(without)):
+        if rivals := series.rivals(history.copies, name):
+            lines = ["A claim that was created again often has only a new, blank database."]
+            for rival in rivals:
+                claim = "the newest claim" if rival == rivals[0] else "an earlier claim"
+                lines.append(history.offer(rival, claim))
+            raise AgentError(f"only you can choose among the claims that were named {name}", "\n  ".join(lines))
+
+
+def _check_omissions(saved: Saved, without: Sequence[str]) -> None:
+    listed = [item for release in saved.releases for item in release.objects]
+    known = {kinds.option_for(item) for item in (*saved.items.values(), *listed)}
+    if unknown := sorted(set(without) - known):
+        remedy = "After --without, write NAMESPACE/CLAIM, or KIND/NAME in lower case, such as secret/db"
+        raise UsageError(f"{moments.describe(saved.moment)} has no {printable(unknown[0])}", remedy)
+
+
+def _require_trusted(api: Api, saved: Saved) -> None:
+    managed = ledger.get(api).releases
+    for release in saved.releases:
+        if f"{saved.moment.namespace}/{release.name}" in managed and not release.is_trusted:
+            raise AgentError(
+                f"a user of the namespace may have written the moment's records of the Helm release {release.name}",
+                "Choose a moment after Nodebake has installed or adopted the release, and add it with --copy",
+            )

@@ -1,0 +1,102 @@
+"""Restart the pods that a restore has outdated, and wait for the workloads. The functions raise ApiError or OSError."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from http import HTTPStatus
+
+from nodebake.protocol import workloads
+from nodebake.protocol.types import Json
+
+from ...controller.inventory import title
+from ...controller.server_side_apply import ServerSideApply
+from ...host.log import printable
+from ...kube.client import Api, try_call
+from ...update.coordinator import listing
+from . import kinds, writer
+
+
+def using(api: Api, namespace: str, titles: Collection[str]) -> list[Json]:
+    """Return the pods that use any of these Secrets, ConfigMaps or claims."""
+    return [pod for pod in _pods(api, namespace) if not kinds.needed_by([pod]).isdisjoint(titles)]
+
+
+def restart(api: Api, namespace: str, titles: Collection[str]) -> None:
+    """Delete the pods that have read these objects."""
+    for pod in _restartable(api, namespace, titles):
+        delete(api, pod)
+
+
+def readers(api: Api, namespace: str, titles: Collection[str]) -> list[str]:
+    """Return the workloads whose pods restart() would delete."""
+    return sorted({" ".join(workloads.workload_of(pod)) for pod in _restartable(api, namespace, titles)})
+
+
+def delete(api: Api, pod: Json) -> None:
+    """Let a pod shut down."""
+    path = "/api/v1/namespaces/{namespace}/pods/{name}".format(**pod["metadata"])
+    options = {"preconditions": {"uid": pod["metadata"]["uid"]}}
+    try_call(api, "DELETE", path, options, tolerated=(HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT))
+
+
+def remove_outdated(client: ServerSideApply, items: Iterable[Json]) -> list[str]:
+    """Keep the replaced pod templates of these objects from starting pods. Return the workloads that still may.
+
+    A rolling update keeps the old ReplicaSet until the new pods are ready. Its pods would run on the restored data.
+    """
+    waiting = []
+    for workload in _live_servers(client, items):
+        metadata = workload["metadata"]
+        if workload["status"].get("observedGeneration", 0) < metadata["generation"]:
+            waiting.append(title(workload))
+        elif workload["kind"] == "Deployment" and not workload["spec"].get("paused"):
+            collection = f"/apis/apps/v1/namespaces/{metadata['namespace']}/replicasets"
+            for replica_set in client.api.items(collection):
+                if _is_outdated(replica_set, workload):
+                    path = f"{collection}/{replica_set['metadata']['name']}"
+                    options = {"propagationPolicy": "Foreground"}  # it then stays until its pods have ended
+                    try_call(client.api, "DELETE", path, options, tolerated=(HTTPStatus.NOT_FOUND,))
+                    waiting.append(title(workload))
+    return waiting
+
+
+def unready(client: ServerSideApply, items: Iterable[Json]) -> list[str]:
+    """Return the title and the reason for each workload among these objects that lacks pods.
+
+    Also delete the pods that keep a StatefulSet from returning to its restored template.
+    """
+    short = [workload for workload in _live_servers(client, items) if workloads.count_pods(workload).missing]
+    lines = []
+    for workload, pods in listing.with_pods(client.api, short):
+        lines.append(f"{title(workload)}: {printable(workloads.explain(workload, pods), 300)}")
+        if workload["kind"] == "StatefulSet":
+            for pod in workloads.stuck_pods(workload, pods):
+                delete(client.api, pod)
+    return lines
+
+
+def _restartable(api: Api, namespace: str, titles: Collection[str]) -> list[Json]:
+    """Pods of Jobs and pods without a controller would not return."""
+    return [pod for pod in using(api, namespace, titles) if workloads.workload_of(pod)[0] not in ("Pod", "Job")]
+
+
+def _is_outdated(replica_set: Json, deployment: Json) -> bool:
+    owners = [owner["uid"] for owner in replica_set["metadata"].get("ownerReferences", ())]
+    has_pods = replica_set["spec"]["replicas"] or replica_set["status"]["replicas"]
+    is_current = _template(replica_set) == _template(deployment)
+    return bool(deployment["metadata"]["uid"] in owners and has_pods and not is_current)
+
+
+def _template(workload: Json) -> Json:
+    template = workload["spec"]["template"]
+    labels = {**template["metadata"].get("labels", {}), "pod-template-hash": ""}
+    return {**template, "metadata": {**template["metadata"], "labels": labels}}
+
+
+def _live_servers(client: ServerSideApply, items: Iterable[Json]) -> Iterator[Json]:
+    kinds_with_status = ("Deployment.apps", "StatefulSet.apps", "DaemonSet.apps")
+    return filter(None, (writer.find(client, item) for item in items if kinds.kind_of(item) in kinds_with_status))
+
+
+def _pods(api: Api, namespace: str) -> Iterator[Json]:
+    return ({**pod, "apiVersion": "v1", "kind": "Pod"} for pod in api.items(f"/api/v1/namespaces/{namespace}/pods"))

@@ -1,0 +1,205 @@
+"""Carry out a confirmed plan. Each step can be repeated. The functions raise AgentError or OSError."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Container, Sequence
+from dataclasses import replace
+from http import HTTPStatus
+from typing import Any
+
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ...controller.charts import saved_releases
+from ...controller.inventory import title
+from ...controller.server_side_apply import ServerSideApply
+from ...host.log import printable, short_reason
+from ...kube.client import MERGE, Api, get_object, try_call
+from ...volumes import downtime, namespace_restores, recall, restore, series
+from ...volumes.recall import Kept
+from ...volumes.survey import VOLUMES
+from . import data, kinds, pods, writer
+from .kinds import Stage
+from .plan import Plan
+
+log = logging.getLogger(__name__)
+
+_RETRY_S = 20  # definitions, quotas and deletions take effect a moment after their requests
+_END_S = 300  # for pods to shut down
+_READY_S = 600
+_POLL_S = 0.5
+_PROGRESS_S = 15
+
+
+def wait(find: Callable[[], Sequence[str]], seconds: float) -> Sequence[str]:
+    """Repeat a function until it returns no obstacle, and log the first one. Return those that remain at the end."""
+    deadline = time.monotonic() + seconds
+    next_report = time.monotonic() + 2
+    while (obstacles := find()) and time.monotonic() < deadline:
+        if time.monotonic() > next_report:
+            log.info("waiting for %s", printable(obstacles[0], 500))
+            next_report = time.monotonic() + _PROGRESS_S
+        time.sleep(_POLL_S)
+    return obstacles
+
+
+class Work:
+    """One attempt at a restore. It prints what it has done.
+
+    Args:
+        api: A client with all permissions, whose user may write Nodebake's ConfigMaps.
+        plan: The plan.
+    """
+
+    def __init__(self, api: Api, plan: Plan) -> None:
+        self._api = api
+        self._plan = plan
+        self._namespace = plan.saved.moment.namespace
+        self._command = namespace_restores.command(self._namespace)
+        self._progress = plan.progress
+        self._pending: dict[str, Json] = {}  # the objects that have not been accepted yet
+        self._reasons: dict[str, str] = {}
+
+    def restore(self) -> None:
+        """Bring back the objects and the data, and let the pods start."""
+        changes = self._plan.changes
+        self._note(has_data=not any(step.sources or step.is_deleting for step in self._plan.steps))
+        steps = self._after_deletions()
+        downtime.begin(self._api, [step.name for step in steps if step.sources], self._command)
+        log.info("restoring the objects that pods need")
+        urgent = {f"Namespace {self._namespace}", *kinds.needed_by(changes.items)}
+        urgent |= {title(item) for item in changes.items if kinds.kind_of(item) in kinds.WORKLOADS}
+        self._write(changes.of_stage(Stage.FOUNDATION), urgent)
+        self._write(changes.of_stage(Stage.SETTINGS), urgent)
+        for step in steps:
+            self._fill(step)
+        log.info("restoring the workloads")
+        for item in changes.removed:
+            path = ServerSideApply(self._api).path(item)
+            try_call(self._api, "DELETE", path, {"propagationPolicy": "Foreground"}, tolerated=(HTTPStatus.NOT_FOUND,))
+        self._write(changes.of_stage(Stage.WORKLOADS), urgent)
+        for line in saved_releases.adopt(self._api, self._namespace, self._plan.saved.items.values()):
+            print(line)
+        self._start_pods()
+        self._note(has_data=True, stale=[])
+
+    def finish(self) -> None:
+        """Wait for the workloads, and write the objects that need them, such as the resources that a webhook checks."""
+        items = self._plan.changes.items
+        log.info("waiting up to %d minutes until the workloads are ready", _READY_S // 60)
+
+        def unready() -> list[str]:
+            self._try_pending()  # an operator may need its resources to start a pod that another workload waits for
+            return pods.unready(ServerSideApply(self._api), items)
+
+        problems = wait(unready, _READY_S)
+        try:
+            if not problems:  # a webhook without its pods could block other applications
+                self._write(self._plan.changes.of_stage(Stage.EXTENSIONS), set(map(title, items)))
+        finally:
+            writer.reconnect(ServerSideApply(self._api), [*items, *(step.item for step in self._plan.steps)])
+        if problems:
+            remedy = f"The data is back. Remove the cause, and then run again: {self._command}"
+            if not self._pending and not self._plan.changes.of_stage(Stage.EXTENSIONS):
+                namespace_restores.write(self._api, self._namespace, None)  # a repetition would undo the repair
+                remedy = f"All objects and the data are back. See: kubectl -n {self._namespace} get pods"
+            raise AgentError("not all workloads are ready", "\n  ".join([remedy, *problems]))
+        namespace_restores.write(self._api, self._namespace, None)
+
+    def _after_deletions(self) -> Sequence[data.Step]:
+        """End the pods that delay the deletion of claims. Return the plan for the claims as they are afterwards."""
+        plan = self._plan
+        deleting = [step for step in plan.steps if step.is_deleting]
+        if not deleting:
+            return plan.steps
+
+        def remaining() -> list[str]:
+            live = [(step, get_object(self._api, restore.claim_path(step.name))) for step in deleting]
+            titles = [title(step.item) for step, claim in live if "deletionTimestamp" in claim.get("metadata", {})]
+            for pod in pods.using(self._api, self._namespace, titles):
+                if pod["spec"].get("nodeName"):  # no other pod delays a deletion
+                    pods.delete(self._api, pod)
+            return [f"the deletion of {name}" for name in titles]
+
+        self._require(remaining)
+        return data.plan(self._api, plan.saved, plan.copies, self._progress, plan.changes.created)
+
+    def _fill(self, step: data.Step) -> None:
+        api = self._api
+        if step.volume:
+            volume = api.call("GET", f"{VOLUMES}/{step.volume}")
+            if volume["status"].get("phase") == "Released":  # the claim's name stays, so no other claim gets the volume
+                unbound = {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}}
+                version = {"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}}
+                api.call("PATCH", f"{VOLUMES}/{step.volume}", unbound | version, kind=MERGE)
+        self._write([step.item], [title(step.item)])
+        if not step.sources and not step.series:
+            return
+        claim = get_object(api, restore.claim_path(step.name))
+        if not restore.is_bound(claim):
+            if isinstance(step.deleted, Kept):
+                recall.attract(api, claim, step.deleted)
+            nodes = [source.node for source in step.sources if not isinstance(source, str)]
+            claim = restore.bind(api, claim, nodes[0] if nodes else "")
+        if step.series:
+            series.record(api, claim, step.series)
+        if step.deleted:
+            self._note(taken={**self._progress.taken, step.name: restore.label_of(step.deleted)})
+        if step.sources:
+            log.info("restoring the data of %s", step.name)
+            downtime.begin(api, [step.name], self._command)
+        for source in step.sources:
+            for line in restore.replace(api, claim, source):
+                print(line)
+        self._note(filled=[*self._progress.filled, step.name])
+
+    def _start_pods(self) -> None:
+        """Release all held claims, also those of an earlier attempt with another plan."""
+        changes = self._plan.changes
+        held = [name for name, command in downtime.unfinished(self._api).items() if command == self._command]
+        client = ServerSideApply(self._api)
+        if held:
+            self._require(lambda: [f"the deletion of {title(item)}" for item in changes.removed if client.find(item)])
+            self._require(
+                lambda: [f"the end of the old pods of {name}" for name in pods.remove_outdated(client, changes.items)]
+            )
+        pods.restart(self._api, self._namespace, self._progress.stale)
+        downtime.end(self._api, held)
+
+    def _write(self, items: Sequence[Json], urgent: Container[str]) -> None:
+        """Write objects. Raise AgentError if one with an urgent title is refused. The others are tried again later."""
+        self._pending |= {title(item): item for item in items}
+
+        def refused() -> list[str]:
+            self._try_pending()
+            return [f"{name}: {self._reasons[name]}" for name in self._pending if name in urgent]
+
+        if lines := wait(refused, _RETRY_S):
+            options = " ".join(
+                f"--without {kinds.option_for(item)}" for name, item in self._pending.items() if name in urgent
+            )
+            remedy = (
+                f"Remove the cause, and run again: {self._command}\n  To leave the refused objects out, add: {options}"
+            )
+            raise AgentError("the API server refuses objects", "\n  ".join([remedy, *lines]))
+
+    def _try_pending(self) -> None:
+        client = ServerSideApply(self._api)  # a new one, which knows the kinds of new definitions
+        for name, item in list(self._pending.items()):
+            try:
+                writer.put(client, item)
+            except (AgentError, TimeoutError) as error:
+                self._reasons[name] = short_reason(error)
+            else:
+                del self._pending[name]
+
+    def _require(self, find: Callable[[], Sequence[str]]) -> None:
+        if obstacles := wait(find, _END_S):
+            remedy = f"See `kubectl -n {self._namespace} get pods`. To finish the restore, run again: {self._command}"
+            raise AgentError(f"{obstacles[0]} takes more than {_END_S // 60} minutes", remedy)
+
+    def _note(self, **fields: Any) -> None:
+        self._progress = replace(self._progress, **fields)
+        namespace_restores.write(self._api, self._namespace, self._progress)

@@ -1,0 +1,128 @@
+"""Make the cluster's objects equal to saved ones. Each write compares first, so it can be repeated.
+
+The functions raise AgentError or OSError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from http import HTTPStatus
+
+from nodebake.protocol.consent import BINDINGS
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.types import Json
+
+from ...controller import object_record
+from ...controller.inventory import title
+from ...controller.object_record import ObjectRecord
+from ...controller.server_side_apply import ServerSideApply, revision_of
+from ...kube.client import MERGE, METADATA, Api, ApiError, get_object, try_call
+from ...volumes.collector import saved_form
+from .kinds import CLAIM, RUNS_ONCE, kind_of
+
+_MANAGER = "nodebake-restore"
+# The kinds that are deleted and created again if an immutable field differs -> what happens to their dependents.
+# A StatefulSet may own claims.
+_RECREATED = {
+    **dict.fromkeys(("Secret", "ConfigMap", "Service", "StatefulSet.apps", *map(str.strip, BINDINGS)), "Orphan"),
+    **dict.fromkeys(("Deployment.apps", "DaemonSet.apps"), "Background"),
+}
+
+
+def find(client: ServerSideApply, item: Json) -> Json:
+    """Return the cluster's object with this name, or {} if the object or its kind does not exist."""
+    return get_object(client.api, client.path(item)) if client.find(item) else {}
+
+
+def difference(live: Json, saved: Json) -> Json:
+    """Return the merge patch (RFC 7386) that undoes the changes since an object was saved. It is {} without any."""
+    return _patch(_content(saved_form(live)), _content(saved))
+
+
+def fields_of(patch: Json, path: str = "") -> Iterator[str]:
+    """Yield the paths of the fields that a merge patch changes."""
+    for key, value in patch.items():
+        if isinstance(value, dict) and value:
+            yield from fields_of(value, f"{path}.{key}")
+        else:
+            yield f"{path}.{key}"
+
+
+def put(client: ServerSideApply, saved: Json) -> None:
+    """Create an object, or change it back. Either way, it gets the field managers that it had."""
+    api = client.api
+    path = client.path(saved)
+    live = get_object(api, path)
+    if "uid" not in saved["metadata"]:  # it comes from a release's manifest
+        client.patch(saved, "helm")
+        return None
+    if not live:
+        live = api.call("POST", path.rpartition("/")[0], _new(saved), query={"fieldManager": _MANAGER})
+    elif "deletionTimestamp" in live["metadata"]:
+        raise AgentError("an earlier object with this name is still being deleted")
+    elif kind_of(saved) not in (*RUNS_ONCE, CLAIM) and (patch := difference(live, saved)):
+        try:
+            live = api.call("PATCH", path, patch, query={"fieldManager": _MANAGER}, kind=MERGE)
+        except ApiError as error:
+            if error.status != HTTPStatus.UNPROCESSABLE_ENTITY or kind_of(saved) not in _RECREATED:
+                raise
+            _make_room(api, path, live, saved)
+            return put(client, saved)
+    # A write takes the changed fields away from their managers, so this needs a request of its own.
+    if any(entry.get("manager") == _MANAGER for entry in live["metadata"].get("managedFields", ())):
+        managers = saved["metadata"].get("managedFields") or [{}]  # the API server ignores an empty list
+        api.call("PATCH", path, {"metadata": {"managedFields": managers}}, kind=MERGE, accept=METADATA)
+    return None
+
+
+def reconnect(client: ServerSideApply, items: Iterable[Json]) -> None:
+    """Give the new UIDs of these saved objects to their dependents, and to the record of applied objects."""
+    pairs = [(item, metadata) for item in items if (metadata := client.find(item))]
+    uids = {item["metadata"].get("uid"): metadata["uid"] for item, metadata in pairs}
+    for item, metadata in pairs:
+        present = metadata.get("ownerReferences", [])
+        # An owner that was not saved is left out, or else the garbage collector would delete its dependent.
+        saved = [owner for owner in item["metadata"].get("ownerReferences", ()) if owner["uid"] in uids]
+        if saved and not present:
+            owners = [{**owner, "uid": uids[owner["uid"]]} for owner in saved]
+            patch = {"metadata": {"ownerReferences": owners}}
+            client.api.call("PATCH", client.path(item), patch, kind=MERGE, accept=METADATA)
+    stored = {title(item): metadata for item, metadata in pairs}
+    object_record.modify(client.api, lambda record: _with_stored(record, stored))
+
+
+def _with_stored(record: ObjectRecord, stored: Mapping[str, Json]) -> ObjectRecord:
+    """With an earlier revision in the record, the next update applies the cluster file's object again."""
+    entries = dict(record.entries)
+    for name in entries.keys() & stored.keys():
+        if revision := revision_of(stored[name]):
+            entries[name] = entries[name]._replace(uid=stored[name]["uid"], revision=revision)
+    return replace(record, entries=entries)
+
+
+def _make_room(api: Api, path: str, live: Json, saved: Json) -> None:
+    """Delete an object, but only if the API server would accept the saved one. It checks the name last."""
+    try_call(api, "POST", f"{path.rpartition('/')[0]}?dryRun=All", _new(saved))
+    options = {"preconditions": {"uid": live["metadata"]["uid"]}, "propagationPolicy": _RECREATED[kind_of(saved)]}
+    api.call("DELETE", path, options)
+
+
+def _new(saved: Json) -> Json:
+    unusable = ("uid", "ownerReferences", "managedFields")
+    return {**saved, "metadata": {key: value for key, value in saved["metadata"].items() if key not in unusable}}
+
+
+def _content(item: Json) -> Json:
+    return {**item, "metadata": {key: item["metadata"].get(key) or {} for key in ("labels", "annotations")}}
+
+
+def _patch(old: Json, new: Json) -> Json:
+    patch: Json = {}
+    for key in old | new:
+        if isinstance(old.get(key), dict) and isinstance(new.get(key), dict):
+            if inner := _patch(old[key], new[key]):
+                patch[key] = inner
+        elif old.get(key) != new.get(key):
+            patch[key] = new.get(key)
+    return patch
