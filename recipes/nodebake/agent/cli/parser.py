@@ -118,7 +118,13 @@ def _add_status_commands(commands: _Commands) -> None:
         "--cluster",
         dest="whole_cluster",
         action="store_true",
-        help="on a control plane: show all machines in one table",
+        help="on a control plane: show all machines, applications and backups",
+    )
+    status.add_argument(
+        "--strict",
+        dest="is_strict",
+        action="store_true",
+        help="with --cluster: also exit with 1 if an application or a backup has a problem",
     )
     status.add_argument("--json", dest="as_json", action="store_true", help="print JSON")
     commands.add(
@@ -277,7 +283,7 @@ def _add_etcd_commands(commands: _Commands) -> None:
     )
     actions = _Commands(backup, "ACTION", required=False)
     upload = actions.add(
-        "upload", "cli.etcd:upload_backups", "upload backups", help="copy new backups to the backup target"
+        "upload", "cli.upload:upload_backups", "upload backups", help="copy new backups to the backup target"
     )
     upload.add_argument("--due", action="store_true", help="after an update, wait for the claims, as the timer does")
     volumes = actions.add("volumes", "cli.copies:save_claims", "copy volumes", help="copy claims to the backup target")
