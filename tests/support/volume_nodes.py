@@ -14,7 +14,7 @@ from typing import IO, TYPE_CHECKING
 
 from nodebake.agent.cli.main import main
 from nodebake.agent.host.system import System
-from nodebake.agent.volumes import backup_command, confined, copier, entrance, filler, node, on_node
+from nodebake.agent.volumes import backup_command, clone_finder, confined, copier, entrance, filler, node, on_node
 from nodebake.agent.volumes.program import Program
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -81,7 +81,7 @@ def _output_on_this_host(container_id: str, words: Sequence[str]) -> Iterator[IO
 
 def _main() -> None:
     root, restic, prelude = sys.argv[1:4]
-    for module in (copier, filler, on_node):
+    for module in (clone_finder, copier, filler, on_node):
         vars(module)["System"] = lambda: System(Path(root))
     vars(confined)["program"] = lambda _: Path(restic)
     vars(backup_command)["output"] = _output_on_this_host

@@ -538,6 +538,7 @@ def _add_volume_programs(commands: _Commands) -> None:
     listing.add_argument("claim", help="NAMESPACE/CLAIM")
     commands.add_program("send-set-aside-data", "volumes.on_node:send_set_aside", "send set-aside data")
     commands.add_program("copy-volumes", "volumes.copier:main", "copy volumes")
+    commands.add_program("find-clones", "volumes.clone_finder:main", "find the clones from before an update")
     commands.add_program("fill-volume", "volumes.filler:main", "restore a volume")
 
 

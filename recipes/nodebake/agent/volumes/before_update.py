@@ -5,17 +5,35 @@ Each claim gets a clone that stays on its node, and a copy at the backup target 
 
 from __future__ import annotations
 
+import logging
+import re
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
-from nodebake.protocol import paths
+from nodebake.protocol import claims, paths
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import Reader
 
+from ..host.log import printable
 from ..host.system import System
-from ..kube.client import Api
-from . import moment, save
+from ..kube import masters
+from ..kube.client import Api, ApiError, get_object
+from . import channel, moment, node, proofs, save, survey, transfer, turn
+from .clone_finder import Answer, Question, Request
+from .directory import LocalVolume
+from .keeper import Result
 from .recall import Kept
 from .repository import Copy
+from .set_aside import Entry
+from .survey import Claim
+from .transfer import Keeping
+
+log = logging.getLogger(__name__)
+
+_ANSWERS = Reader(dict[str, Answer], "the node's answer", "Check that all machines run the same version")
 
 
 @dataclass(frozen=True)
@@ -92,12 +110,120 @@ def take(
     Raises:
         ApiError, OSError: The claims cannot be listed.
     """
-    outcomes = save.save(system, names, before=before) if system.exists(paths.BACKUP_TARGET) else ()
-    saved = {outcome.name: outcome for outcome in outcomes if isinstance(outcome, moment.Outcome)}
-    for name in names:
-        yield Outcome(name, time.time(), Trace(), None, "its node keeps no clones", saved.get(name))
+    with masters.connect(system, turn.USER) as api:
+        chosen = {claim.name: claim for claim in survey.read(api, True) if claim.name in names}
+        obstacles = {name: _obstacle(chosen.get(name), way_back, attempted) for name in names}
+        keeping = Keeping(way_back or 0, {name for name in names if not obstacles[name]})
+        saved = {}
+        for result in _copy(system, names, before, keeping):
+            saved[result.name] = result
+            if result.name in keeping.results:
+                outcome = _outcome(chosen[result.name], keeping.results[result.name], result, time.time())
+                _prove(api, outcome)
+                yield outcome
+        # A clone needs no backup target, and so must not fail with one.
+        for group in moment.groups([chosen[name] for name in sorted(keeping.names) if name not in keeping.results]):
+            began = time.time()
+            _clone(api, group, keeping)
+            for claim in group:
+                yield _outcome(claim, keeping.results[claim.name], saved.get(claim.name), began)
+    for name, obstacle in obstacles.items():
+        if obstacle:
+            yield _outcome_without_clone(name, obstacle, "", saved.get(name), time.time())
 
 
 def find(api: Api, traces: Mapping[str, Trace]) -> dict[str, Found]:
     """Ask each node once, and return NAMESPACE/CLAIM -> its state. Raise ApiError or OSError."""
-    return {name: Found() for name in traces}
+    states = dict.fromkeys(traces, Found())
+    by_node: defaultdict[str, list[Question]] = defaultdict(list)
+    for claim in survey.read(api, True):
+        trace = traces.get(claim.name, Trace())
+        if trace != Trace() and (volume := LocalVolume.of(claim.volume)):
+            by_node[volume.node].append(Question(claim.name, volume, trace.clone, trace.fingerprint))
+    for node_name, questions in by_node.items():
+        try:
+            with node.started(api, node_name, ["find-clones"]) as command:
+                answers = _ANSWERS.convert(channel.call(command, node_name, Request(questions), lambda: 0))
+        except AgentError as error:
+            states |= {question.claim: Found(problem=str(error)) for question in questions}
+            continue
+        for question in questions:
+            states[question.claim] = _found(question, answers.get(question.claim, Answer()))
+    return states
+
+
+def _obstacle(claim: Claim | None, way_back: int | None, attempted: Collection[str]) -> str:
+    """Return why a claim's node is not asked for a clone, or ""."""
+    if way_back is None:
+        return "this update cannot be rolled back"
+    if claim is None:
+        return "the claim no longer has a volume"
+    if claim.name in attempted:
+        return (
+            "an earlier attempt may have changed the data, so a rollback returns to the data from before that attempt"
+        )
+    return "" if LocalVolume.of(claim.volume) else "the volume is not a local file system"
+
+
+def _copy(system: System, names: Collection[str], before: int, keeping: Keeping) -> Iterator[moment.Outcome]:
+    """Copy the claims to the backup target, if there is one."""
+    if system.exists(paths.BACKUP_TARGET):
+        for outcome in save.save(system, names, before=before, keeping=keeping):
+            if isinstance(outcome, moment.Outcome):
+                yield outcome
+            elif outcome.problem:
+                log.warning("%s", printable(outcome.describe(), 2000))
+
+
+def _clone(api: Api, group: Sequence[Claim], keeping: Keeping) -> None:
+    """Give each of the claims that share a pause a result."""
+    log.info("cloning %s", ", ".join(claim.name for claim in group))
+    problem = "the node has not cloned the claim"
+    try:
+        pause_s = moment.setting(claims.pause_s, get_object(api, f"/api/v1/namespaces/{group[0].namespace}"))
+        transfer.clone(api, [survey.refreshed(api, claim) for claim in group], pause_s, keeping)
+    except (AgentError, OSError) as error:
+        problem = str(error)
+    for claim in group:
+        keeping.results.setdefault(claim.name, Result(problem=problem))
+
+
+def _outcome(claim: Claim, result: Result, saved: moment.Outcome | None, at: float) -> Outcome:
+    """Check the node's word."""
+    volume = LocalVolume.of(claim.volume)
+    fingerprint = result.fingerprint if re.fullmatch("[0-9a-f]{32}", result.fingerprint) else ""
+    entry = Entry(volume.path if volume else "", result.name, result.size)
+    if not (volume and _is_clone(entry)):
+        problem = printable(result.problem, 1000) or "the node's description of the clone is invalid"
+        return _outcome_without_clone(claim.name, problem, fingerprint, saved, at)
+    if saved and saved.copy and saved.copy.id == entry.copy:
+        at = saved.copy.time.timestamp()
+    return Outcome(claim.name, at, Trace(entry.name, fingerprint), Kept(volume.node, entry), "", saved)
+
+
+def _outcome_without_clone(
+    name: str, problem: str, fingerprint: str, saved: moment.Outcome | None, at: float
+) -> Outcome:
+    if saved and saved.copy:
+        fingerprint = fingerprint or saved.copy.fingerprint
+        at = saved.copy.time.timestamp()
+    return Outcome(name, at, Trace("", fingerprint), None, problem, saved)
+
+
+def _prove(api: Api, outcome: Outcome) -> None:
+    if outcome.clone and outcome.copy and outcome.clone.entry.copy == outcome.copy.id:
+        with suppress(ApiError, OSError):  # the next scheduled run renews all proofs
+            proofs.add(api, outcome.clone.node, outcome.copy)
+
+
+def _found(question: Question, answer: Answer) -> Found:
+    """Check the node's word."""
+    entry = answer.clone
+    if entry is None or entry.name != question.clone or not _is_clone(entry):
+        return Found(None, answer.has_changed)
+    is_own = entry.volume == question.volume.path or entry.claim == question.claim
+    return Found(Kept(question.volume.node, entry) if is_own else None, answer.has_changed)
+
+
+def _is_clone(entry: Entry) -> bool:
+    return entry.is_valid and entry.way_back is not None and 0 <= (entry.size or 0) < 1 << 63

@@ -22,6 +22,7 @@ from nodebake.protocol.errors import AgentError
 from . import file_copy, scan
 from .scan import Scan
 
+TOP = "data"  # in the home of a clone
 _COPIED = (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)  # a restore drops all other types
 _CANNOT_SHARE = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL, errno.EXDEV)
 _UNSETTLED = -1  # instead of a ctime: the next update copies the entry again
@@ -60,6 +61,7 @@ class Clone:
         stack: Closes the clone's descriptors.
 
     Attributes:
+        home: As above.
         path: The clone's top, by a name that nobody else can redirect.
         shares_data: True if the file system clones files without copying their data.
         changes: The number of entries that the last update has changed.
@@ -68,12 +70,13 @@ class Clone:
     def __init__(self, original: Path, excluded: Collection[str], home: int, stack: ExitStack) -> None:
         self._original = original
         self._excluded = excluded
-        self._top = stack.enter_context(scan.opened(_new_directory(home, "data"), home))
+        self._top = stack.enter_context(scan.opened(_new_directory(home, TOP), home))
         self._pool = stack.enter_context(scan.opened(_new_directory(home, "pool"), home))  # files with several names
         self._entries: dict[str, _Entry] = {}
         self._pooled: dict[str, _Entry] = {}
         self._margin_ns = 0
         self._check: Callable[[], None] = lambda: None
+        self.home = home
         self.path = Path(f"/proc/{os.getpid()}/fd/{self._top}")
         self.shares_data = _can_share(home)
         self.changes = 0

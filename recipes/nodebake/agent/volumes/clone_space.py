@@ -59,6 +59,14 @@ def watched(system: System, clone: Path) -> Iterator[None]:
         watcher.join()
 
 
+def lost() -> AgentError:
+    """Return the error for a clone that no longer has its files."""
+    return AgentError(
+        "the clone was lost, because the disk ran short or a pod changed lost+found",
+        "Free space on the node, or give the pod a backup command",
+    )
+
+
 def sweep(system: System) -> float:
     """Delete the clones that a killed process or a power cut has left. Return the seconds until the next call."""
     for volume in set_aside.volumes_with(system, _NAME):

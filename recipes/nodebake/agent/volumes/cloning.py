@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 
 from nodebake.protocol import claims
 from nodebake.protocol.errors import AgentError
@@ -40,6 +41,8 @@ _PROGRESS_S = 10
 _BLOCK_BYTES = 4096  # for each entry, even if it shares its data
 _COMMAND = "give the pod a backup command"
 
+MakeRoom = Callable[[Path, int, int], None]  # tries to free bytes and inodes on the disk of a directory
+
 
 @dataclass
 class Pauses:
@@ -55,7 +58,11 @@ class Pauses:
 
 
 def clone_all(
-    system: System, originals: Sequence[tuple[Directory, Scan]], pauses: Pauses, stack: ExitStack
+    system: System,
+    originals: Sequence[tuple[Directory, Scan]],
+    pauses: Pauses,
+    stack: ExitStack,
+    make_room: MakeRoom | None = None,
 ) -> list[tuple[Clone, Scan]]:
     """Return a clone of each directory, and the directory's summary at that moment.
 
@@ -64,13 +71,14 @@ def clone_all(
         originals: The directories, each with a recent summary.
         pauses: The same object for all clones of one copy.
         stack: Deletes the clones.
+        make_room: Is called if a clone does not fit.
 
     Raises:
         AgentError: No clone is possible. The error has the reason and the remedies.
     """
     job = _Job(system, [directory for directory, _ in originals], pauses)
     try:
-        job.prepare([summary for _, summary in originals], stack)
+        job.prepare([summary for _, summary in originals], stack, make_room)
         return list(zip(job.clones, job.finish(), strict=True))
     except OSError as error:
         raise AgentError(f"a clone has failed ({error})", "Check the volume's disk") from error
@@ -91,18 +99,20 @@ class _Job:
         self._checked_at = 0.0
         self._logged_at = time.monotonic()
         self._listing_s = 0.0
+        self._is_quiet = False
         self.clones: list[Clone] = []
 
     @property
     def _shares_data(self) -> bool:
         return all(clone.shares_data for clone in self.clones)
 
-    def prepare(self, summaries: Sequence[Scan], stack: ExitStack) -> None:
+    def prepare(self, summaries: Sequence[Scan], stack: ExitStack, make_room: MakeRoom | None) -> None:
         """Copy everything while the containers run, unless a clone is hopeless."""
         if any(summary.count > scan.MAX_FILES for summary in summaries):
             raise AgentError(f"the volume has more than {scan.MAX_FILES} files", _COMMAND.capitalize())
         self._listing_s = sum(summary.duration_s for summary in summaries)
-        limit_s, remedy = self._limit(self._pods_of(self._writers()))
+        self._is_quiet = all(summary.is_quiet for summary in summaries)
+        limit_s, remedy = self._limit(None if self._is_quiet else self._pods_of(self._writers()))
         if 2 * self._listing_s > limit_s:
             raise _too_slow(2 * self._listing_s, limit_s, remedy)
         for directory, summary in zip(self._directories, summaries, strict=True):
@@ -111,6 +121,8 @@ class _Job:
             )
             self.clones.append(clone)
             size = summary.count * _BLOCK_BYTES + (0 if clone.shares_data else summary.size)
+            if make_room and headroom.is_short(self._system, clone.path, size, summary.count):
+                make_room(clone.path, size, summary.count)
             if headroom.is_short(self._system, clone.path, size, summary.count):
                 raise self._no_room()
         least_s = 0 if self._shares_data else sum(summary.busy_size for summary in summaries) / _FASTEST
@@ -120,9 +132,11 @@ class _Job:
         self._update(_LONGEST_WRITE_S, self._check_space)
 
     def finish(self) -> list[Scan]:
-        """Catch up during a pause, and return the summaries of that moment."""
+        """Catch up during a pause, and return the summaries of that moment. Volumes that stay quiet need no pause."""
         self._write_back()  # the clone's own dirty pages would keep the disk busy during the pause
-        self._update(_LONGEST_WRITE_S, self._check_space)
+        summaries = self._update(_LONGEST_WRITE_S, self._check_space)
+        if self._is_quiet and not any(clone.changes for clone in self.clones):
+            return summaries
         pauses = 0
         for _ in range(_TRIALS):
             self._let_pods_recover()

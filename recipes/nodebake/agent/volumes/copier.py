@@ -1,4 +1,4 @@
-"""The program `copy-volumes`, which copies claims on their node. transfer.py runs it from a control plane."""
+"""The program `copy-volumes`, which copies and clones claims on their node. transfer.py runs it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import os
 import re
 import select
 import time
-from collections.abc import Generator, Sequence
-from contextlib import closing
-from dataclasses import asdict, dataclass
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import IO, cast
 
@@ -17,12 +17,14 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
+from ..host.identity import identity
 from ..host.system import System
-from . import backup_command, confined, on_node, still
+from . import backup_command, cloning, confined, on_node, proofs, scan, set_aside, still
 from .archive import Archive
 from .channel import Link
 from .confined import VOLUME, Access
 from .directory import Directory, LocalVolume
+from .keeper import Keeper, Result, make_room
 from .still import Image, Reading
 
 MAX_UNSTORED_BYTES = 1 << 40  # by default: of an archive, or of the holes in a volume's files, which restic has to read
@@ -34,11 +36,19 @@ _VANISHED = re.compile("no such file or directory|not a directory|too many level
 
 @dataclass(frozen=True)
 class Command:
-    """A backup command, with the ID of its container and the name of its archive in the snapshot."""
+    """A backup command.
+
+    Attributes:
+        container_id: The ID of its container.
+        words: The program and its arguments.
+        file_name: The name of its archive in the snapshot.
+        directory: The place of the archive's contents, relative to the top of the volume. "" is the top.
+    """
 
     container_id: str
     words: list[str]
     file_name: str
+    directory: str = ""
 
 
 @dataclass(frozen=True)
@@ -47,39 +57,43 @@ class Task:
 
     Attributes:
         claim: NAMESPACE/CLAIM.
-        access: The claim's repository.
+        access: The claim's repository, or None in all tasks of a request that only wants clones.
         options: Options for `restic backup`.
         volume: The local volume, or None if a command copies another kind of volume.
         command: The backup command, or None.
         fingerprint: See still.Volume.
         memo: See still.Volume.
         limit: The largest size of the copy in bytes, or None.
+        keeps_clone: A clone of the volume stays on the node.
     """
 
     claim: str
-    access: Access
+    access: Access | None
     options: list[str]
     volume: LocalVolume | None
     command: Command | None
     fingerprint: str
     memo: str
     limit: int | None
+    keeps_clone: bool = False
 
 
 @dataclass(frozen=True)
 class Request:
-    """The claims that share one pause."""
+    """The claims that share one pause. Their clones are for a rollback to the generation `way_back`."""
 
     tasks: list[Task]
     pause_s: float
+    way_back: int = 0
 
 
 @dataclass(frozen=True)
 class Answer:
-    """The result of a task, or else its error."""
+    """The reading of a task, or else its error. `clone` is None unless the task has tried to keep one."""
 
     reading: Reading | None = None
     error: str = ""
+    clone: Result | None = None
 
 
 def main() -> None:
@@ -88,34 +102,86 @@ def main() -> None:
 
 
 def _copy_all(system: System, link: Link, request: Request) -> Json:
-    confined.program(system)  # before any pod is paused
+    wanted = [task.volume for task in request.tasks if task.keeps_clone and task.volume]
+    for volume in wanted:
+        set_aside.remember(system, volume.path)
+    keeper = Keeper(system, request.way_back, {volume.name: Directory(system, volume.path) for volume in wanted})
     results: dict[str, Reading | AgentError] = {}
     with link.interruptible():
+        if any(task.access for task in request.tasks):
+            results = _copy_to_target(system, link, request, keeper)
+        else:
+            _only_clone(system, link, request, keeper)
+        answers = {}
         for task in request.tasks:
-            if task.command:
-                try:
-                    results[task.claim] = _copy_output(system, link, task, task.command)
-                except AgentError as error:
-                    results[task.claim] = error
-        if tasks := [task for task in request.tasks if not task.command]:
-            readings = _copy_volumes(system, link, tasks, request.pause_s)
-            results.update(zip((task.claim for task in tasks), readings, strict=True))
-    return {
-        claim: asdict(Answer(result) if isinstance(result, Reading) else Answer(error=str(result)))
-        for claim, result in results.items()
-    }
+            result = results.get(task.claim, "")
+            answer = Answer(result) if isinstance(result, Reading) else Answer(error=str(result))
+            answers[task.claim] = asdict(replace(answer, clone=_clone_of(system, task, keeper)))
+    return answers
 
 
-def _copy_volumes(system: System, link: Link, tasks: Sequence[Task], pause_s: float) -> list[Reading | AgentError]:
-    by_volume = {task.volume.name: task for task in tasks if task.volume}
-    volumes = [
+def _copy_to_target(system: System, link: Link, request: Request, keeper: Keeper) -> dict[str, Reading | AgentError]:
+    confined.program(system)  # before any pod is paused
+    results: dict[str, Reading | AgentError] = {}
+    for task in request.tasks:
+        if task.command:
+            try:
+                results[task.claim] = _copy_output(system, link, task, task.command, keeper)
+            except AgentError as error:
+                results[task.claim] = error
+    tasks = {task.volume.name: task for task in request.tasks if task.volume and not task.command}
+    readings = still.read_all(
+        system,
+        _volumes(system, list(tasks.values())),
+        request.pause_s,
+        lambda image: _read(system, link, tasks[image.volume.name], image),
+        keeper,
+        partial(make_room, system, lambda: proofs.digests(system, identity(system).node)),
+    )
+    results.update(zip((task.claim for task in tasks.values()), readings, strict=True))
+    return results
+
+
+def _only_clone(system: System, link: Link, request: Request, keeper: Keeper) -> None:
+    for task in request.tasks:
+        if task.command and task.volume and _keeps_output(system, task, keeper):
+            try:
+                _copy_output(system, link, task, task.command, keeper)
+            except AgentError as error:
+                keeper.refuse(task.volume.name, error)
+    volumes = [volume for volume in _volumes(system, request.tasks) if keeper.wants(volume.name)]
+    still.keep_all(system, volumes, request.pause_s, keeper)
+
+
+def _keeps_output(system: System, task: Task, keeper: Keeper) -> bool:
+    """Return whether the clone is the output of the task's command. For a mount point, it is always the files."""
+    return bool(task.volume and keeper.wants(task.volume.name) and not Directory(system, task.volume.path).is_mount)
+
+
+def _clone_of(system: System, task: Task, keeper: Keeper) -> Result | None:
+    """Return the keeper's result. Even without a clone, a fingerprint can show that the update has changed nothing."""
+    result = keeper.results.get(task.volume.name) if task.volume else None
+    if result is None or task.volume is None:
+        return None
+    directory = Directory(system, task.volume.path)
+    if isinstance(result, AgentError):
+        has_wrong_remedy = task.command and "backup command" in result.remedy
+        result = Result(problem=result.problem if has_wrong_remedy else str(result))
+    if not result.fingerprint:
+        with suppress(AgentError, OSError):
+            summary = scan.scan(directory.path, directory.excluded)
+            scan.wait_for_tick(summary.changed_at)
+            cloning.write_back(directory)
+            result = replace(result, fingerprint=summary.fingerprint)
+    return result
+
+
+def _volumes(system: System, tasks: Sequence[Task]) -> list[still.Volume]:
+    return [
         still.Volume(volume.name, Directory(system, volume.path), task.fingerprint, task.memo, volume.bound_at)
         for task in tasks
         if (volume := task.volume)
     ]
-    return still.read_all(
-        system, volumes, pause_s, lambda image: _read(system, link, by_volume[image.volume.name], image)
-    )
 
 
 def _read(system: System, link: Link, task: Task, image: Image) -> str:
@@ -135,11 +201,11 @@ def _read(system: System, link: Link, task: Task, image: Image) -> str:
 
     excluded = [f"--exclude={VOLUME}/{name}" for name in image.excluded]
     arguments = ["backup", "--no-scan", *task.options, *image.restic_options, *excluded, VOLUME]
-    return str(confined.run(system, task.access, arguments, observe, directory=image.path)["snapshot_id"])
+    return str(confined.run(system, cast(Access, task.access), arguments, observe, directory=image.path)["snapshot_id"])
 
 
-def _copy_output(system: System, link: Link, task: Task, command: Command) -> Reading:
-    """Store the archive of a backup command as one file, without using the node's disk."""
+def _copy_output(system: System, link: Link, task: Task, command: Command, keeper: Keeper) -> Reading:
+    """Store the archive of a backup command as one file. Only a clone that stays uses the node's disk."""
     volume = task.volume
     # A pod may run on a volume of the cluster file that an empty cluster has filled before etcd was restored.
     if volume and on_node.adopted(system, volume.path, volume.bound_at).is_lost(volume.bound_at):
@@ -158,9 +224,15 @@ def _copy_output(system: System, link: Link, task: Task, command: Command) -> Re
         if message["message_type"] == "error":
             raise AgentError(f"restic cannot store {confined.error_text(message)}")
 
-    with closing(chunks()) as checked:
+    def store(data: Iterator[bytes]) -> str:
         arguments = ["backup", *task.options, "--stdin", f"--stdin-filename={command.file_name}"]
-        snapshot = confined.run(system, task.access, arguments, observe, chunks=checked)["snapshot_id"]
+        return str(confined.run(system, cast(Access, task.access), arguments, observe, chunks=data)["snapshot_id"])
+
+    with closing(chunks()) as checked:
+        if volume and _keeps_output(system, task, keeper):
+            snapshot = keeper.keep_output(volume.name, command.directory, checked, store if task.access else None)
+        else:
+            snapshot = store(checked)
     return Reading(snapshot, claims.Kind.APPLICATION, archive.size, archive.is_empty, "", "", "")
 
 

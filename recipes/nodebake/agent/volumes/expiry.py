@@ -1,5 +1,6 @@
-"""Delete the data of deleted claims after seven days, or earlier if its disk runs short and a copy has the same data.
+"""Delete set-aside data whose term has ended, or earlier if its disk runs short and a copy has the same data.
 
+The data of a deleted claim stays for seven days, and a clone for as long as its update can be rolled back.
 The days are counted while this program runs, with the monotonic clock. So no date, right or wrong, can shorten them.
 """
 
@@ -17,6 +18,7 @@ from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
+from ..host import generations
 from ..host.files import write_atomic
 from ..host.system import System
 from . import headroom, set_aside, still
@@ -65,7 +67,7 @@ class Expiry:
         node: The name of its Node.
         awaited: Returns the directories of the lost volumes that pods wait for. After a restore of etcd, a deleted
             claim can be back, and its data must then stay.
-        digests: Returns a claim's UID -> the result of still.fingerprint() for its verified copy.
+        digests: Returns the result of proofs.digests().
     """
 
     def __init__(
@@ -86,11 +88,11 @@ class Expiry:
         set_aside.finish_freeing(self._system)
         found = set_aside.scan(self._system)
         self._count(found)
-        kept = []
+        reasons = self._outdated_clones(found)
         for entry in found:
-            is_expired = entry.is_deleted and self._accounts[entry.key].age_s >= _KEPT_S
-            if not (is_expired and self._free(entry, "it has been kept for seven days")):
-                kept.append(entry)
+            if entry.is_deleted and self._accounts[entry.key].age_s >= _KEPT_S:
+                reasons[entry] = "it has been kept for seven days"
+        kept = [entry for entry in found if not (entry in reasons and self._free(entry, reasons[entry]))]
         self._relieve_disks(kept)
         self._measure(kept)
         self._save([_described(entry, self._accounts[entry.key]) for entry in kept])
@@ -104,24 +106,42 @@ class Expiry:
             account.age_s += step_s
         self._accounts = {entry.key: self._accounts.get(entry.key, _Account()) for entry in found}
         for entry in found:
-            if entry.volume in self._awaited():
+            if entry.is_deleted and entry.volume in self._awaited():
                 self._accounts[entry.key].age_s = 0
+
+    def _outdated_clones(self, found: list[Entry]) -> dict[Entry, str]:
+        """Return each clone that no rollback can use -> the reason."""
+        clones = [entry for entry in found if entry.way_back is not None]
+        target = generations.record(self._system).target if clones else None
+        if target is None:
+            return {}
+        youngest_s: dict[tuple[str, int | None], float] = {}
+        for entry in clones:
+            age_s = self._accounts[entry.key].age_s
+            youngest_s[entry.volume, entry.way_back] = min(age_s, youngest_s.get((entry.volume, entry.way_back), age_s))
+        reasons = {}
+        for entry in clones:
+            if target.way_back and (entry.way_back or 0) < target.way_back.number:
+                reasons[entry] = "its update can no longer be rolled back"
+            # After a rollback, the earlier clone is needed until the next attempt has really begun.
+            elif not target.is_rollback and self._accounts[entry.key].age_s > youngest_s[entry.volume, entry.way_back]:
+                reasons[entry] = "a later attempt to update has made a new clone"
+        return reasons
 
     def _relieve_disks(self, kept: list[Entry]) -> None:
         """Remove from the disks, and from `kept`, what they can lose. Report the disks that stay short."""
         disks: dict[int, Path] = {}
         by_disk: dict[int, list[Entry]] = {}
         for entry in kept:
-            directory = Directory(self._system, entry.volume)
-            place = directory.path if directory.is_mount else directory.path.parent
+            place = set_aside.disk_of(self._system, entry)
             device = place.stat().st_dev
             disks[device] = place
             by_disk.setdefault(device, []).append(entry)
         lines = []
         for device, place in disks.items():
             digests = self._digests() if headroom.is_short(self._system, place) else {}
-            for entry in [entry for entry in by_disk[device] if entry.is_deleted and entry.uid in digests]:
-                if headroom.is_short(self._system, place) and self._free_if_copied(entry, digests[entry.uid]):
+            for entry in list(by_disk[device] if digests else ()):
+                if headroom.is_short(self._system, place) and self._free_if_copied(entry, digests):
                     by_disk[device].remove(entry)
                     kept.remove(entry)
             if by_disk[device] and headroom.is_short(self._system, place):
@@ -132,8 +152,15 @@ class Expiry:
         if "".join(lines) != (self._system.text(_PROBLEMS) or ""):
             write_atomic(self._system.path(_PROBLEMS), "".join(lines), mode=0o644)
 
-    def _free_if_copied(self, entry: Entry, digest: str) -> bool:
-        if entry.volume in self._awaited() or self._own_digests.get(entry.key, digest) != digest:
+    def _free_if_copied(self, entry: Entry, digests: dict[str, str]) -> bool:
+        if entry.is_deleted:
+            is_copied = entry.uid in digests and self._has_digest(entry, digests[entry.uid])
+        else:
+            is_copied = bool(entry.copy) and entry.copy in digests
+        return is_copied and self._free(entry, "its disk runs short, and the backup target has the same data")
+
+    def _has_digest(self, entry: Entry, digest: str) -> bool:
+        if self._own_digests.get(entry.key, digest) != digest:
             return False
         try:
             data = Directory(self._system, entry.volume).work / entry.name
@@ -141,16 +168,17 @@ class Expiry:
         except (AgentError, OSError) as error:
             log.warning("cannot compare %s with its copy: %s", entry.key, error)
             return False
-        reason = "its disk runs short, and the backup target has the same data"
-        return self._own_digests[entry.key] == digest and self._free(entry, reason)
+        return self._own_digests[entry.key] == digest
 
     def _free(self, entry: Entry, reason: str) -> bool:
         try:
+            if entry.volume in self._awaited() or set_aside.is_held(self._system, entry):
+                return False
             set_aside.free(self._system, entry)
         except (AgentError, OSError) as error:
-            log.warning("cannot delete the data of the deleted claim %s: %s", entry.claim, error)
+            log.warning("cannot delete %s: %s", entry.key, error)
             return False
-        log.info("deleted %s of the claim %s, because %s", entry.name, entry.claim, reason)
+        log.info("deleted %s of %s, because %s", entry.name, entry.claim or entry.volume, reason)
         return True
 
     def _measure(self, kept: list[Entry]) -> None:

@@ -93,7 +93,7 @@ class Saver:
         """Yield each outcome. A claim whose copy has given way to a command has none."""
         self._saving_objects.start()  # meanwhile, a node starts its pod and reads its volumes
         try:
-            for group in _groups(self._job.chosen):
+            for group in groups(self._job.chosen):
                 if not self._session.should_end.is_set():
                     yield from self._copy(group)
         finally:
@@ -132,8 +132,8 @@ class Saver:
         began = time.time()
         log.info("copying %s", ", ".join(order.claim.name for order in orders))
         try:
-            pause_s = _setting(claims.pause_s, self._job.manifest)
-            results = transfer.take(self._api, orders, pause_s, self._session.should_end)
+            pause_s = setting(claims.pause_s, self._job.manifest)
+            results = transfer.take(self._api, orders, pause_s, self._session.should_end, self._job.keeping)
             taken = zip(orders, results, strict=True)
             if entries := [_entry(order, began, result) for order, result in taken if isinstance(result, Taken)]:
                 self._store(entries)
@@ -146,7 +146,7 @@ class Saver:
                 yield self._failed(order.claim, result, order.repository)
 
     def _order(self, claim: Claim) -> Order:
-        limit = _setting(claims.limit, self._job.manifest)
+        limit = setting(claims.limit, self._job.manifest)
         claim = survey.refreshed(self._api, claim)  # the other claims, or the wait for the turn, may have taken hours
         name = self._contents.keys[-1].of_claim(self._contents.target, claim.uid).name
         repository = catalog.repository_named(self._contents, name)
@@ -213,18 +213,18 @@ class Saver:
         return [copy for copy in catalog.listed_copies(self._contents, claim.namespace) if copy.uid == claim.uid]
 
 
-def _groups(chosen: Sequence[Claim]) -> list[list[Claim]]:
+def groups(chosen: Sequence[Claim]) -> list[list[Claim]]:
     """Put the claims together that pods connect, so that a database and its log are from the same instant."""
-    groups: list[tuple[set[tuple[str, str]], list[Claim]]] = []
+    found: list[tuple[set[tuple[str, str]], list[Claim]]] = []
     for claim in chosen:
         writers = [] if claim.coverage.command else claims.writers(claim.manifest, claim.pods)
         pods = {(_node_of(claim), pod["metadata"]["uid"]) for pod in writers if claims.is_active(pod)}
-        connected = [group for group in groups if group[0] & pods]
+        connected = [group for group in found if group[0] & pods]
         members = [*(member for _, others in connected for member in others), claim]
-        groups = [group for group in groups if not group[0] & pods]
-        groups.append((pods.union(*(others for others, _ in connected)), members))
+        found = [group for group in found if not group[0] & pods]
+        found.append((pods.union(*(others for others, _ in connected)), members))
     # Within a namespace too, a claim that fails or takes long must not keep the others waiting.
-    return sorted((members for _, members in groups), key=lambda group: group[0].result.unfinished_since)
+    return sorted((members for _, members in found), key=lambda group: group[0].result.unfinished_since)
 
 
 def _entry(order: Order, began: float, taken: Taken) -> Entry:
@@ -239,7 +239,7 @@ def _node_of(claim: Claim) -> str:
     return volume.node if volume else ""
 
 
-def _setting(read: Callable[[Json], _T], namespace: Json) -> _T:
+def setting(read: Callable[[Json], _T], namespace: Json) -> _T:
     """Return the value of a namespace's annotation, or raise AgentError."""
     try:
         return read(namespace)

@@ -1,8 +1,11 @@
-"""Prove to a node that the backup target has the data of a deleted claim.
+"""Prove to a node that the backup target has the data of a deleted claim, or of a clone from before an update.
 
 A control plane reads the claim's last copy, and writes the fingerprint that the volume had then to the Node. The
 directory still has that fingerprint only if nothing was written after the copy. A proof lapses unless the control
 planes keep finding the copy.
+
+A clone's name has the ID of its copy. That copy is not read for the proof: the claim still has its data, and each
+update would otherwise download all that it has just uploaded.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from email.utils import parsedate_to_datetime
 
@@ -24,6 +27,7 @@ from ..kube.client import MERGE, Api, ApiError
 from ..kube.resources import NODES
 from . import listing, repository, tree
 from .repository import Copy, RepositoryError
+from .set_aside import Entry
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +43,7 @@ class _Proof:
     Attributes:
         copy: The copy's ID.
         digest: Copy.fingerprint.
-        read: The time at which all its data was read.
+        read: The time at which all its data was read, or 0.
         confirmed: The time at which the repository last had the copy, and no known damage.
     """
 
@@ -53,7 +57,7 @@ _PROOFS = Reader(dict[str, _Proof], f"the Node's annotation {ANNOTATION}", "The 
 
 
 def digests(system: System, node: str) -> dict[str, str]:
-    """Return a claim's UID -> the fingerprint of its copy, for this node's valid proofs."""
+    """Return this node's valid proofs: a deleted claim's UID, or the ID of a clone's copy -> the copy's fingerprint."""
     try:
         with connect_as_node(system) as connection:
             response = connection.exchange("GET", f"{NODES}/{node}")
@@ -66,28 +70,46 @@ def digests(system: System, node: str) -> dict[str, str]:
 
 
 def renew(api: Api, copies: Sequence[Copy], damaged: Container[str]) -> None:
-    """Give each Node the proofs for its deleted claims. The caller has its turn at the backup target.
+    """Give each Node the proofs for its deleted claims and its clones. The caller has its turn at the backup target.
 
     Args:
         api: A client with all permissions.
         copies: The copies at the target, the oldest first.
         damaged: The names of the damaged repositories.
     """
-    last_copies = {copy.uid: copy for copy in copies if copy.repository.name not in damaged}
+    intact = [copy for copy in copies if copy.repository.name not in damaged]
+    last_copies = {copy.uid: copy for copy in intact}
     for node in list(api.items(NODES)):
         earlier = _of_node(node)
-        wanted = [last_copies[uid] for uid in _deleted_uids(node) if uid in last_copies]
-        proofs = {copy.uid: asdict(proof) for copy in wanted if (proof := _prove(copy, earlier.get(copy.uid)))}
+        entries = _entries(node)
+        deleted = sorted({entry.uid for entry in entries if entry.is_deleted} & last_copies.keys())
+        proofs = {uid: proof for uid in deleted if (proof := _prove(last_copies[uid], earlier.get(uid)))}
+        cloned = {entry.copy for entry in entries}
+        proofs |= {copy.id: _listed(copy) for copy in intact if copy.id in cloned and copy.is_consistent}
         if proofs or earlier:
-            patch = {"metadata": {"annotations": {ANNOTATION: json.dumps(proofs) if proofs else None}}}
-            api.call("PATCH", f"{NODES}/{node['metadata']['name']}", patch, kind=MERGE)
+            _write(api, node, proofs)
+
+
+def add(api: Api, node_name: str, copy: Copy) -> None:
+    """Give a Node the proof for a new clone at once, because the update itself may fill the disk."""
+    node = api.call("GET", f"{NODES}/{node_name}")
+    _write(api, node, {**_of_node(node), copy.id: _listed(copy)})
 
 
 def withdraw(api: Api) -> None:
     """Remove all proofs, because the copies are about to go, or are on a disk that is not attached."""
     for node in [node for node in api.items(NODES) if ANNOTATION in claims.annotations_of(node)]:
-        patch = {"metadata": {"annotations": {ANNOTATION: None}}}
-        api.call("PATCH", f"{NODES}/{node['metadata']['name']}", patch, kind=MERGE)
+        _write(api, node, {})
+
+
+def _write(api: Api, node: Json, proofs: Mapping[str, _Proof]) -> None:
+    text = json.dumps({key: asdict(proof) for key, proof in proofs.items()}) if proofs else None
+    patch = {"metadata": {"annotations": {ANNOTATION: text}}}
+    api.call("PATCH", f"{NODES}/{node['metadata']['name']}", patch, kind=MERGE)
+
+
+def _listed(copy: Copy) -> _Proof:
+    return _Proof(copy.id, copy.fingerprint, 0, time.time())
 
 
 def _prove(copy: Copy, earlier: _Proof | None) -> _Proof | None:
@@ -106,15 +128,15 @@ def _prove(copy: Copy, earlier: _Proof | None) -> _Proof | None:
     return _Proof(copy.id, copy.fingerprint, time.time(), time.time())
 
 
-def _deleted_uids(node: Json) -> list[str]:
+def _entries(node: Json) -> list[Entry]:
     try:
-        return sorted({entry.uid for entry in listing.of_node(node).entries if entry.is_deleted and entry.uid})
+        return listing.of_node(node).entries
     except UnreadableRecord:  # `nodebake status --cluster` reports it
         return []
 
 
 def _of_node(node: Json) -> dict[str, _Proof]:
-    """Return a claim's UID -> proof. An unreadable annotation proves nothing."""
+    """Return the proofs by the keys of digests(). An unreadable annotation proves nothing."""
     try:
         return _PROOFS.parse(claims.annotations_of(node).get(ANNOTATION, "{}"))
     except UnreadableRecord as error:

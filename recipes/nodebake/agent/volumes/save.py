@@ -21,6 +21,7 @@ from .moment import ObjectsOutcome, Outcome, Saver
 from .schedule import Job
 from .session import Session
 from .survey import Claim, Record
+from .transfer import Keeping
 
 log = logging.getLogger(__name__)
 
@@ -34,13 +35,16 @@ _NOTING = threading.Lock()  # all jobs change one field of the record
 AnyOutcome = Outcome | ObjectsOutcome
 
 
-def save(system: System, names: Collection[str] | None = None, *, before: int | None = None) -> Iterator[AnyOutcome]:
+def save(
+    system: System, names: Collection[str] | None = None, *, before: int | None = None, keeping: Keeping | None = None
+) -> Iterator[AnyOutcome]:
     """Copy the claims that the backup covers, save their namespaces' objects, and yield an outcome for each.
 
     Args:
         system: This control plane, which has a backup target.
         names: NAMESPACE/CLAIM of the claims to copy, or None for all claims and all namespaces.
         before: The number of the generation that an update is about to install.
+        keeping: The clones that this update keeps.
 
     Raises:
         ApiError, OSError: The claims cannot be listed.
@@ -53,7 +57,8 @@ def save(system: System, names: Collection[str] | None = None, *, before: int | 
     problem = "another control plane has taken over the backup target"
     try:
         with session.writing(system) as opened:
-            for outcome in _run(opened, schedule.requested(opened, names, before)):
+            jobs = [replace(job, keeping=keeping) for job in schedule.requested(opened, names, before)]
+            for outcome in _run(opened, jobs):
                 missing.pop(outcome.name, None)
                 yield outcome
             if not opened.should_end.is_set():

@@ -18,6 +18,7 @@ from .index import Contents
 from .repository import Copy
 from .session import Session
 from .survey import Claim
+from .transfer import Keeping
 
 _RETRY_S = 3600
 
@@ -37,6 +38,7 @@ class Job:
         has_upkeep: Afterwards, check and clean its repositories if that is due.
         is_thorough: Read all data in that check, whether it is due or not.
         before: The number of the generation that an update is about to install, or None.
+        keeping: The clones that this update keeps, or None.
     """
 
     namespace: str
@@ -49,6 +51,7 @@ class Job:
     has_upkeep: bool = False
     is_thorough: bool = False
     before: int | None = None
+    keeping: Keeping | None = None
 
 
 def everything(session: Session) -> list[Job]:

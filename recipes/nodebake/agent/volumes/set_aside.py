@@ -1,8 +1,9 @@
-"""Find and delete the data that was set aside on this node: that of deleted claims, and what restores have replaced.
+"""Find and delete the data that was set aside on this node: deleted claims, replaced data, and clones of updates.
 
 Each piece is a directory in its volume's Directory.work, so a rename puts it there. The provisioner's helper pod does
-that for a deleted claim (builder/addons/storage), and swap.py for a restore. The names on the disk are the only list:
-they survive a reinstallation and a rollback, and a provisioned volume's name tells its claim.
+that for a deleted claim (builder/addons/storage), swap.py for a restore, and keeper.py before an update. The names on
+the disk are the only list: they survive a reinstallation and a rollback, and a provisioned volume's name tells its
+claim.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 import logging
 import os
 import re
+import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -27,7 +30,9 @@ from .directory import BusyError, Directory, declared, pinned, work_beside
 log = logging.getLogger(__name__)
 
 DELETED = "deleted-"  # followed by a time, and by the beginning of the claim's UID
-_NAME = re.compile(rf"({DELETED}|{swap.REPLACED})\d{{8}}T\d{{6}}Z[\w.~%+-]{{0,230}}", re.ASCII)
+BEFORE = "before-"  # followed by a time, a generation, and optionally by a copy's ID and "+DIRECTORY"
+_NAME = re.compile(rf"({DELETED}|{swap.REPLACED}|{BEFORE})\d{{8}}T\d{{6}}Z[\w.~%+-]{{0,230}}", re.ASCII)
+_CLONE = re.compile(rf"{BEFORE}\w+-(\d{{1,18}})(?:-([0-9a-f]{{8}}))?(?:\+.*)?", re.ASCII)
 _PROVISIONED = re.compile(r"pvc-([0-9a-f-]{36})_([a-z0-9-]+)_([a-z0-9.-]+)")  # local-path-provisioner's directories
 _PLACES = "/var/lib/nodebake/volume-places"  # an empty file for each place that has had a volume
 _ALL = "/*"  # ends a place that stands for all provisioned volumes in a directory
@@ -44,7 +49,7 @@ class Entry:
         volume: The directory of the volume that had the data.
         name: Its name in that volume's Directory.work, and for `nodebake restore --copy`.
         size: Bytes on the disk, or None before they were measured.
-        days_left: The days until it expires, rounded up, or None if it never does.
+        days_left: The days until it expires, rounded up, or None if no number of days ends its term.
     """
 
     volume: str
@@ -68,6 +73,18 @@ class Entry:
         return self.name.startswith(DELETED)
 
     @property
+    def way_back(self) -> int | None:
+        """For a clone from before an update, the generation to which the update's rollback returns."""
+        match = _CLONE.fullmatch(self.name)
+        return int(match[1]) if match else None
+
+    @property
+    def copy(self) -> str:
+        """For a clone, the ID of the copy at the backup target that was made from the same data, or ""."""
+        match = _CLONE.fullmatch(self.name)
+        return (match[2] or "") if match else ""
+
+    @property
     def claim(self) -> str:
         """NAMESPACE/CLAIM, or "" unless the volume was provisioned."""
         return claim_of(self.volume)
@@ -83,6 +100,17 @@ def claim_of(volume: str) -> str:
     """Return NAMESPACE/CLAIM for the directory of a provisioned volume, and otherwise ""."""
     match = _PROVISIONED.fullmatch(Path(volume).name)
     return f"{match[2]}/{match[3]}" if match else ""
+
+
+def name_for_clone(way_back: int, snapshot: str, subdirectory: str) -> str:
+    """Return the name for a new clone of a volume, or of only its `subdirectory`. `snapshot` may be ""."""
+    parts = [time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), str(way_back), snapshot[:8]]
+    name = BEFORE + "-".join(filter(None, parts))
+    if subdirectory:
+        name += f"+{quote(subdirectory, safe='')}"
+    if not _NAME.fullmatch(name):
+        raise AgentError("the path of the backup command is too long for the name of a clone")
+    return name
 
 
 def remember(system: System, volume: str) -> None:
@@ -137,6 +165,18 @@ def scan(system: System) -> list[Entry]:
 def volumes_with(system: System, name: str) -> list[str]:
     """Return the volumes that have a directory with this name in their Directory.work."""
     return [volume for volume, found in _directories(system) if found == name]
+
+
+def disk_of(system: System, entry: Entry) -> Path:
+    """Return a directory on the disk that has an entry."""
+    directory = Directory(system, entry.volume)
+    return directory.path if directory.is_mount else directory.path.parent
+
+
+def is_held(system: System, entry: Entry) -> bool:
+    """Return whether pods are kept from an entry's volume. A rollback may then be about to take the entry."""
+    directory = Directory(system, entry.volume)
+    return directory.content.exists() and directory.is_lost(sys.maxsize)
 
 
 def measure(system: System, entry: Entry) -> int:

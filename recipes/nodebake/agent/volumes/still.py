@@ -3,14 +3,17 @@
 A quiet volume is read as it is, and a busy one is cloned (cloning.py). Fingerprints prove the result: if a quiet volume
 changes before all volumes have been read, it counts as busy, and the work begins again. So all images are of one
 moment. If no clone is possible, the reader gets the live files, and the result says why.
+
+Before an update, quiet volumes are cloned too, and the clones stay (keeper.py).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from nodebake.protocol.claims import Kind
@@ -20,11 +23,16 @@ from ..host.system import System
 from . import clone_space, cloning, containers, rewrites, scan
 from .clone import Clone
 from .directory import BusyError, Directory
+from .keeper import Keeper
 from .scan import Scan
 
 log = logging.getLogger(__name__)
 
 _CHANGING = "changing"  # the memo of a copy that is not consistent
+
+_CloneAll = Callable[
+    ..., list[tuple[Clone, Scan]]
+]  # cloning.clone_all(), which still needs the originals and the stack
 
 
 @dataclass(frozen=True)
@@ -89,7 +97,12 @@ class Reading:
 
 
 def read_all(
-    system: System, volumes: Sequence[Volume], pause_s: float, read: Callable[[Image], str]
+    system: System,
+    volumes: Sequence[Volume],
+    pause_s: float,
+    read: Callable[[Image], str],
+    keeper: Keeper | None = None,
+    make_room: cloning.MakeRoom | None = None,
 ) -> list[Reading | AgentError]:
     """Read the volumes that have changed, as they were at one moment, and return one result for each volume.
 
@@ -99,15 +112,15 @@ def read_all(
         pause_s: The longest pause of the containers.
         read: Stores an image, and returns a name for it. It may be called again for a volume, and must then have the
             same parent. It must accept that live files vanish.
+        keeper: Gets the clones that it wants, of the same moment.
+        make_room: See cloning.clone_all().
     """
-    items = [_Item(system, volume, read) for volume in volumes]
-    for item in items:
-        with item.step():
-            item.begin()
-    pauses = cloning.Pauses(pause_s)
+    items = _begin(system, volumes, read, keeper)
+    clone_all = partial(cloning.clone_all, system, pauses=cloning.Pauses(pause_s), make_room=make_room)
     try:
-        while not _read_one_moment(system, _usable(items), pauses):
-            log.info("files have changed during the copy, so their volume is cloned")
+        if not (keeper and _read_and_keep(system, _usable(items), clone_all, keeper)):
+            while not _read_one_moment(system, _usable(items), clone_all):
+                log.info("files have changed during the copy, so their volume is cloned")
     except AgentError as obstacle:
         log.info("copying the live files, because %s", obstacle.problem)
         if not _read_without_clones(_usable(items)):
@@ -119,19 +132,72 @@ def read_all(
     return [item.outcome for item in items]
 
 
-def fingerprint(directory: Path) -> str:
+def keep_all(system: System, volumes: Sequence[Volume], pause_s: float, keeper: Keeper) -> None:
+    """Give the keeper clones of one moment, or the reason why there are none. See read_all()."""
+    items = _begin(system, volumes, lambda _: "", keeper)
+    clone_all = partial(cloning.clone_all, system, pauses=cloning.Pauses(pause_s))
+    with suppress(AgentError):  # the keeper has got the error
+        _read_and_keep(system, _usable(items), clone_all, keeper)
+
+
+def fingerprint(directory: Path, excluded: Collection[str] = ()) -> str:
     """Return a digest of the names, sizes and times of a directory's files, or "" if they cannot be listed."""
     try:
-        return scan.scan(directory).fingerprint
+        return scan.scan(directory, excluded).fingerprint
     except (AgentError, OSError):
         return ""
+
+
+def _begin(
+    system: System, volumes: Sequence[Volume], read: Callable[[Image], str], keeper: Keeper | None
+) -> list[_Item]:
+    items = [_Item(system, volume, read) for volume in volumes]
+    for item in items:
+        with item.step():
+            item.begin()
+        if keeper and item.has_failed and isinstance(item.outcome, AgentError):
+            keeper.refuse(item.volume.name, item.outcome)
+    return items
 
 
 def _usable(items: Sequence[_Item]) -> list[_Item]:
     return [item for item in items if not item.has_failed]
 
 
-def _read_one_moment(system: System, items: Sequence[_Item], pauses: cloning.Pauses) -> bool:
+def _read_and_keep(system: System, items: Sequence[_Item], clone_all: _CloneAll, keeper: Keeper) -> bool:
+    """Read clones of all volumes, and pass them on. Return False if the volumes must be read without the keeper.
+
+    Raises:
+        AgentError: No clone is possible, and all volumes need one.
+    """
+    if not any(keeper.wants(item.volume.name) for item in items):
+        return False
+    try:
+        with ExitStack() as stack:
+            for item, clone in zip(items, _read_clones(system, items, clone_all, stack), strict=True):
+                if keeper.wants(item.volume.name):
+                    item.pass_on(clone, keeper)
+    except AgentError as obstacle:
+        for item in items:
+            keeper.refuse(item.volume.name, obstacle)
+        if all(item.is_busy for item in items):
+            raise
+        return False
+    return True
+
+
+def _read_clones(system: System, items: Sequence[_Item], clone_all: _CloneAll, stack: ExitStack) -> list[Clone]:
+    """Clone and read volumes. `stack` deletes the clones. Raise AgentError if no clone is possible."""
+    clones = clone_all([(item.volume.directory, item.summary) for item in items], stack=stack) if items else []
+    with ExitStack() as watchers:
+        for clone, _ in clones:
+            watchers.enter_context(clone_space.watched(system, clone.path))
+        for item, (clone, summary) in zip(items, clones, strict=True):
+            item.read_clone(clone, summary)
+    return [clone for clone, _ in clones]
+
+
+def _read_one_moment(system: System, items: Sequence[_Item], clone_all: _CloneAll) -> bool:
     """Read all volumes, and return False if a quiet one has become busy. Raise AgentError if no clone is possible."""
     busy = [item for item in items if item.is_busy]
     quiet = [item for item in items if not item.is_busy]
@@ -139,12 +205,7 @@ def _read_one_moment(system: System, items: Sequence[_Item], pauses: cloning.Pau
         with item.step():
             item.settle()
     with ExitStack() as stack:
-        originals = [(item.volume.directory, item.summary) for item in busy]
-        clones = cloning.clone_all(system, originals, pauses, stack) if busy else []
-        for clone, _ in clones:
-            stack.enter_context(clone_space.watched(system, clone.path))
-        for item, (clone, summary) in zip(busy, clones, strict=True):
-            item.read_clone(clone, summary)
+        _read_clones(system, busy, clone_all, stack)
     for item in _usable(quiet):
         with item.step():
             item.read_quiet()
@@ -267,10 +328,13 @@ class _Item:
             if scan.scan(clone.path).shape == summary.shape:
                 return
         self.has_failed = False  # the damage may have made the reader fail
-        raise AgentError(
-            "the clone was lost, because the disk ran short or a pod changed lost+found",
-            "Free space on the node, or give the pod a backup command",
-        )
+        raise clone_space.lost()
+
+    def pass_on(self, clone: Clone, keeper: Keeper) -> None:
+        """Give the keeper the clone that was just read, even if the reader has failed."""
+        self._require_data()
+        snapshot = self.outcome.result if isinstance(self.outcome, Reading) else ""
+        keeper.keep(self.volume.name, clone, self.summary, snapshot)
 
     def distrust(self, doubt: str) -> None:
         """Mark what has been read as not consistent."""

@@ -1,4 +1,4 @@
-"""Order copies of claims from their nodes, on a control plane. copier.py is the node's side."""
+"""Order copies and clones of claims from their nodes, on a control plane. copier.py is the node's side."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import logging
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from urllib.parse import quote
 
 from nodebake import kubectl_plugin
@@ -24,6 +24,7 @@ from .confined import Access
 from .copier import Answer, Command, Request, Task
 from .directory import LocalVolume
 from .gateway import Gateway
+from .keeper import Result
 from .repository import Repository, file_name
 from .survey import Claim
 
@@ -79,7 +80,24 @@ class Order:
     siblings: tuple[str, ...] = ()
 
 
-def take(api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Event) -> list[Taken | AgentError]:
+@dataclass(frozen=True)
+class Keeping:
+    """The clones that stay on the nodes for a rollback.
+
+    Attributes:
+        way_back: The number of the generation to which the rollback would return.
+        names: NAMESPACE/CLAIM of the claims that get a clone.
+        results: NAMESPACE/CLAIM -> the node's word, for each claim whose node has tried to keep a clone.
+    """
+
+    way_back: int = 0
+    names: Collection[str] = ()
+    results: dict[str, Result] = field(default_factory=dict)
+
+
+def take(
+    api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Event, keeping: Keeping | None = None
+) -> list[Taken | AgentError]:
     """Let their node copy claims that share one pause, and return a result for each order.
 
     Args:
@@ -87,6 +105,7 @@ def take(api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Even
         orders: The claims.
         pause_s: The longest pause of their pods.
         stop: Ends the copies within seconds.
+        keeping: Names the claims whose clones stay, and gets their results.
 
     Returns:
         The copy, or a RepositoryError if the control plane has seen the target fail, or another AgentError. A volume
@@ -100,14 +119,34 @@ def take(api: Api, orders: Sequence[Order], pause_s: float, stop: threading.Even
         except AgentError as error:
             results[order.claim.name] = error
     for node_name, group in by_node.items():
-        results.update(
-            zip((order.claim.name for order in group), _take_on(api, node_name, group, pause_s, stop), strict=True)
-        )
+        taken = _take_on(api, node_name, group, pause_s, stop, keeping or Keeping())
+        results.update(zip((order.claim.name for order in group), taken, strict=True))
     return [results[order.claim.name] for order in orders]
 
 
+def clone(api: Api, group: Sequence[Claim], pause_s: float, keeping: Keeping) -> None:
+    """Let their node keep clones of claims that share one pause, without copying them. Raise AgentError or OSError."""
+    node_name = _node_of(group[0])
+    tasks = [
+        Task(claim.name, None, [], LocalVolume.of(claim.volume), _command(claim), "", "", None, keeps_clone=True)
+        for claim in group
+    ]
+    with node.started(api, node_name, ["copy-volumes"]) as command:
+        _call(command, node_name, Request(tasks, pause_s, keeping.way_back), lambda: 0, keeping)
+
+
+def _call(
+    command: Sequence[str], node_name: str, request: Request, check: Callable[[], int], keeping: Keeping
+) -> dict[str, Answer]:
+    answers = _ANSWERS.convert(channel.call(command, node_name, request, check))
+    for task in request.tasks:
+        if task.keeps_clone and (result := answers.get(task.claim, Answer()).clone):
+            keeping.results[task.claim] = result
+    return answers
+
+
 def _take_on(
-    api: Api, node_name: str, orders: Sequence[Order], pause_s: float, stop: threading.Event
+    api: Api, node_name: str, orders: Sequence[Order], pause_s: float, stop: threading.Event, keeping: Keeping
 ) -> list[Taken | AgentError]:
     gates: dict[str, Gateway] = {}
     deadline = time.monotonic() + kubectl_plugin.JOB_S
@@ -128,9 +167,9 @@ def _take_on(
                 allowance = Allowance(order.repository, order.limit, order.siblings)
                 opened = gateway.opened(order.repository, node_name, allowance.admit)
                 gates[order.claim.name], access = cleanup.enter_context(opened)
-                tasks.append(_task(order, access))
+                tasks.append(_task(order, access, keeps_clone=order.claim.name in keeping.names))
             command = cleanup.enter_context(node.started(api, node_name, ["copy-volumes"], stop))
-            answers = _ANSWERS.convert(channel.call(command, node_name, Request(tasks, pause_s), check))
+            answers = _call(command, node_name, Request(tasks, pause_s, keeping.way_back), check, keeping)
     except (AgentError, OSError) as error:
         faults = {name: gate.fault for name, gate in gates.items()}
         return [faults.get(order.claim.name) or AgentError(str(error)) for order in orders]
@@ -154,22 +193,28 @@ def _container_of(claim: Claim, command: claims.Command) -> tuple[str, str]:
     raise AgentError(f"the container {command.container} of the pod {command.pod} does not run")
 
 
-def _task(order: Order, access: Access) -> Task:
+def _command(claim: Claim) -> Command | None:
+    source = claim.coverage.command
+    if source is None:
+        return None
+    return Command(_container_of(claim, source)[1], list(source.words), file_name(claim.name), source.directory)
+
+
+def _task(order: Order, access: Access, *, keeps_clone: bool) -> Task:
     claim = order.claim
     parent = order.parent
     # On a slow link, fewer uploads at a time finish sooner, so an interrupted copy loses less.
     options = ["--option=rest.connections=3", "--host=nodebake"]
     options += [f"--tag={name}={quote(value)}" for name, value in order.tags.items()]
-    command = None
-    if source := claim.coverage.command:
-        command = Command(_container_of(claim, source)[1], list(source.words), file_name(claim.name))
+    command = _command(claim)
     if parent and parent.kind == claims.Kind.APPLICATION:
         parent = None
     # restic would choose a parent itself, which a compromised node may have forged.
     options.append(f"--parent={parent.snapshot}" if parent and not command else "--force")
     fingerprint = parent.fingerprint if parent and parent.kind != claims.Kind.LIVE_FILES else ""
     memo = parent.memo if parent else ""
-    return Task(claim.name, access, options, LocalVolume.of(claim.volume), command, fingerprint, memo, order.limit)
+    volume = LocalVolume.of(claim.volume)
+    return Task(claim.name, access, options, volume, command, fingerprint, memo, order.limit, keeps_clone)
 
 
 def _result(order: Order, answer: Answer, gate: Gateway) -> Taken | AgentError:
