@@ -952,14 +952,13 @@ def test_a_pause_ends_helm_and_a_correction_stands_until_the_entry_changes(stand
     assert word(stand, "fixed") == "none"
 
 
-def test_an_uninstalled_release_is_reported_until_its_entry_changes(stand: Stand, tmp_path: Path) -> None:
+def test_an_uninstalled_release_is_reported(stand: Stand, tmp_path: Path) -> None:
     archive = package(tmp_path / "a.tgz", SECRET)
     folder = converge(stand, chart(stand, "gone", archive))
     subprocess.run(helm_as(stand, ADMINISTRATOR, "gone", "uninstall", "app"), check=True)
     with controller(stand, folder) as running:
         running.until_true(lambda: "gone/app is gone" in str(remaining(stand, folder)), "the status shows it")
-    converge(stand, chart(stand, "gone", archive, "word: back"))
-    assert word(stand, "gone") == "back"
+    assert "kubectl nodebake restore namespace gone" in str(remaining(stand, folder))
 
 
 def test_without_a_plan_helm_runs_only_for_the_first_installation(stand: Stand, helm: Helm, tmp_path: Path) -> None:

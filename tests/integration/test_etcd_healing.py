@@ -234,7 +234,7 @@ def test_a_lost_majority_waits_for_an_operator_who_is_offered_the_newest_data(ru
     backup.write_bytes(content[:-1])
     assert "may have the newest data, but the file is damaged" in refusal(running, "control-1")
     backup.write_bytes(content)
-    assert "Apply the newest update bundle" in recover(running, "control-1")
+    assert "Volumes were not restored" in recover(running, "control-1")
     assert_value(running, "newer")
 
 

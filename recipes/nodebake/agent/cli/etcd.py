@@ -13,6 +13,7 @@ from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
 from ..host.system import System
 from ..restore import bundles
+from ..status.target import AFTER_RECOVERY
 from .requirements import require_etcd_key, require_root
 
 
@@ -51,13 +52,7 @@ def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:
         problem = f"cannot recover etcd: {paths.ETCD_DATA} is not mounted, and its disk may have the newest data"
         raise etcd.EtcdError(problem, f"Follow {paths.RUNBOOK}/replace-a-data-disk.md")
     if recover_cluster(identity.environment(System())["NODE_NAME"], candidate, yes=yes, ended=ended):
-        print(
-            "The backup may be older than the last update, and revoked credentials may work again. "
-            "Apply the newest update bundle, unless you want to undo it or have rolled it back. "
-            "Run on a control plane: sudo nodebake update FILE\n"
-            f"For the other cases, see {paths.RUNBOOK}/restore-etcd-from-a-backup.md\n"
-            "If the API server is out of service, first run there: sudo nodebake apply FILE"
-        )
+        print(*AFTER_RECOVERY, sep="\n")
 
 
 def repair() -> None:

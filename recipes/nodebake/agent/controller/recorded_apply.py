@@ -6,10 +6,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..kube.client import Api
 from . import credential_objects, definitions, object_record
+from .charts.state import Missing
 from .checkpoint import Checkpoint
 from .deployment import Plan
 from .inventory import DesiredState, title
@@ -67,6 +69,9 @@ class RecordedApply:
             return
         item = self._desired.objects[name]
         revision = self._desired.revision(name)
+        if self._is_deleted_namespace(name):
+            missing = Missing(item["metadata"]["name"])
+            raise AgentError(f"{missing.problem}. Pause the update, and run: {missing.restore_command}")
         if self.replaces_definition(name):
             definitions.prepare(self._api, item, self._plan.consent)
         is_listed = is_recorded(self._desired, name)
@@ -83,6 +88,12 @@ class RecordedApply:
     def save(self, *, is_complete: bool) -> None:
         """Record the applied objects. After a complete round, mark the entries that the target lacks as removed."""
         object_record.modify(self._api, partial(self._with_changes, is_complete=is_complete))
+
+    def _is_deleted_namespace(self, name: str) -> bool:
+        """Return whether an object would create a namespace again, and thereby let its application start empty."""
+        item = self._desired.objects[name]
+        is_known = name.startswith("Namespace ") and item["metadata"]["name"] in self._record.namespaces
+        return is_known and name in self._desired.digests and not self._client.find(item)
 
     def _save_undo(self, name: str, live: Json) -> None:
         """Save an object before it is written. A rollback undoes no repair of Nodebake's objects, and no credential."""

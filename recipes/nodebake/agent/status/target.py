@@ -7,11 +7,21 @@ from typing import NamedTuple
 
 from nodebake.protocol import choices, paths
 from nodebake.protocol.rollout import RolloutState
-from nodebake.protocol.target import ClusterTarget, Position
+from nodebake.protocol.target import REAPPLY, ClusterTarget, Position
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host import generations, last_rollout, slots
 from ..host.system import System
+
+# `nodebake recover` prints these lines, and status repeats them until a plan is confirmed.
+AFTER_RECOVERY = (
+    "etcd was restored, so objects and Helm releases wait for a plan, and revoked credentials may work again.",
+    "Volumes were not restored. Run on a control plane:",
+    "1. `sudo nodebake status --cluster`, and the restore command that it names for each volume whose data is gone.",
+    f"2. `{REAPPLY}`. If all control planes were reinstalled, `sudo nodebake update FILE` with the newest bundle.",
+    "If the API server is out of service, begin with `sudo nodebake apply FILE`.",
+    f"To undo the last update instead, see {paths.RUNBOOK}/restore-etcd-from-a-backup.md",
+)
 
 
 class _Position(NamedTuple):
@@ -33,10 +43,7 @@ def state(system: System) -> tuple[str, list[str]]:
     if reason:
         warnings.append(f"this machine is {position}: {reason}")
     if target.is_restored and system.exists(paths.INVENTORY):
-        warnings.append(
-            "etcd was restored, so objects and Helm releases wait for a plan. To deploy those of the control"
-            " planes, run `sudo nodebake update reapply`; to undo the last update, `update rollback`"
-        )
+        warnings.append(" ".join(AFTER_RECOVERY))
     if position == Position.AT_TARGET and not target.build.bundle and slots.running(system):
         position += " (OS not compared)"  # only a bundle names the operating system
     return f"generation {target.build.number}; this machine: {position}", warnings

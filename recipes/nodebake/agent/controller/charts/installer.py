@@ -4,6 +4,7 @@ Helm runs after the target's objects were applied: during the cluster's installa
 rollout runs. A revision that an administrator has made since the first try of an entry stands until the entry changes.
 In an update, Helm waits until the machines have had their turns, because a drain or a restart would interrupt a hook.
 A rollback reads no entry: it returns each release that has an undo record to that record.
+A release that is gone stays so until it is restored, or until a plan has taken it off Ledger.installed.
 
 Helm has no lock, so the ledger has one. The holder rewrites the ledger while Helm runs, and kills Helm as soon as a
 write fails. Another control plane takes over after it has seen no write for a minute. No clocks are compared.
@@ -37,8 +38,9 @@ from ..deployment import Deployment
 from . import hooks, ledger, leftovers, release_rollback, releases
 from .helm import Helm
 from .ledger import Attempt, HookRun, Ledger, Outcome
-from .records import HelmError, ReleaseRecords, blocks_upgrades, has_succeeded, last_manual
+from .records import HelmError, ReleaseRecords, blocks_upgrades, has_succeeded, is_gone, last_manual, stamp_of
 from .releases import HelmRelease
+from .state import Missing
 from .stored_release import StoredRelease, read_chart
 
 log = logging.getLogger(__name__)
@@ -176,7 +178,12 @@ class ChartInstaller:
         target = deployment.target
         if target.sequence or target.is_restored or self._ledger.generation > deployment.inventory.generation:
             return False
+        if self._is_missing(title, self._revisions[title]):
+            return False
         return self._ledger.has_tried(title, digest) or not any(map(has_succeeded, self._revisions[title]))
+
+    def _is_missing(self, title: str, revisions: Sequence[Json]) -> bool:
+        return title in self._ledger.installed and is_gone(revisions)
 
     def _confirmed(self, deployment: Deployment, rollout: Rollout | None, removed: Sequence[str]) -> list[str]:
         """Return the releases to uninstall now. Objects go first, because their finalizers may need a release."""
@@ -216,6 +223,21 @@ class ChartInstaller:
             self._revisions = revisions
             self._charts = charts
             self._revisions_read_at = time.monotonic()
+            self._stamp_revisions()
+
+    def _stamp_revisions(self) -> None:
+        """Stamp the last revision of each installed release. See ReleaseRecords.stamp()."""
+        digests = {title: outcome.digest for title, outcome in self._ledger.releases.items() if outcome.digest}
+        latest = {title: last for title in digests for last in self._revisions.get(title, ())[-1:]}
+        due = {title: last for title, last in latest.items() if has_succeeded(last) and not stamp_of(last)}
+        if not due or ledger.get(self._api).version != self._ledger.version:  # the revisions may be newer
+            return
+        with self._config.connect(self._masters, _WRITE_TIMEOUT_S) as api:
+            for title, last in due.items():
+                try:
+                    ReleaseRecords(api, *title.split("/")).stamp(last, digests[title], self._charts[last["uid"]])
+                except (ApiError, TimeoutError) as error:  # a webhook that refuses Secrets must not delay Helm
+                    log.debug("cannot stamp the record of the Helm release %s: %s", title, error)
 
     def _is_held_by_another(self) -> bool:
         """Return whether Helm may be running elsewhere. On this machine, systemd ends Helm with the controller."""
@@ -339,6 +361,9 @@ class ChartInstaller:
         helm = Helm(self._program, config.server, config.authority, config.runtime, api, heartbeat, consent)
         verb = "install" if release else "uninstall"
         try:
+            if (release or undo) and self._is_missing(title, ReleaseRecords(api, *title.split("/")).trusted()):
+                missing = Missing(*title.split("/"))
+                return Outcome(error=f"{missing.problem}. Pause the update, and run: {missing.restore_command}")
             if undo:
                 verb = "roll back"
                 log.info("rolling back the Helm release %s", title)
@@ -371,7 +396,9 @@ class ChartInstaller:
                 versions.append({"name": title, "status": last["labels"]["status"], **self._charts[last["uid"]]})
             outcome = self._ledger.releases.get(title, Outcome())
             manual = last_manual(self._revisions[title])
-            if manual and (outcome.digest == digest or self._ledger.yields_to(manual, title, digest)):
+            if self._is_missing(title, self._revisions[title]):
+                warnings.append(Missing(*title.split("/")).text)
+            elif manual and (outcome.digest == digest or self._ledger.yields_to(manual, title, digest)):
                 warnings.append(
                     f"an administrator has changed the Helm release {title}. Revision {manual['labels']['version']}"
                     f" ({manual['labels']['status']}) stays until the entry in helmCharts changes"
@@ -381,8 +408,6 @@ class ChartInstaller:
             elif outcome.digest != digest:
                 reason = outcome.error or f"the Helm release {title} differs from the target"
                 warnings.append(f"{reason}. Helm waits, because no update is running")
-            elif not self._revisions[title]:
-                warnings.append(f"the Helm release {title} is gone. It returns when its entry in helmCharts changes")
         warnings += [error for title in removed if (error := self._ledger.releases[title].error)]
         report = {
             "deployed": deployment.inventory.build_id,

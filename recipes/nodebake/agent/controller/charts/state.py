@@ -30,17 +30,22 @@ class Missing:
 
     Attributes:
         namespace: Its namespace.
-        name: The name of its release, or "" for a deleted namespace with objects from `manifests`.
+        name: The name of its release, or "" for a deleted namespace with objects from extraObjects.
     """
 
     namespace: str
     name: str = ""
 
     @property
+    def title(self) -> str:
+        """NAMESPACE/NAME of a release."""
+        return f"{self.namespace}/{self.name}"
+
+    @property
     def problem(self) -> str:
         """The fact, without a remedy."""
         if self.name:
-            return f"the Helm release {self.namespace}/{self.name} is gone"
+            return f"the Helm release {self.title} is gone"
         return f"the namespace {self.namespace} is gone"
 
     @property
@@ -81,7 +86,7 @@ class State:
 def missing(api: Api) -> list[Missing]:
     """Return the releases of the target that are gone, and then the deleted namespaces that have no such release."""
     digests = _target(api)
-    gone = [release for release in gone_releases(api) if f"{release.namespace}/{release.name}" in digests]
+    gone = [release for release in gone_releases(api) if release.title in digests]
     namespaces = {release.namespace for release in gone}
     return gone + [deleted for deleted in deleted_namespaces(api) if deleted.namespace not in namespaces]
 
@@ -94,7 +99,7 @@ def gone_releases(api: Api) -> list[Missing]:
 
 
 def deleted_namespaces(api: Api) -> list[Missing]:
-    """Return the namespaces that have had objects from `manifests`, and that are deleted or terminating."""
+    """Return the namespaces that have had objects from extraObjects, and that are deleted or terminating."""
     used = object_record.get(api).namespaces
     if not used:
         return []

@@ -70,6 +70,7 @@ class Options:
         absent: The machines other than workers that may be offline.
         accepted_losses: Names of the CustomResourceDefinitions that may lose fields or stored versions.
         accepted_workloads: NAMESPACE/NAME of the unstable workloads that do not keep the way back from advancing.
+        reinstalled: The namespaces whose missing applications may be installed from scratch.
     """
 
     dry_run: bool
@@ -80,6 +81,7 @@ class Options:
     absent: Sequence[str] = ()
     accepted_losses: Sequence[str] = ()
     accepted_workloads: Sequence[str] = ()
+    reinstalled: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -289,7 +291,9 @@ def _propose(
     )
     preflight.check_absent(system, rounds, rollout)
     staying = removal.staying(rounds[0]) if rollout.has_bundle and not target.is_rollback else None
-    objects = removal_plan.create(system, target, proposal.objects, staying, options.accepted_losses)
+    objects = removal_plan.create(
+        system, target, proposal.objects, staying, options.reinstalled, options.accepted_losses
+    )
     with offered(system, config_map, rollout, may_halt=target.is_rollback and not options.dry_run) as offer:
         reports = wait_until_prepared(config_map, content, offer)
         preflight.check_machines(rounds[0], reports, offer, action)
@@ -333,6 +337,7 @@ def _propose(
         if target.way_back and not target.is_rollback:
             node_files.save(system, content, target.way_back)
         stored_bundles.keep(content, target, has_peers=_has_peers(system, options))
+        objects.record_reinstallations(system)
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
 
         def begin(stored: Rollout | None) -> Rollout:

@@ -15,7 +15,7 @@ from nodebake.protocol.types import Json
 from ...controller import prune
 from ...controller.charts import hooks, kept_data, ledger, leftovers, releases
 from ...controller.charts.helm import Helm
-from ...controller.charts.records import ReleaseRecords, last_manual
+from ...controller.charts.records import ReleaseRecords, is_gone, last_manual
 from ...controller.charts.release_rollback import ReleaseRollback
 from ...controller.charts.stored_release import StoredRelease, titles_of
 from ...controller.data_objects import DataObjects
@@ -91,7 +91,10 @@ class ReleasePlan:
         return DataObjects(self._api)
 
     def _add_entry(self, name: str, stored: StoredRelease, digest: str) -> None:
-        manual = last_manual(ReleaseRecords(self._api, *stored.title.split("/")).trusted())
+        revisions = ReleaseRecords(self._api, *stored.title.split("/")).trusted()
+        if stored.title in self._ledger.installed and is_gone(revisions):  # MissingPlan has the line
+            return
+        manual = last_manual(revisions)
         is_installed = not self._ledger.differing({stored.title: digest})
         if self._is_rollback and not is_installed:
             self.lines.append(f"kept: {name}: it has no undo record, so it stays as it is")

@@ -15,6 +15,7 @@ from nodebake.protocol.types import Json
 from ...controller import data_objects, object_record, object_rollback, prune, stored_consent
 from ...controller.charts import ledger
 from ...controller.charts.helm import Helm
+from ...controller.charts.state import Missing
 from ...controller.charts.stored_release import StoredRelease
 from ...controller.checkpoint import Checkpoint, Kind
 from ...controller.data_objects import DataObjects
@@ -26,8 +27,17 @@ from ...install import cluster_record
 from ...kube import masters
 from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
-from . import changed_namespaces, dropped_objects, node_files, object_changes, release_plan
+from . import (
+    changed_namespaces,
+    dropped_objects,
+    node_files,
+    object_changes,
+    release_plan,
+    saved_data,
+    volume_obstacles,
+)
 from .definition_plan import DefinitionPlan
+from .missing_plan import MissingPlan, forget
 from .release_plan import ReleasePlan, Renderer
 from .rollback_plan import RollbackPlan
 
@@ -45,6 +55,7 @@ class RemovalPlan:
         repairs: Title -> object, for the repairs of a rollback. See save_repairs().
         revision: etcd's revision before the comparison.
         namespaces: The namespaces in which an update may change data.
+        reinstalled: The applications that are gone, and that the plan installs from scratch.
     """
 
     def __init__(self, api: Api) -> None:
@@ -54,6 +65,7 @@ class RemovalPlan:
         self.repairs: dict[str, Json] = {}
         self.revision = stored_consent.revision(api)
         self.namespaces: set[str] = set()
+        self.reinstalled: list[Missing] = []
         self._api = api
         self._upgraded: list[StoredRelease] = []
 
@@ -123,6 +135,18 @@ class RemovalPlan:
         self.lines += definitions.lines
         self.announced |= {f"{consent.LOSS}{loss.name}": loss.uid for loss in definitions.losses}
 
+    def add_missing(self, missing: MissingPlan) -> None:
+        """Add the applications that are gone."""
+        self.add_lines(missing.lines)
+        self.reinstalled = missing.reinstalled
+        self.namespaces |= {item.namespace for item in missing.reinstalled}
+
+    def record_reinstallations(self, system: System) -> None:
+        """Let the controller install the applications in `reinstalled`. Call this after the confirmation."""
+        if self.reinstalled:
+            with masters.connect(system) as api:
+                forget(api, self.reinstalled)
+
     @cached_property
     def _data(self) -> DataObjects:
         return DataObjects(self._api)
@@ -163,6 +187,7 @@ def create(
     target: ClusterTarget,
     files: Mapping[str, bytes] | None,
     staying: Collection[str] | None,
+    reinstalled: Collection[str] = (),
     accepted_losses: Collection[str] = (),
 ) -> RemovalPlan:
     """Return all removals that are pending with an update, including those that earlier updates have left.
@@ -171,6 +196,7 @@ def create(
         target: The proposed target.
         files: Path -> content of a control plane's node files with the target's objects, or None.
         staying: The addresses of the update's etcd members, or None if no member leaves.
+        reinstalled: The namespaces whose missing applications may be installed from scratch.
         accepted_losses: Names of the definitions that may lose fields or stored versions.
 
     Raises:
@@ -179,6 +205,9 @@ def create(
     """
     with masters.connect(system) as api:
         plan = RemovalPlan(api)
+        missing = MissingPlan(api, partial(saved_data.find, system, api), reinstalled)
+        if not target.is_rollback:
+            volume_obstacles.require_no_restore(api)
         if staying is not None:
             plan.add_members(removal.members(cluster_record.ask_etcd(system).member), staying)
         if target.is_rollback and not target.keeps_objects:
@@ -186,6 +215,7 @@ def create(
             if earlier := node_files.objects(files) if files else node_files.saved_objects(checkpoint):
                 local = read_artifact(system.path(paths.INVENTORY).parent)
                 plan.repairs = object_changes.repairs(api, earlier, local, checkpoint.read(Kind.OBJECT))
+            missing.add_rollback(checkpoint)
             plan.add_rollback(target.build)
         elif files is not None and not target.is_rollback:
             desired = node_files.objects(files)
@@ -193,6 +223,7 @@ def create(
             runtime = system.path(paths.UPDATE_RUNTIME)
             helm = Helm(program, f"https://127.0.0.1:{API_PORT}", kubernetes_ca(system), runtime, api, lambda: None)
             renderer = cache(partial(release_plan.render, helm, files))
+            missing.add_update(desired, target)
             plan.add_releases(files[paths.INVENTORY])
             plan.add_dropped_objects(renderer, desired.objects)
             plan.add_objects(desired.objects.values())
@@ -200,4 +231,7 @@ def create(
             plan.add_definitions(DefinitionPlan(api, desired, target, renderer, accepted_losses))
             release_plan.check_keys(api, files[paths.INVENTORY], renderer)
             plan.namespaces = changed_namespaces.find(api, desired, target, renderer, plan.announced)
+        missing.check_decisions()
+        plan.add_missing(missing)
+        plan.add_lines(volume_obstacles.warnings(api))
     return plan

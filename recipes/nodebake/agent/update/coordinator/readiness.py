@@ -33,7 +33,7 @@ from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api, ApiError, get_object
 from ...kube.resources import CONFIG_MAPS, command_to_delete
-from . import image_digests, listing
+from . import image_digests, listing, waiting_pods
 from .scheduler import Readiness
 
 log = logging.getLogger(__name__)
@@ -156,6 +156,7 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
     # A new worker joins after the update that adds replicas for it.
     kubelets = record.deployed.kubelets if record and record.deployed else {}
     expects_node = any(name not in joined and not kubelet.denied for name, kubelet in kubelets.items())
+    problems = waiting_pods.machine_problems()
     unready = []
     excused = []
     for shortfall in shortfalls:
@@ -166,7 +167,9 @@ def _check(api: Api, target: ClusterTarget, since: float, release_titles: dict[s
         # A pod that still counts as ready is not among the missing pods, so its Node excuses nothing.
         blocking = offline & {pod["spec"].get("nodeName") for pod in pods if not workloads.is_serving(pod)}
         is_missing = workloads.count_pods(workload).missing
-        line = f"{name} ({printable(workloads.explain(workload, pods, blocking) if is_missing else reasons[0], 300)})"
+        reason = printable(workloads.explain(workload, pods, blocking) if is_missing else reasons[0], 300)
+        cause = "" if blocking else waiting_pods.explain(pods, problems)
+        line = f"{name} ({reason}. {cause})" if cause else f"{name} ({reason})"
         lacks_node = name in own and workloads.waits_for_node(workload, pods, expects_node=expects_node)
         if shortfall.size <= baseline.get(name, 0):
             excused.append(f"{name} (already before the update)")

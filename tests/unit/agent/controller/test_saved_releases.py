@@ -1,0 +1,38 @@
+"""Helm's records among saved objects may be a tenant's work."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.controller.charts import ledger
+from nodebake.agent.controller.charts.ledger import Ledger, Outcome
+from nodebake.agent.controller.charts.saved_releases import adopt, describe_saved
+from nodebake.protocol.errors import AgentError
+from nodebake.protocol.helm_records import REVISION_LABEL
+from nodebake.protocol.types import Json
+
+
+def record(version: str, status: str = "deployed", *, is_trusted: bool = True) -> Json:
+    labels = {"owner": "helm", "name": "app", "version": version, "status": status}
+    if is_trusted:
+        labels[REVISION_LABEL] = version
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": version, "namespace": "shop", "labels": labels}}
+
+
+def test_records_without_content_are_described_in_the_order_of_their_numbers() -> None:
+    [saved] = describe_saved([record("10", "failed"), record("9"), record("latest")])
+    assert (saved.revision, saved.status, saved.objects, saved.is_trusted) == (10, "failed", [], True)
+
+
+def test_the_history_of_an_uninstalled_release_is_no_release() -> None:
+    assert describe_saved([record("1", "superseded"), record("2", "uninstalled")]) == []
+
+
+def test_a_tenants_record_does_not_replace_those_of_a_managed_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ledger, "get", lambda _: Ledger(releases={"shop/app": Outcome("digest")}))
+    api = Mock()
+    with pytest.raises(AgentError, match="a user of the namespace may have written"):
+        adopt(api, "shop", [record("1"), record("2", is_trusted=False)])
+    assert not api.mock_calls
