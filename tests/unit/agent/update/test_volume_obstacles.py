@@ -9,7 +9,7 @@ import pytest
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.update.command import volume_obstacles
 from nodebake.agent.update.coordinator import listing, readiness, waiting_pods
-from nodebake.agent.volumes import namespace_restores
+from nodebake.agent.volumes import downtime, namespace_restores
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.types import Json
 
@@ -51,3 +51,9 @@ def test_an_unfinished_restore_of_a_namespace_stops_an_update(monkeypatch: pytes
     monkeypatch.setattr(namespace_restores, "read", lambda _: {"shop": Mock()})
     with pytest.raises(UpdateError, match="Finish it first: kubectl nodebake restore namespace shop"):
         volume_obstacles.require_no_restore(Mock(items=Mock(return_value=[])))
+
+
+def test_a_held_claim_stops_an_update(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(downtime, "unfinished", lambda _: {"shop/data": "kubectl nodebake restore shop/data"})
+    with pytest.raises(UpdateError, match="Finish it first: kubectl nodebake restore shop/data"):
+        volume_obstacles.require_no_restore(Mock(call=Mock(return_value={})))

@@ -9,13 +9,14 @@ from nodebake.protocol.errors import UpdateError
 
 from ...host.log import abbreviate
 from ...kube.client import Api
-from ...volumes import namespace_restores
+from ...volumes import downtime, namespace_restores
 from ..coordinator import waiting_pods
 
 
 def require_no_restore(api: Api) -> None:
     """Raise UpdateError during a restore. An update would change objects and run hooks beside incomplete data."""
     unfinished = {name: namespace_restores.command(name) for name in namespace_restores.read(api)}
+    unfinished |= downtime.unfinished(api)
     if unfinished:
         commands = "; ".join(dict.fromkeys(unfinished.values()))
         raise UpdateError(
