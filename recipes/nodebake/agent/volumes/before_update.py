@@ -85,7 +85,7 @@ class Found:
     """The present state of a claim.
 
     Attributes:
-        clone: The clone, which restore.replace() takes by a rename. None if a restore has taken it, or it was deleted.
+        clone: The clone, which restore.replace() takes by a rename. None if it is used up, deleted or damaged.
         has_changed: False only if the volume is known to be as it was.
         problem: Why the claim's node could not be asked, or "".
     """

@@ -9,7 +9,7 @@ from nodebake.protocol.typed_json import Reader
 from nodebake.protocol.types import Json
 
 from ..host.system import System
-from . import expiry, still
+from . import expiry, keeper, still
 from .channel import Link
 from .directory import Directory, LocalVolume
 from .set_aside import Entry
@@ -35,7 +35,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Answer:
-    """The clone if it exists, and whether the volume may have changed."""
+    """The clone if it is intact, and whether the volume may have changed."""
 
     clone: Entry | None = None
     has_changed: bool = True
@@ -55,7 +55,7 @@ def _answer_all(system: System, link: Link, request: Request) -> Json:
 def _answer(system: System, question: Question, entries: list[Entry]) -> Answer:
     volume = question.volume
     directory = Directory(system, volume.path)
-    named = [entry for entry in entries if entry.name == question.clone]
+    named = [entry for entry in entries if entry.name == question.clone and keeper.is_intact(system, entry)]
     clone = next((entry for entry in named if entry.volume == volume.path or entry.claim == question.claim), None)
     if directory.is_lost(volume.bound_at):
         unfinished = Swap.read(directory)

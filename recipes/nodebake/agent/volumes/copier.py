@@ -144,11 +144,9 @@ def _copy_to_target(system: System, link: Link, request: Request, keeper: Keeper
 
 def _only_clone(system: System, link: Link, request: Request, keeper: Keeper) -> None:
     for task in request.tasks:
-        if task.command and task.volume and _keeps_output(system, task, keeper):
-            try:
+        if task.command and _keeps_output(system, task, keeper):
+            with suppress(AgentError):  # the update may repair the application, so its files are cloned instead
                 _copy_output(system, link, task, task.command, keeper)
-            except AgentError as error:
-                keeper.refuse(task.volume.name, error)
     volumes = [volume for volume in _volumes(system, request.tasks) if keeper.wants(volume.name)]
     still.keep_all(system, volumes, request.pause_s, keeper)
 
@@ -208,8 +206,8 @@ def _copy_output(system: System, link: Link, task: Task, command: Command, keepe
     """Store the archive of a backup command as one file. Only a clone that stays uses the node's disk."""
     volume = task.volume
     # A pod may run on a volume of the cluster file that an empty cluster has filled before etcd was restored.
-    if volume and on_node.adopted(system, volume.path, volume.bound_at).is_lost(volume.bound_at):
-        raise AgentError("the volume's data is gone", f"To restore it: sudo nodebake restore {task.claim}")
+    if volume:
+        still.require_data(on_node.adopted(system, volume.path, volume.bound_at), volume.bound_at, task.claim)
     output = _Output(link)
     archive = Archive(cast(IO[bytes], output))
 

@@ -29,6 +29,7 @@ from .set_aside import Entry
 log = logging.getLogger(__name__)
 
 _END_MARK = b"end of the command's output"
+_SHAPE = "trusted.nodebake.shape"  # on the clone of a mount point: Scan.shape. Pods cannot write this namespace
 
 Store = Callable[[Iterator[bytes]], str]  # stores an archive at the backup target, and returns the ID of its snapshot
 
@@ -92,6 +93,8 @@ class Keeper:
                 self._require_room_to_grow(clone.path, summary.size)
             if scan.scan(clone.path).shape != summary.shape:
                 raise clone_space.lost()
+            if self._wanted[volume].is_mount:
+                os.setxattr(clone.path, _SHAPE, str(summary.shape).encode())
             name = self._set_aside(volume, clone.home, snapshot, "")
             self.results[volume] = Result(name, summary.size, summary.fingerprint)
         except (AgentError, OSError) as error:
@@ -160,6 +163,18 @@ class Keeper:
             os.rename(TOP, work / name, src_dir_fd=home)
             files.fsync(work)
         return name
+
+
+def is_intact(system: System, entry: Entry) -> bool:
+    """Return False if a clone's files have changed. In a mount point, a migration can reach the clone by mistake."""
+    directory = Directory(system, entry.volume)
+    if not directory.is_mount:
+        return True
+    try:
+        with pinned(directory.work / entry.name) as clone:
+            return os.getxattr(clone, _SHAPE).decode() == str(scan.scan(clone).shape)
+    except (AgentError, OSError):
+        return False
 
 
 def make_room(system: System, copied: Callable[[], Container[str]], place: Path, size: int, files: int) -> None:

@@ -20,7 +20,7 @@ from nodebake.protocol.claims import Kind
 from nodebake.protocol.errors import AgentError
 
 from ..host.system import System
-from . import clone_space, cloning, containers, rewrites, scan
+from . import clone_space, cloning, containers, rewrites, scan, swap
 from .clone import Clone
 from .directory import BusyError, Directory
 from .keeper import Keeper
@@ -138,6 +138,14 @@ def keep_all(system: System, volumes: Sequence[Volume], pause_s: float, keeper: 
     clone_all = partial(cloning.clone_all, system, pauses=cloning.Pauses(pause_s))
     with suppress(AgentError):  # the keeper has got the error
         _read_and_keep(system, _usable(items), clone_all, keeper)
+
+
+def require_data(directory: Directory, bound_at: int, claim: str) -> None:
+    """Raise AgentError unless the volume of NAMESPACE/CLAIM has its data in place."""
+    if swap.is_unfinished(directory, bound_at):
+        raise AgentError("a restore of the volume is not finished", "See: kubectl nodebake status --cluster")
+    if directory.is_lost(bound_at):
+        raise AgentError("the volume's data is gone", f"To restore it: kubectl nodebake restore {claim}")
 
 
 def fingerprint(directory: Path, excluded: Collection[str] = ()) -> str:
@@ -348,9 +356,7 @@ class _Item:
             rewrites.remember(self._system, self.volume.name, self.summary)
 
     def _require_data(self) -> None:
-        if self.volume.directory.is_lost(self.volume.bound_at):
-            remedy = "Run: kubectl nodebake restore NAMESPACE/CLAIM"
-            raise AgentError(f"the data of the volume {self.volume.name} is gone", remedy)
+        require_data(self.volume.directory, self.volume.bound_at, "NAMESPACE/CLAIM")
 
     def _options(self) -> tuple[str, ...]:
         """Return the options with which restic reads every file that has changed, and few others."""

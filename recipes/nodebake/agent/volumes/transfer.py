@@ -7,7 +7,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from urllib.parse import quote
 
@@ -125,12 +125,16 @@ def take(
 
 
 def clone(api: Api, group: Sequence[Claim], pause_s: float, keeping: Keeping) -> None:
-    """Let their node keep clones of claims that share one pause, without copying them. Raise AgentError or OSError."""
-    node_name = _node_of(group[0])
-    tasks = [
-        Task(claim.name, None, [], LocalVolume.of(claim.volume), _command(claim), "", "", None, keeps_clone=True)
-        for claim in group
-    ]
+    """Let their node keep clones of local claims that share a pause, without a copy. Raise AgentError or OSError."""
+    node_name = ""
+    tasks = []
+    for claim in group:
+        source = None
+        with suppress(AgentError):  # if the command's container does not run, the files are cloned
+            source = _command(claim)
+        if volume := LocalVolume.of(claim.volume):
+            node_name = volume.node
+            tasks.append(Task(claim.name, None, [], volume, source, "", "", None, keeps_clone=True))
     with node.started(api, node_name, ["copy-volumes"]) as command:
         _call(command, node_name, Request(tasks, pause_s, keeping.way_back), lambda: 0, keeping)
 

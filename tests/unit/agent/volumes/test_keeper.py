@@ -228,6 +228,24 @@ def test_an_interrupted_swap_still_offers_its_clone(node, monkeypatch):
     assert node.system.path(f"{path}/rows").read_text() == "old"
 
 
+def test_a_clone_that_a_pod_has_changed_is_not_offered(node):
+    write_atomic(node.system.path("/disk/rows"), "old")
+    set_aside.remember(node.system, "/disk")
+    [result] = node.take("/disk")
+    assert node.find("/disk", result).clone
+    subprocess.run(["find", node.system.path("/disk"), "-name", "rows", "-delete"], check=True)
+    assert node.find("/disk", result).clone is None
+
+
+def test_a_volume_that_a_restore_holds_is_not_called_gone(node):
+    path = node.volume()
+    directory = Directory(node.system, path)
+    swap.record_whole(directory, 0)
+    directory.hold()
+    [error] = node.take(path)
+    assert error.problem == "a restore of the volume is not finished"
+
+
 def test_an_update_adds_no_directory_to_a_mount_point(tmp_path, monkeypatch):
     with new_node(tmp_path, monkeypatch, "xfs") as node:
         write_atomic(node.system.path("/disk/rows"), "old")

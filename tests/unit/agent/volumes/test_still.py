@@ -354,7 +354,7 @@ def test_a_lost_volume_fails_alone(node):
     volumes = [node.volume("data"), node.volume("log")]
     (node.disk / "data").rmdir()
     lost, other = still.read_all(node.system, volumes, 5, node.read)
-    assert "the data of the volume pv-data is gone" in str(lost)
+    assert "the volume's data is gone" in str(lost)
     assert other.is_empty
 
 
