@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from unittest.mock import Mock
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 from nodebake.agent.controller.charts import ledger
 from nodebake.agent.controller.charts.ledger import Ledger, Outcome
 from nodebake.agent.controller.charts.saved_releases import adopt, describe_saved
+from nodebake.agent.controller.inventory_configmap import pack
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
@@ -24,6 +27,15 @@ def record(version: str, status: str = "deployed", *, is_trusted: bool = True) -
 def test_records_without_content_are_described_in_the_order_of_their_numbers() -> None:
     [saved] = describe_saved([record("10", "failed"), record("9"), record("latest")])
     assert (saved.revision, saved.status, saved.objects, saved.is_trusted) == (10, "failed", [], True)
+
+
+@pytest.mark.parametrize(
+    "content", ["[" * 100_000, json.dumps({"manifest": "{apiVersion: [1], kind: A, metadata: {name: a}}"})], ids=len
+)
+def test_a_malformed_record_has_no_objects(content: str) -> None:
+    data = {"release": base64.b64encode(pack(content.encode()).encode()).decode()}
+    [saved] = describe_saved([record("1", is_trusted=False) | {"data": data}])
+    assert (saved.objects, saved.chart, saved.is_trusted) == ([], "", False)
 
 
 def test_the_history_of_an_uninstalled_release_is_no_release() -> None:

@@ -23,6 +23,7 @@ from .. import inventory_configmap, stored_consent
 from . import ledger, leftovers, releases
 from .ledger import Outcome
 from .records import HelmError, ReleaseRecords, is_gone, stamp_of
+from .state import is_rolled_back, update_command
 from .stored_release import Revision, StoredRelease, chart_of, titles_of
 
 _UNKNOWN_ENTRY = "restored"  # in place of a digest. No entry of the cluster file has this one
@@ -114,13 +115,14 @@ def adopt(api: Api, namespace: str, items: Iterable[Json]) -> list[str]:
                 "Choose a moment after Nodebake has installed or adopted the release",
             )
         if title in managed:
+            # The ledger comes first. Otherwise the controller might stamp a saved record with a later entry.
+            ledger.set_outcome(api, title, Outcome(saved.digest or _UNKNOWN_ENTRY))
             with suppress(HelmError):  # the restore replaces a record that cannot be parsed
                 before = StoredRelease(api, title)
                 leftovers.record(api, before, before.objects.values(), titles_of(saved.objects))
         _replace_records(ReleaseRecords(api, namespace, saved.name), saved.records)
         lines.append(f"Helm release {title}: revision {saved.revision}, chart {saved.chart} {saved.version}")
         if title in managed:
-            ledger.set_outcome(api, title, Outcome(saved.digest or _UNKNOWN_ENTRY))
             lines += _next_step(api, title, saved)
     return lines
 
@@ -171,7 +173,5 @@ def _next_step(api: Api, title: str, saved: SavedRelease) -> list[str]:
     ):
         return []
     verb = "differs" if saved.digest else "may differ"
-    command = "kubectl nodebake update reapply"
-    if record.deployed.generation < record.generation:  # after a rollback, `reapply` only repeats the rollback
-        command = "kubectl nodebake update BUNDLE"
+    command = update_command(is_rolled_back=is_rolled_back(api))
     return [f"The Helm release {title} {verb} from the cluster file, and stays as it is. To upgrade it: {command}"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from nodebake.protocol.helm_records import REVISION_LABEL
 from nodebake.protocol.types import Json
@@ -31,10 +31,18 @@ class Missing:
     Attributes:
         namespace: Its namespace.
         name: The name of its release, or "" for a deleted namespace with objects from extraObjects.
+        is_rolled_back: Whether the cluster's target is a rollback. Only `text` depends on it.
     """
 
     namespace: str
     name: str = ""
+    is_rolled_back: bool = False
+
+    @classmethod
+    def of_release(cls, title: str, *, is_rolled_back: bool = False) -> Missing:
+        """Return the release NAMESPACE/NAME."""
+        namespace, name = title.split("/")
+        return cls(namespace, name, is_rolled_back)
 
     @property
     def title(self) -> str:
@@ -56,9 +64,10 @@ class Missing:
     @property
     def text(self) -> str:
         """The problem and both remedies."""
+        update = update_command(is_rolled_back=self.is_rolled_back)
         return (
             f"{self.problem}. To bring it back with its data, run: {self.restore_command}."
-            f" To install it from scratch: kubectl nodebake update reapply {REINSTALL} {self.namespace}"
+            f" To install it from scratch: {update} {REINSTALL} {self.namespace}"
         )
 
 
@@ -88,14 +97,26 @@ def missing(api: Api) -> list[Missing]:
     digests = _target(api)
     gone = [release for release in gone_releases(api) if release.title in digests]
     namespaces = {release.namespace for release in gone}
-    return gone + [deleted for deleted in deleted_namespaces(api) if deleted.namespace not in namespaces]
+    gone += [deleted for deleted in deleted_namespaces(api) if deleted.namespace not in namespaces]
+    return [replace(item, is_rolled_back=True) for item in gone] if gone and is_rolled_back(api) else gone
+
+
+def is_rolled_back(api: Api) -> bool:
+    """Return whether the cluster has the objects of an earlier generation than its newest one."""
+    record = inventory_configmap.get(api)
+    return bool(record and record.deployed and record.deployed.generation < record.generation)
+
+
+def update_command(*, is_rolled_back: bool) -> str:
+    """Return the command that installs the cluster file's entries. After a rollback, `reapply` only repeats that."""
+    return f"kubectl nodebake update {'BUNDLE' if is_rolled_back else 'reapply'}"
 
 
 def gone_releases(api: Api) -> list[Missing]:
     """Return the releases that are gone although the ledger lists them, also those that have left the target."""
     installed = ledger.get(api).installed
     revisions = _revisions(api) if installed else {}
-    return [Missing(*title.split("/")) for title in installed if is_gone(revisions.get(title, ()))]
+    return [Missing.of_release(title) for title in installed if is_gone(revisions.get(title, ()))]
 
 
 def deleted_namespaces(api: Api) -> list[Missing]:
@@ -122,7 +143,7 @@ def _state(api: Api, stored: Ledger, title: str, digest: str, revisions: Sequenc
     namespace, name = title.split("/")
     if is_gone(revisions):
         if title in stored.installed:
-            return State(namespace, name, "", "", MISSING, Missing(namespace, name).text)
+            return State(namespace, name, "", "", MISSING, Missing(namespace, name, is_rolled_back(api)).text)
         error = stored.releases.get(title, Outcome()).error
         return State(namespace, name, "", "", NOT_INSTALLED, error or f"the Helm release {title} is not installed yet")
     last = revisions[-1]

@@ -29,6 +29,7 @@ from .records import HelmError, ReleaseRecords, has_succeeded
 RESOURCE_POLICY = "helm.sh/resource-policy"  # annotation
 HOOK = "helm.sh/hook"  # annotation
 Operation = Literal["upgrade", "rollback", "delete"]  # as in the names of hook events
+_MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError, zlib.error)
 
 
 class StoredRelease:
@@ -169,12 +170,12 @@ class Revision:
                 for item in named_objects(hook.get("manifest", ""), namespace)
                 for event in hook.get("events", ())
             ]
-        except (kubeyaml.Malformed, ValueError, LookupError, TypeError, AttributeError, zlib.error):
+            self.titles = titles_of(self.objects) | titles_of(item for _, item in self.hooks)
+        except (kubeyaml.Malformed, *_MALFORMED):
             raise HelmError(  # the parser's message may quote a secret value
                 f"cannot parse its record {secret}, so Helm might delete data",
                 f"Delete the record, which keeps its objects: kubectl -n {namespace} delete secret {secret}",
             ) from None
-        self.titles = titles_of(self.objects) | titles_of(item for _, item in self.hooks)
         self.permission_hooks = [item for _, item in self.hooks if api_group(title(item)) == RBAC]
 
     @classmethod
@@ -194,7 +195,7 @@ def chart_of(packed: str) -> dict[str, str]:
     try:
         metadata = json.loads(unpack(packed))["chart"]["metadata"]
         return {key: str(metadata.get(name, "")) for key, name in fields.items()}
-    except (ValueError, LookupError, TypeError, AttributeError, zlib.error):
+    except _MALFORMED:
         return dict.fromkeys(fields, "")
 
 
