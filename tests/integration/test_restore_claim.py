@@ -31,9 +31,12 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
+from nodebake.agent.restore import interim, site_claims
+from nodebake.agent.restore.site_claims import Fate
 from nodebake.agent.volumes import (
     catalog,
     delivery,
+    downtime,
     expiry,
     listing,
     proofs,
@@ -42,6 +45,7 @@ from nodebake.agent.volumes import (
     save,
     session,
     set_aside,
+    survey,
     tree,
     watch,
 )
@@ -322,6 +326,13 @@ def test_a_damaged_repository_changes_nothing(site: Site, is_of_0_4: bool) -> No
     assert site.text(name) == "changed"
 
 
+def settle(site: Site, copy: Copy) -> site_claims.Outcome:
+    """Do what `restore site` does for a claim if the target has only this copy."""
+    [claim] = [claim for claim in survey.read(site.stand.admin, True) if claim.name == copy.name]
+    found = catalog.Catalog(copies=[copy])
+    return site_claims.SiteClaims(site.stand.admin, found, {}, (), True, site_claims.COMMAND).settle(claim)
+
+
 def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None:
     """The node has only the permissions of its kubelet."""
     system = site.system
@@ -340,14 +351,14 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
     site.deploy("elsewhere")
     copy = site.claim("lost")
     site.deploy("lost")
-    assert restore.restore_lost(site.stand.admin, copy) == "shop/lost: its data is in place"
+    assert settle(site, copy).describe() == "shop/lost: its data is in place"
     assert not problems()
     subprocess.run(["rm", "-r", site.directory("lost")], check=True)
     eventually(lambda: "the data of the claim shop/lost is gone" in problems(), "the node reports the claim", 20)
 
-    assert "of another claim" in restore.restore_lost(site.stand.admin, replace(copy, uid="deleted"))
+    assert "of another claim" in settle(site, replace(copy, uid="deleted")).text
     assert not site.directory("lost").exists()
-    assert "restored the copy" in restore.restore_lost(site.stand.admin, copy)
+    assert settle(site, copy).fate == Fate.RESTORED
     assert site.text("lost") == "saved"
     assert not problems()
     assert len(changes) == 2
@@ -367,8 +378,20 @@ def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(s
         subprocess.run(["umount", mount], check=True)
 
     threading.Thread(target=unmount_when_deleted, daemon=True).start()
-    assert "The replaced data is on worker-1" in restore.restore_lost(site.stand.admin, copy)
+    assert "The replaced data is on worker-1" in settle(site, copy).text
     assert site.text("interim") == "saved"
+    assert not downtime.unfinished(site.stand.admin)
+
+
+def test_a_site_restore_sets_the_provisioned_volumes_of_an_empty_cluster_aside(site: Site) -> None:
+    path = f"/srv/claims/pvc-{uuid.uuid4()}_shop_blank"
+    write_atomic(site.system.path(f"{path}/file"), "acknowledged")
+    report = interim.set_aside(site.stand.admin, path, NODE)
+    site.join()
+    listing.Publisher(site.system, NODE).reconcile()
+    [command] = re.findall("To read it in a new claim: kubectl nodebake restore (.*) NAME", report)
+    run(*command.split(), "rescued", "--yes")
+    assert site.text("rescued") == "acknowledged"
 
 
 @pytest.mark.parametrize("listed", [100, 0])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from nodebake.protocol.descent import Head
@@ -13,6 +13,7 @@ from ..etcd import uploads
 from ..etcd.retention import Backup
 from ..host.log import printable
 from ..volumes.repository import Copy
+from . import interim
 from .bundles import REMEDY, Index
 
 _CLOCK_TOLERANCE = timedelta(hours=1)
@@ -21,7 +22,7 @@ _DIFFERENT_TIMES = (
     "  - Whatever was written after a copy or after etcd's backup is lost.",
     "  - A volume's copy needs the Secrets of its own time. If a password or key changed between the two times,",
     "    the application refuses it or cannot read its data, until you correct the Secret.",
-    "  - A claim that is newer than etcd's backup does not return. One that has no copy waits for your decision.",
+    "  - A claim that is newer than etcd's backup, or that has no copy, waits for your decision.",
 )
 
 
@@ -58,7 +59,11 @@ def choose_backup(backups: Sequence[uploads.Copy], name: str, now: datetime) -> 
 
 
 def describe(
-    index: Index, backup: uploads.Copy | None, copies: Sequence[Copy] | None, ended: Collection[str]
+    index: Index,
+    backup: uploads.Copy | None,
+    copies: Sequence[Copy] | None,
+    ended: Collection[str],
+    written: Mapping[str, str],
 ) -> Iterator[str]:
     """Yield the lines of the plan.
 
@@ -67,6 +72,7 @@ def describe(
         backup: The backup of etcd, or None if etcd has the site's data already.
         copies: The copy for each claim, or None if this machine cannot read the repository yet.
         ended: The IDs of the etcd clusters that the machines have bootstrapped.
+        written: The result of interim.find() for those clusters.
     """
     target = index.record.target
     yield "Plan to restore the site"
@@ -79,6 +85,7 @@ def describe(
             yield "    It is older than the last update or rollback, whose objects and hooks are applied again."
     for cluster in ended:
         yield f"  ENDS the etcd cluster {cluster}, which the machines have started since their installation"
+    yield from interim.describe(written)
     yield "  workers: if etcd was restored, those that do not report are admitted, as by `nodebake admit`"
     yield "  added images: those that the control planes lack"
     yield "  volumes whose data is gone: the newest copy that is not empty"

@@ -15,6 +15,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import PurePosixPath
+from typing import TypeVar
 
 from nodebake.protocol import paths
 from nodebake.protocol.claims import is_active
@@ -22,22 +24,26 @@ from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.workloads import is_serving
 
-from ..etcd import backup_target, backups, uploads
+from ..etcd import backup_target, backups, retention, uploads
 from ..host import generations, identity
 from ..host.log import abbreviate
 from ..host.system import System
 from ..install import cluster_record, share_payloads
 from ..kube import masters
+from ..kube.client import Api
 from ..update.command import control
 from ..update.machine import behind
 from ..volumes import added_images, catalog, survey
 from ..volumes.repository import Repository
-from ..volumes.restore import restore_lost
-from . import bundles, control_planes, nodes, plan, retired_keys, typed_target
+from . import bundles, control_planes, interim, nodes, plan, retired_keys, site_claims, typed_target
+from .after_restore import after_restore
 from .bundles import Index
 from .progress import Progress, wait
+from .site_claims import Fate, Outcome, SiteClaims
 
 log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
 
 _SETTLE_S = 300  # for restored applications to start, and for new machines to finish their installation
 _RETRY_S = 15
@@ -50,27 +56,31 @@ class Options:
     Attributes:
         target: The location of a backup target to use instead of the configured one, or "".
         backup: The name of a backup of etcd, or "" for the newest one.
-        absent: The machines to go on without.
+        omitted: The machines and the claims NAMESPACE/CLAIM to go on without.
         dry_run: Only show the plan.
         yes: Do not ask, unless a cluster has to be ended.
     """
 
     target: str
     backup: str
-    absent: Sequence[str]
+    omitted: Sequence[str]
     dry_run: bool
     yes: bool
 
     @property
-    def without(self) -> list[str]:
-        """`absent` as arguments of a command."""
-        return [f"--without={name}" for name in self.absent]
+    def absent(self) -> list[str]:
+        """The machines to go on without."""
+        return [name for name in self.omitted if "/" not in name]
 
     @property
     def again(self) -> str:
         """The command that continues this restore."""
         chosen = [f"--{name}={value}" for name, value in (("target", self.target), ("copy", self.backup)) if value]
-        return shlex.join(["sudo", "nodebake", "restore", "site", *chosen, *self.without])
+        return shlex.join([*site_claims.COMMAND.split(), *chosen, *_without(self.omitted)])
+
+
+def _without(names: Collection[str]) -> list[str]:
+    return [f"--without={name}" for name in names]
 
 
 def restore(system: System, options: Options) -> None:
@@ -84,12 +94,16 @@ def restore(system: System, options: Options) -> None:
         if progress := _agree(system, index, installed, available, options):
             _install_generation(system, index, progress)
             if installed.generation.number < index.generation:  # the site's own agent has other keys and programs
-                os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *options.without])  # noqa: S606
+                os.execv(paths.NODEBAKE, [paths.NODEBAKE, "restore", "site", *_without(options.omitted)])  # noqa: S606
             control_planes.restore_etcd(system, index, progress, options.absent)
             with _opened_catalog(system) as found:
-                _restore_applications(system, found, progress, options)
+                claims = _restore_applications(system, found, progress, options)
+            if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:
+                after_restore(system, restored)
             system.path(paths.SITE_RESTORE).unlink()
             _confirm_target(system, options)
+            omissions = [*options.absent, *(claim.name for claim in claims if claim.fate == Fate.LEFT_OUT)]
+            print(f"The site is restored, without {', '.join(omissions)}." if omissions else "The site is restored.")
     finally:
         if not system.exists(paths.SITE_RESTORE):
             system.path(paths.TYPED_BACKUP_TARGET).unlink(missing_ok=True)
@@ -109,7 +123,8 @@ def _agree(
     if installed.generation.number >= index.generation:
         with _opened_catalog(system) as found:
             copies = found.last_good_copies()
-    print(*plan.describe(index, None if is_restored else backup, copies, ended), sep="\n")
+    written = (earlier.interim if earlier else {}) | (interim.find(system) if ended else {})
+    print(*plan.describe(index, None if is_restored else backup, copies, ended, written), sep="\n")
     if options.dry_run:
         return None
     for cluster in ended:
@@ -119,7 +134,7 @@ def _agree(
     if not is_confirmed and control.ask("Restore the site? [y/N] ") not in ("y", "yes"):
         raise AgentError("the plan was not confirmed", "Nothing was changed. Answer y, or add --yes")
     print(f"If this command is interrupted, continue with: {options.again}")
-    return Progress(backup.name, dict.fromkeys(ended, "") | abandoned)
+    return Progress(backup.name, dict.fromkeys(ended, "") | abandoned, written)
 
 
 def _install_generation(system: System, index: Index, progress: Progress) -> None:
@@ -142,44 +157,69 @@ def _install_generation(system: System, index: Index, progress: Progress) -> Non
     control_planes.wait_for_generation(system, index, progress)
 
 
-def _restore_applications(system: System, found: catalog.Catalog, progress: Progress, options: Options) -> None:
-    """Restore images, Nodes and volumes. One failure does not stop the others."""
-    outcomes = {}
+def _restore_applications(
+    system: System, found: catalog.Catalog, progress: Progress, options: Options
+) -> list[Outcome]:
+    """Restore images, Nodes and volumes, and return the claims' outcomes. One failure does not stop the others."""
+    failed = []
     if found.problems:
         print("The copies that cannot be read may be the newest or the only ones of some claims and added images.")
         if control.ask("Use the copies that can be read, even if they are older? [y/N] ") in ("y", "yes"):
             found = replace(found, problems=[], doubtful=[])
         else:
-            outcomes["the copies that cannot be read"] = False
+            failed.append("the copies that cannot be read")
     # Each repository gets all images.
     newest = [repository for repository in found.repositories[-1:] if repository not in found.doubtful]
-    outcomes["the added images"] = _attempt("the added images", partial(_restore_images, *newest))
+    if not _report("restore the added images", partial(_restore_images, *newest)):
+        failed.append("the added images")
     wait(partial(_end_restored_rollout, system))
     with masters.connect(system, "nodebake:restore") as api:
         target = generations.record(system).target
         if target and target.is_restored:  # a working site keeps the Nodes of the workers that are off
             nodes.bring_back(system, api, list(filter(None, progress.abandoned.values())), options.absent)
-        outcomes["a new backup of etcd"] = _attempt("the backups of etcd", partial(_back_up_etcd, system))
-        copies = [copy for copy in found.last_good_copies() if not found.may_hide_better(copy)]
-        retired = [copy.name for copy in copies if copy.repository.is_retired]
-        is_trusted = not retired or retired_keys.are_trusted(f"the copies of {', '.join(retired)}")
-        targets = survey.Record.read(api).targets
-        for copy in copies:
-            if copy.node in options.absent:
-                print(f"{copy.name}: left out, because it was on {copy.node}")
-            elif copy.repository.is_retired and not is_trusted:
-                print(f"{copy.name}: left out, because its copy has a retired key")
-            else:
-                objection = found.objection(copy, targets)
-                outcomes[copy.name] = _attempt(copy.name, partial(restore_lost, api, copy, objection))
-    if failed := [name for name, has_succeeded in outcomes.items() if not has_succeeded]:
-        raise AgentError(
-            f"cannot finish the restore: the cluster runs, but lacks {abbreviate(failed)}",
-            "Remove the cause, add the images again, or run `sudo nodebake restore NAMESPACE/CLAIM --copy ID` with"
-            f" another copy. Then run again: {options.again}",
-        )
+        if not _report("back up etcd", partial(_back_up_etcd, system)):
+            failed.append("a new backup of etcd")
+        claims = _restore_claims(api, found, progress, options)
+        _set_interim_data_aside(system, api, progress, options)
+    missing = [claim.name for claim in claims if claim.fate == Fate.MISSING]
+    if failed or missing:
+        remedy = f"Follow the advice above, and run again: {options.again}"
+        if missing:
+            remedy += f"\n  To go on without these claims: {options.again} {shlex.join(_without(missing))}"
+        lacking = abbreviate([*failed, *missing])
+        raise AgentError(f"cannot finish the restore: the cluster runs, but lacks {lacking}", remedy)
     if target and target.is_restored:
-        _wait_for_applications(system, outcomes.keys())
+        _wait_for_applications(system, [claim.name for claim in claims if claim.fate != Fate.LEFT_OUT])
+    return claims
+
+
+def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, options: Options) -> list[Outcome]:
+    """Print and return an outcome for each claim of the cluster, and for those that only the target knows."""
+    bound = {claim.name: claim for claim in survey.read(api, True)}
+    needed = [copy for copy in found.last_good_copies() if copy.name in bound and copy.name not in options.omitted]
+    retired = [copy.name for copy in needed if copy.repository.is_retired]
+    is_trusted = not retired or retired_keys.are_trusted(f"the copies of {', '.join(retired)}")
+    claims = SiteClaims(api, found, survey.Record.read(api).targets, options.omitted, is_trusted, options.again)
+    outcomes = []
+    for name, claim in bound.items():
+        failure = Outcome(name, Fate.MISSING, f"of this error. To choose other data, run: sudo nodebake restore {name}")
+        outcomes.append(_attempt(f"restore {name}", partial(claims.settle, claim)) or failure)
+        print(outcomes[-1].describe())
+    backup = retention.parse_name(PurePosixPath(progress.backup).name)
+    for outcome in claims.unknown(bound, backup.time if backup else datetime.min.replace(tzinfo=UTC)):
+        outcomes.append(outcome)
+        print(outcome.describe())
+    return outcomes
+
+
+def _set_interim_data_aside(system: System, api: Api, progress: Progress, options: Options) -> None:
+    """The site is whole without this step, so a failure only says where the data is."""
+    for path, node in list(progress.interim.items()):
+        action = partial(interim.set_aside, api, path, node)
+        if node in options.absent or not _report("set the empty cluster's data aside", action):
+            print(f"The empty cluster's data stays on {node} in {path}")
+        del progress.interim[path]
+        progress.store(system)
 
 
 def _wait_for_applications(system: System, names: Collection[str]) -> None:
@@ -197,18 +237,23 @@ def _wait_for_applications(system: System, names: Collection[str]) -> None:
     wait(obstacle)
 
 
-def _attempt(subject: str, action: Callable[[], str]) -> bool:
-    """Print an action's report, and return whether it has succeeded. Try twice, because nodes have only just joined."""
+def _attempt(verb: str, action: Callable[[], _T]) -> _T | None:
+    """Return an action's result, or None after an error. Try twice, because nodes have only just joined."""
     for pause_s in (0, _RETRY_S):
         time.sleep(pause_s)
         try:
-            report = action()
+            return action()
         except (AgentError, OSError) as error:
-            log.warning("cannot restore %s: %s", subject, error)
-        else:
-            print(report)
-            return True
-    return False
+            log.warning("cannot %s: %s", verb, error)
+    return None
+
+
+def _report(verb: str, action: Callable[[], str]) -> bool:
+    """Print an action's report, and return whether it has succeeded."""
+    report = _attempt(verb, action)
+    if report:
+        print(report)
+    return report is not None
 
 
 def _restore_images(repository: Repository | None = None) -> str:
@@ -239,24 +284,23 @@ def _end_restored_rollout(system: System) -> str:
 def _confirm_target(system: System, options: Options) -> None:
     """Confirm the site's own plan again. That rollout updates objects, and whatever machines still lack."""
     target = cluster_record.synchronize(system).target
-    reapply = [paths.NODEBAKE, "update", "reapply", *options.without]
+    reapply = [paths.NODEBAKE, "update", "reapply", *_without(options.absent)]
     remedy = f"Read the plan of `{shlex.join(['sudo', 'nodebake', *reapply[1:]])}`, and confirm it"
     if target and target.is_restored:
         if not target.is_finished:
-            rollback = shlex.join(["sudo", "nodebake", "update", "rollback", *options.without])
+            rollback = shlex.join(["sudo", "nodebake", "update", "rollback", *_without(options.absent)])
             print(f"The last update or rollback had not finished. {remedy}, or run: {rollback}")
         elif behind.installed(system).highest.generation.number > target.confirmed.number:
             print(f"This machine's ISO is newer than the site's last update, so no object changes for now. {remedy}.")
         else:
-            print("The data is back. Checking that all machines and objects have the site's generation")
+            print("Checking that all machines and objects have the site's generation")
             deadline = time.monotonic() + _SETTLE_S
             while (
                 subprocess.run([*reapply, "--dry-run"], capture_output=True).returncode and time.monotonic() < deadline
             ):
                 time.sleep(5)
             if subprocess.run([*reapply, "--yes"]).returncode:
-                raise AgentError("cannot finish the restore: the data is back, but the rollout has failed", remedy)
-    print("The site is restored. To find volumes that had no copy, run: sudo nodebake status")
+                raise AgentError("cannot finish the restore: the rollout has failed", remedy)
 
 
 @contextmanager

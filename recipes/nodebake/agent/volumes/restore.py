@@ -7,7 +7,6 @@ import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
-from http import HTTPStatus
 from pathlib import Path
 
 from nodebake.protocol import paths
@@ -15,7 +14,7 @@ from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
 from ..host.log import printable
-from ..kube.client import Api, get_object, try_call
+from ..kube.client import Api, get_object
 from . import claim_pods, delivery, node, series, swap
 from .directory import EXISTING, LocalVolume, finishing_command
 from .downtime import is_outdated
@@ -137,41 +136,6 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
     return lines
 
 
-def restore_lost(api: Api, copy: Copy, objection: AgentError | None = None) -> str:
-    """Restore a copy's claim only if its data is gone, and return a report. So a repetition changes nothing.
-
-    Pods may be running on data that a cluster has written before etcd was restored. Their workloads replace them.
-
-    Args:
-        api: A client with all permissions.
-        copy: The copy.
-        objection: The error to raise if the copy is needed, because the operator has to choose a copy.
-    """
-    claim = get_object(api, claim_path(copy.name))
-    if not is_bound(claim):
-        return f"{copy.name}: not restored, because the cluster has no such claim with a volume"
-    if not LocalVolume.of(get_object(api, f"/api/v1/persistentvolumes/{claim['spec']['volumeName']}")):
-        return f"{copy.name}: not restored, because its volume is not local. If its data is gone too, read {PAGE}"
-    state = inspect(api, claim)
-    if not state.is_lost:
-        return f"{copy.name}: its data is in place"
-    if copy.uid != claim["metadata"]["uid"]:  # it may have another tenant's data, or a new claim's initial files
-        return (
-            f"{copy.name}: not restored, because the newest copy is of another claim with this name."
-            f" To choose a copy, run: sudo nodebake restore {copy.name}"
-        )
-    if objection:
-        raise objection
-    if not all(pod["metadata"].get("ownerReferences") for pod in state.pods):
-        require_stopped(api, state.pods)
-    if state.pods:
-        node.run(api, state.volume, "hold")  # otherwise the new pods could mount the same data
-    for metadata in (pod["metadata"] for pod in state.pods):
-        path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
-        try_call(api, "DELETE", path, {"gracePeriodSeconds": 10}, tolerated=(HTTPStatus.NOT_FOUND,))
-    return "\n".join([f"{copy.name}: restored the copy {copy.describe()}", *replace(api, claim, copy)])
-
-
 def is_bound(claim: Json) -> bool:
     """Return whether a claim has a volume."""
     return bool(claim.get("status", {}).get("phase") == "Bound")
@@ -207,16 +171,6 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
         if bound := node.wait_for(bound_claim):
             return bound
     raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
-
-
-def require_stopped(api: Api, pods: Sequence[Json]) -> None:
-    """Raise AgentError, with the commands that stop the pods, unless there are no pods."""
-    if pods:
-        stop, start = stop_commands(api, pods)
-        lines = ["Stop it first:", *(f"  {line}" for line in stop)]
-        if start:
-            lines += ["After the restore, start it again:", *(f"  {line}" for line in start)]
-        raise AgentError(f"the pod {pods[0]['metadata']['name']} uses the claim", "\n".join(lines))
 
 
 def stop_commands(api: Api, pods: Sequence[Json]) -> tuple[list[str], list[str]]:

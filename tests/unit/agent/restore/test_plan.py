@@ -68,17 +68,18 @@ def test_the_plan_names_the_generation_of_a_rollback_and_the_different_times() -
     index = replace(INDEX, record=replace(RECORD, target=rollback))
     time = NOON - timedelta(hours=3)
     copy = Copy("ab12", "shop/data", time, 1, Kind.LIVE_FILES, "", False, None, "", "w1", Mock(is_retired=False))
-    text = "\n".join(plan.describe(index, BACKUPS[1], [copy], ["e0"]))
+    text = "\n".join(plan.describe(index, BACKUPS[1], [copy], ["e0"], {f"/claims/pvc-{36 * 'a'}_shop_data": "w2"}))
     for expected in (
         f"machines: {FIRST.generation}",
         f"keys and accounts of generation {NEWEST.generation.number}",
         "older than the last update or rollback",
         "ENDS the etcd cluster e0",
+        "That data is set aside:\n      shop/data on w2",
         "shop/data: ab12 of 2027-01-01 09:00 UTC, not consistent, 3 h before etcd's backup",
         "needs the Secrets of its own time",
     ):
         assert expected in text
-    unfinished = "\n".join(plan.describe(INDEX, BACKUPS[1], None, []))
+    unfinished = "\n".join(plan.describe(INDEX, BACKUPS[1], None, [], {}))
     assert "had not finished" in unfinished and "older than" not in unfinished and "had not finished" not in text
 
 
@@ -99,7 +100,7 @@ def test_the_plan_says_whether_the_hooks_of_an_update_run_again(
     backup = uploads.Copy("c1", Backup(0, NOON, 0xAB, is_before_update), 1)
     time = NOON - timedelta(seconds=30)
     copy = Copy("ab12", "shop/data", time, 1, Kind.APPLICATION, "", False, before, "", "w1", Mock(is_retired=False))
-    text = "\n".join(plan.describe(INDEX, backup, [copy], []))
+    text = "\n".join(plan.describe(INDEX, backup, [copy], [], {}))
     assert re.findall("hooks [a-z ]+ again", text) == expected
 
 

@@ -21,14 +21,14 @@ from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_record
 from nodebake.agent.restore import bundles, control_planes, progress, site
 from nodebake.agent.restore.progress import Progress
+from nodebake.agent.restore.site_claims import Fate, Outcome, SiteClaims
 from nodebake.agent.update.machine import behind
-from nodebake.agent.volumes import catalog, restore, survey
+from nodebake.agent.volumes import catalog, survey
 from nodebake.protocol import paths
 from nodebake.protocol.descent import Head
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.record import ClusterRecord, Finished
 from nodebake.protocol.rotation import Keys
-from nodebake.protocol.types import Json
 from tests.support.generations import FIRST, NEWEST, target_after
 
 INDEX = bundles.Index("uid", ClusterRecord(), {"update/finished": Mock()}, NEWEST.generation.number)
@@ -39,10 +39,12 @@ OPTIONS = site.Options("", "", (), dry_run=False, yes=True)
 def steps(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Replace the steps that need a cluster. The target has one copy, with the current key."""
     steps = Mock()
-    for name in ("added_images", "backups", "control_planes", "masters", "nodes", "restore_lost", "share_payloads"):
+    for name in ("added_images", "backups", "control_planes", "masters", "nodes", "share_payloads"):
         monkeypatch.setattr(site, name, getattr(steps, name))
     monkeypatch.setattr(survey, "read", steps.claims)
-    steps.claims.return_value = []
+    steps.claims.return_value = [survey.Claim("shop/data", {}, {}, [], Mock())]
+    steps.settle.return_value = Outcome("shop/data", Fate.RESTORED, "restored")
+    monkeypatch.setattr(SiteClaims, "settle", lambda claims, claim: steps.settle(claims))
     monkeypatch.setattr(site, "_end_restored_rollout", lambda system: "")
     monkeypatch.setattr(site, "_RETRY_S", 0)
     steps.catalog = catalog.Catalog([steps.repository], [steps.copy])
@@ -95,18 +97,21 @@ def test_the_hooks_wait_for_the_pods_of_restored_claims(
 
     monkeypatch.setattr(progress, "_POLL_S", 0)
     monkeypatch.setattr(site, "_SETTLE_S", patience_s)
-    steps.claims.side_effect = [[claim("shop/data", ready), claim("shop/lost", "False")] for ready in ("False", "True")]
+    steps.claims.side_effect = [
+        [claim("shop/data", ready), claim("shop/lost", "False")] for ready in ("False", "False", "True")
+    ]
+    steps.settle.side_effect = [steps.settle.return_value, Outcome("shop/lost", Fate.LEFT_OUT, "left out")]
     system = System(tmp_path)
     generations.remember(system, ClusterRecord(target=replace(target_after("2"), is_restored=True)))
     site._restore_applications(system, steps.catalog, Progress("backup"), OPTIONS)
-    assert steps.claims.call_count == checks
+    assert steps.claims.call_count == 1 + checks
 
 
 def test_volumes_return_even_if_the_new_backup_of_etcd_fails(steps: Mock, tmp_path: Path) -> None:
     steps.backups.create.side_effect = EtcdError("no space")
     with pytest.raises(AgentError, match="lacks a new backup of etcd"):
         site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
-    assert steps.restore_lost.called
+    assert steps.settle.called
 
 
 @pytest.mark.parametrize(("is_doubtful", "answer"), [(False, ""), (True, ""), (True, "y")])
@@ -118,29 +123,41 @@ def test_a_copy_that_may_not_be_the_newest_needs_an_answer(
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     with nullcontext() if answer else pytest.raises(AgentError, match="lacks the copies that cannot be read"):
         site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
-    assert steps.added_images.restore.called == steps.restore_lost.called == (bool(answer) or not is_doubtful)
+    is_certain = not steps.settle.call_args.args[0].found.may_hide_better(steps.copy)
+    assert steps.added_images.restore.called == is_certain == (bool(answer) or not is_doubtful)
 
 
 def test_the_remedies_keep_the_options(steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    options = site.Options("/mnt/old disk", "c1/etcd.age", ["w1", "w2"], dry_run=False, yes=True)
+    options = site.Options("/mnt/old disk", "c1/etcd.age", ["w1", "shop/old", "w2"], dry_run=False, yes=True)
     steps.backups.create.side_effect = EtcdError("no space")
     with pytest.raises(AgentError) as caught:
         site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), options)
     again = parser.build().parse_args(shlex.split(caught.value.remedy.partition("again: sudo nodebake")[2]))
-    assert (again.target, again.copy_id, again.absent) == (options.target, options.backup, options.absent)
+    assert (again.target, again.copy_id, again.absent) == (options.target, options.backup, options.omitted)
 
     target = replace(target_after("2"), is_restored=True, is_finished=False)
     monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))
     with redirect_stdout(io.StringIO()) as output:
         site._confirm_target(System(tmp_path), options)
     commands = re.findall(r"sudo nodebake (update [^`\n]*)", output.getvalue())
-    assert [parser.build().parse_args(line.split()).absent for line in commands] == [options.absent] * 2
+    assert [parser.build().parse_args(line.split()).absent for line in commands] == [["w1", "w2"]] * 2
 
 
-def test_a_volume_that_is_not_local_does_not_keep_the_restore_from_finishing(steps: Mock) -> None:
-    claim: Json = {"spec": {"volumeName": "share"}, "status": {"phase": "Bound"}}
-    api = Mock(call=lambda method, path, accept: claim if "claims" in path else {"spec": {}})
-    assert "its volume is not local" in restore.restore_lost(api, steps.copy, None)
+def test_a_missing_claim_fails_the_restore_and_the_remedy_leaves_it_out(steps: Mock, tmp_path: Path) -> None:
+    steps.settle.side_effect = AgentError("the node does not answer")
+    with pytest.raises(AgentError, match="lacks shop/data") as caught:
+        site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
+    assert caught.value.remedy.endswith("these claims: sudo nodebake restore site --without=shop/data")
+
+
+def test_the_data_of_the_empty_cluster_is_set_aside_once(
+    steps: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(site.interim, "set_aside", steps.set_aside)
+    system = System(tmp_path)
+    site._restore_applications(system, steps.catalog, Progress("backup", interim={"/claims/pvc": "w1"}), OPTIONS)
+    site._restore_applications(system, steps.catalog, Progress.load(system), OPTIONS)
+    steps.set_aside.assert_called_once_with(None, "/claims/pvc", "w1")
 
 
 @pytest.mark.parametrize("answer", ["", "y"])
@@ -150,7 +167,7 @@ def test_images_and_volumes_with_a_retired_key_need_an_answer(
     steps.repository.is_retired = True
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n" * 2))
     site._restore_applications(System(tmp_path), steps.catalog, Progress("backup"), OPTIONS)
-    assert steps.added_images.restore.called == steps.restore_lost.called == (answer == "y")
+    assert steps.added_images.restore.called == steps.settle.call_args.args[0].trusts_retired_keys == (answer == "y")
 
 
 @pytest.mark.parametrize(

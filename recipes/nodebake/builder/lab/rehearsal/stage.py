@@ -22,6 +22,7 @@ from nodebake.builder.lab.namespaces import Namespaces
 from nodebake.builder.lab.rehearsal.settling import Settling
 from nodebake.builder.lab.rehearsal.verdicts import SiteState, Snapshot, Status, Verdict, title_of
 from nodebake.builder.model.cluster import Cluster
+from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import abbreviate
 from nodebake.protocol.rollout import CONFIG_MAP
 from nodebake.protocol.types import Json
@@ -82,6 +83,7 @@ class Stage:
     def __init__(self, build: Path, cluster: Cluster, system: Path, disks: Path, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
         self._machines = list(background.boot(build, cluster, system, disks, namespaces))
+        self._has_target = cluster.backup_target is not None
         self._folder = build / "lab"
         self._past: set[str] = set()  # the UIDs of the Jobs and hooks of earlier steps
         listing = self._folder / "processes"
@@ -100,6 +102,10 @@ class Stage:
         """Wait until all nodes have joined. They may need a workload, the pod network, to become Ready."""
         read_nodes = partial(self._get, "--raw=/api/v1/nodes", "--request-timeout=3s")
         background.wait_for_nodes(self._machines, read_nodes, self._supervise, logs, must_be_ready=False)
+        if self._has_target:  # no backup disk is attached, and the applications would wait for one
+            command = self.start(["nodebake", "backup", "start-over", "--keep-backups", "--yes"])
+            if command.wait():
+                raise BakeError(f"cannot start the applications in the lab: {' '.join(command.last_lines())}")
 
     def carry(self, bundle: Path) -> str:
         """Put a bundle and its blobs on the control plane's drive, and return the bundle's path on that machine."""

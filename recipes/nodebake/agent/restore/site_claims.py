@@ -1,0 +1,170 @@
+"""Account for each claim of a restored site: its data is in place, comes back, is left out, or needs a decision."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from enum import Enum, auto
+
+from nodebake.protocol.claims import Method
+from nodebake.protocol.errors import AgentError
+
+from ..host.log import printable
+from ..kube.client import Api
+from ..volumes import downtime, listing, node, restore, series
+from ..volumes.catalog import Catalog
+from ..volumes.directory import EXISTING, LocalVolume, finishing_command
+from ..volumes.repository import Copy, last_good
+from ..volumes.restore import VolumeState
+from ..volumes.survey import Claim
+
+COMMAND = "sudo nodebake restore site"
+_EXTERNAL = ("nfs", "iscsi", "fc")  # the kinds of volumes that are certainly not on the machines' disks
+
+
+class Fate(Enum):
+    """The result for one claim."""
+
+    IN_PLACE = auto()
+    RESTORED = auto()
+    LEFT_OUT = auto()
+    MISSING = auto()
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result for the claim NAMESPACE/CLAIM. `text` says what has happened, or why not, with the remedy."""
+
+    name: str
+    fate: Fate
+    text: str
+
+    def describe(self) -> str:
+        """Return the report."""
+        return f"{self.name}: {'NOT RESTORED, because ' if self.fate == Fate.MISSING else ''}{self.text}"
+
+
+@dataclass(frozen=True)
+class SiteClaims:
+    """Restores the claims whose data is gone. So a repetition changes nothing.
+
+    Attributes:
+        api: A client with all permissions.
+        found: The contents of the backup target.
+        targets: Record.targets.
+        omitted: The values of --without: machines and claims.
+        trusts_retired_keys: The operator has accepted the copies that only a retired key opens.
+        again: The command that continues the restore.
+    """
+
+    api: Api
+    found: Catalog
+    targets: Mapping[str, float]
+    omitted: Collection[str]
+    trusts_retired_keys: bool
+    again: str
+
+    def settle(self, claim: Claim) -> Outcome:
+        """Restore a claim if its data is gone, and if there is no choice to make. Raise AgentError or OSError."""
+        name = claim.name
+        volume = LocalVolume.of(claim.volume)
+        if name in self.omitted:
+            return Outcome(name, Fate.LEFT_OUT, "left out")
+        if volume is None:
+            return _of_other_storage(claim)
+        if volume.node in self.omitted:
+            return Outcome(name, Fate.LEFT_OUT, f"left out, because it is on {volume.node}")
+        state = restore.inspect(self.api, claim.manifest)
+        if not state.is_lost:
+            return self._keep(claim)
+        if claim.coverage.method == Method.OPTED_OUT:
+            remedy = f"Its pods wait until you run: sudo nodebake restore {name} --empty"
+            return Outcome(name, Fate.LEFT_OUT, f"left out, because it is excluded from the backup. {remedy}")
+        if reason := self._newer_data(claim, state):
+            return Outcome(name, Fate.MISSING, reason)
+        copy = last_good(self.found.copies, name)
+        if copy is None:
+            remedy = f"To go on with an empty volume, run: sudo nodebake restore {name} --empty"
+            return Outcome(name, Fate.MISSING, f"its data is gone, and it has no readable copy. {remedy}")
+        if reason := self._obstacle(claim, copy):
+            return Outcome(name, Fate.MISSING, reason)
+        return self._restore(claim, state, copy)
+
+    def unknown(self, bound: Collection[str], etcd_time: datetime) -> Iterator[Outcome]:
+        """Yield an outcome for each claim at the target that has no volume in the restored cluster."""
+        for copy in self.found.last_good_copies():
+            name = printable(copy.name, 400)
+            if copy.name in bound:
+                continue
+            remedy = f"To get its application back, run: sudo nodebake restore namespace {name.partition('/')[0]}"
+            if copy.name in self.omitted:
+                yield Outcome(name, Fate.LEFT_OUT, "left out")
+            elif any(other.name == copy.name and other.time > etcd_time for other in self.found.copies):
+                yield Outcome(name, Fate.MISSING, f"the claim is newer than etcd's backup. {remedy}")
+            else:
+                print(f"{name}: the claim was deleted before etcd's backup. Its copies stay at the target")
+
+    def _keep(self, claim: Claim) -> Outcome:
+        command = finishing_command(claim.volume)
+        if command.startswith(COMMAND):  # an interrupted run has held the volume
+            downtime.end(self.api, [claim.name])
+        elif command:
+            reason = f"another restore of it has not finished. Run: {printable(command, 1000)}"
+            return Outcome(claim.name, Fate.MISSING, reason)
+        return Outcome(claim.name, Fate.IN_PLACE, "its data is in place")
+
+    def _newer_data(self, claim: Claim, state: VolumeState) -> str:
+        """Return the choice if a surviving disk has data that may be newer than the copies, or ""."""
+        command = f"sudo nodebake restore {claim.name}"
+        if state.is_inherited:
+            return (
+                f"its disk has the data of another claim, which may be newer. To use that data, run: {command} --copy"
+                f" {EXISTING}. To set it aside and use a copy, run: {command}"
+            )
+        try:
+            entries = listing.convert(node.ask(self.api, state.volume.node, "list-set-aside", claim.name)).entries
+        except AgentError:
+            if not downtime.is_outdated(self.api, state.volume):
+                raise
+            return ""  # version 0.4.0 keeps no data of deleted claims
+        deleted = [entry.name for entry in entries if entry.is_deleted and entry.uid == claim.uid]
+        if not deleted:
+            return ""
+        return (
+            f"the claim was deleted after etcd's backup, and {state.volume.node} still has its last data."
+            f" To use that data, run: {command} --copy {max(deleted)}"
+        )
+
+    def _obstacle(self, claim: Claim, copy: Copy) -> str:
+        """Return why the newest copy is not restored unasked, with the remedy, or ""."""
+        command = f"sudo nodebake restore {claim.name}"
+        if objection := self.found.objection(copy, self.targets):
+            return f"{objection.problem}. To see the choices, run: {command}"
+        remedy = f"To restore the copy {copy.describe()}, run: {command} --copy {copy.id}"
+        if not series.belongs_to(copy, claim.volume):  # another tenant's data, or a new claim's initial files
+            return f"its newest copy is of another claim with this name. {remedy}"
+        if copy.repository.is_retired and not self.trusts_retired_keys:
+            return f"only a retired key opens its copy. {remedy}"
+        return ""
+
+    def _restore(self, claim: Claim, state: VolumeState, copy: Copy) -> Outcome:
+        # Restored pods still have their old status. One without a workload must not be deleted if it only waits.
+        if state.pods or all(pod["metadata"].get("ownerReferences") for pod in claim.pods):
+            downtime.begin(self.api, [claim.name], self.again)
+        try:
+            report = restore.replace(self.api, claim.manifest, copy)
+        except AgentError:
+            downtime.end(self.api, [claim.name])  # the volume still counts as lost
+            raise
+        downtime.end(self.api, [claim.name])
+        return Outcome(claim.name, Fate.RESTORED, "\n".join([f"restored the copy {copy.describe()}", *report]))
+
+
+def _of_other_storage(claim: Claim) -> Outcome:
+    if any(kind in claim.volume["spec"] for kind in _EXTERNAL):
+        return Outcome(claim.name, Fate.IN_PLACE, "its data is on a storage server")
+    if claim.coverage.method == Method.OPTED_OUT:
+        return Outcome(claim.name, Fate.LEFT_OUT, "left out, because it is excluded from the backup")
+    reason = f"its volume is not local, so only you can tell whether its data has survived. If not, read {restore.PAGE}"
+    return Outcome(claim.name, Fate.MISSING, reason)
