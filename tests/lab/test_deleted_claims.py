@@ -18,7 +18,7 @@ def test_deleted_claims_are_set_aside_restored_and_freed(bake: Baker) -> None:
     with switched_on(bake, "deleted") as lab:
         install(lab)
         operator = Operator(lab, bake.project, has_plugin=True)
-        run_steps(operator, scale_down, delete_the_namespace, stop_as_printed, end_a_pod_with_scratch_space, free)
+        run_steps(operator, scale_down, delete_the_namespace, keep_the_claim, end_a_pod_with_scratch_space, free)
 
 
 def deploy(operator: Operator, node: str, replicas: int) -> None:
@@ -82,23 +82,16 @@ def delete_the_namespace(operator: Operator) -> None:
 
     deploy(operator, "control-1", 1)
     in_pod(operator, "db-0", "echo initial >/data/file")
-    follow_the_refusal(operator, "kubectl nodebake restore shop/data-db-0 --yes")
+    operator.run("kubectl nodebake restore shop/data-db-0 --yes")
     assert in_pod(operator, "db-0", SUM) == written["db-0"]
 
 
-def follow_the_refusal(operator: Operator, command: str) -> str:
-    """Run a restore between the commands that its first attempt prints, and return its output."""
-    refusal = operator.run(f"! {command}")
-    stop, start = ("; ".join(re.findall(r"(?m)^ +(kubectl .*)", part)) for part in refusal.split("After the restore"))
-    return operator.run(f"set -e; {stop}; {command}; {start}")
-
-
-def stop_as_printed(operator: Operator) -> None:
-    """The printed commands keep the claim, and leave the StatefulSet as it was."""
+def keep_the_claim(operator: Operator) -> None:
+    """A restore keeps a claim that scaling down would delete, and leaves the StatefulSet as it was."""
     state = f"{SHOP} get pvc/data-db-0 statefulset/db -o jsonpath='{{..uid}} {{..whenScaled}}'"
     before = operator.run(state)
     [replaced] = re.findall(r"replaced-\w+", operator.run("kubectl nodebake free --node control-1 --dry-run"))
-    follow_the_refusal(operator, f"kubectl nodebake restore shop/data-db-0 --copy {replaced} --yes")
+    operator.run(f"kubectl nodebake restore shop/data-db-0 --copy {replaced} --yes")
     assert in_pod(operator, "db-0", "busybox cat /data/file") == "initial\n"
     assert operator.run(state) == before
 

@@ -46,16 +46,12 @@ def save(operator: Operator) -> None:
 
 def restore_and_return(operator: Operator) -> None:
     in_pod(operator, "echo changed >/data/disk/file")
-    refusal = operator.run("! kubectl nodebake restore default/disk --yes")
-    assert "kubectl -n default scale deployment/files --replicas=0" in refusal, refusal
-
-    scale = "kubectl scale deployment/files --replicas"
-    by_hand = {2: lambda: operator.run(f"{scale}=0"), 4: lambda: operator.run(f"{scale}=1")}
-    output = operator.follow("restore-a-volume", "control-1", by_hand, NAMESPACE="default", CLAIM="disk")
+    output = operator.follow("restore-a-volume", "control-1", {3: None}, NAMESPACE="default", CLAIM="disk")
+    assert "stops and starts again: Deployment default/files" in output, output
     assert in_pod(operator, "busybox cat /data/disk/file") == "saved\n"
 
     [way_back] = re.findall("To get it back: (.*)", output)
-    operator.run(f"{scale}=0; {way_back} --yes; {scale}=1")
+    operator.run(f"{way_back} --yes")
     assert in_pod(operator, "busybox cat /data/disk/file") == "changed\n"
 
 
@@ -84,7 +80,7 @@ def inherit_the_volumes(operator: Operator) -> None:
     assert "default/disk" in remedy
     assert not operator.lab.kubectl("get", "pods", "--field-selector=status.phase=Running", "-o=name").stdout
 
-    operator.run(f"{remedy} --yes; kubectl delete pods -l app=files")
+    operator.run(f"{remedy} --yes")
     assert in_pod(operator, "busybox cat /data/disk/file /data/directory/file") == "changed\nsaved\n"
 
 
@@ -106,7 +102,7 @@ def lose_the_worker(operator: Operator) -> None:
     operator.run("kubectl cordon worker-1; kubectl taint node worker-1 repair=true:NoSchedule")
     for arguments in ("default/provisioned", "default/disk", "default/directory --empty"):
         operator.run(f"kubectl nodebake restore {arguments} --yes")
-    operator.run("kubectl uncordon worker-1; kubectl taint node worker-1 repair-; kubectl delete pods -l app=files")
+    operator.run("kubectl uncordon worker-1; kubectl taint node worker-1 repair-")
     assert in_pod(operator, "busybox grep '' /data/*/file") == "/data/disk/file:changed\n/data/provisioned/file:saved\n"
     wait_healthy(worker)
     lab.wait(lambda: not checks.items(lab, "jobs", "--all-namespaces"), 60, "all Jobs are deleted")

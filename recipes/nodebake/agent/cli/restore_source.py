@@ -17,7 +17,7 @@ from ..volumes.directory import EXISTING
 from ..volumes.recall import Kept
 from ..volumes.repository import Copy
 from ..volumes.restore import PAGE, VolumeState
-from ..volumes.set_aside import DELETED
+from ..volumes.set_aside import BEFORE, DELETED
 from ..volumes.survey import Record
 from ..volumes.swap import REPLACED
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 def is_on_a_node(copy_id: str) -> bool:
     """Return whether the value of --copy names data on a node, and not at the backup target."""
-    return copy_id.startswith((DELETED, REPLACED, "before-", EXISTING))
+    return copy_id.startswith((DELETED, REPLACED, BEFORE, EXISTING))
 
 
 def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeState | None) -> Kept | str | None:

@@ -18,6 +18,7 @@ from nodebake.protocol.types import Json
 
 from ..host.log import abbreviate, printable
 from ..kube.client import MERGE, Api, ApiError, get_object, try_call
+from ..kube.resources import NAMESPACE
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +80,7 @@ def require_replaceable(api: Api, pods: Sequence[Json], names: Collection[str]) 
 
 def stop(api: Api, names: Collection[str]) -> None:
     """End the pods of held volumes, and wait until they have shut down. Each pod gets its own grace period."""
-    pods = [pod for pod in find(api, names) if _controller(pod) or _has_started(pod)]
+    pods = list(filter(_controller, find(api, names)))
     for pod in pods:
         _end(api, pod)
     seconds = max((pod["spec"].get("terminationGracePeriodSeconds", 30) for pod in pods), default=0) + _LATE_S
@@ -155,9 +156,15 @@ def _without_new_pods(api: Api, namespace: str) -> Iterator[None]:
     """Have the API server refuse new pods. Controllers try again, after about as long as this has lasted."""
     quotas = f"/api/v1/namespaces/{namespace}/resourcequotas"
     limit = {"hard": {"pods": "0"}}
+    if namespace == NAMESPACE:  # a quota that was left behind would keep out the pods that finish the restore
+        yield
+        return
     try:
         with suppress(ApiError):  # without the quota, the pods only start later
-            try_call(api, "POST", quotas, {"metadata": {"name": _QUOTA}, "spec": limit})
+            # A backup leaves out the objects that have a controller.
+            uid = api.call("GET", f"/api/v1/namespaces/{namespace}")["metadata"]["uid"]
+            owner = {"apiVersion": "v1", "kind": "Namespace", "name": namespace, "uid": uid, "controller": True}
+            try_call(api, "POST", quotas, {"metadata": {"name": _QUOTA, "ownerReferences": [owner]}, "spec": limit})
             # A quota counts only once it has a status.
             api.call("PATCH", f"{quotas}/{_QUOTA}/status", {"status": {**limit, "used": {"pods": "0"}}}, kind=MERGE)
         yield

@@ -63,7 +63,7 @@ def inspect(name: str, path: str, bound_at: int) -> None:
     existing = next(place for place in (directory.path, *directory.path.parents) if place.exists())
     is_lost = directory.is_lost(bound_at)
     label = swap.whole_label(directory, bound_at)
-    replaced = {entry.name for kind in (swap.REPLACED, "before-") for entry in directory.work.glob(f"{kind}*")}
+    replaced = {entry.name for kind in (swap.REPLACED, set_aside.BEFORE) for entry in directory.work.glob(f"{kind}*")}
     if label and Entry(path, label).is_valid:
         replaced.add(label)  # to repeat the command
     usable_bytes = tree.usable_bytes(existing)

@@ -132,8 +132,9 @@ def _write(directory: Directory, source: str, aside: str) -> None:
     with pinned(without_links(directory.work), create=True) as work:
         draft = work / f"{_RECORD}.new"
         for path in (draft, work / _RECORD):
-            if path == draft or not path.is_symlink():
+            if path.is_dir() and not path.is_symlink():  # a pod has made it
                 run_checked("rm", "--recursive", "--force", "--one-file-system", str(path))
+        draft.unlink(missing_ok=True)
         draft.symlink_to(f"{source}/{aside}")
         draft.rename(work / _RECORD)
         files.fsync(work)

@@ -13,7 +13,7 @@ import sys
 import tarfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,11 @@ from typing import Any
 import pytest
 
 from nodebake.agent.host.system import System
-from nodebake.agent.volumes import on_node, watch
+from nodebake.agent.volumes import downtime, node, on_node, watch
 from nodebake.agent.volumes.directory import BusyError, Directory, LocalVolume
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
+from tests.lab.previous_release import PREVIOUS
 from tests.support import local_volumes
 
 pytestmark = pytest.mark.needs("root")
@@ -89,8 +90,17 @@ class Volume:
         on_node.inspect("pv", PATH, LONG_AGO)
         return json.loads(self.capfd.readouterr().out)
 
+    def run(self, program: Callable[[str, str, int], None], bound_at: int = LONG_AGO) -> None:
+        program("pv", PATH, bound_at)
+        assert json.loads(self.capfd.readouterr().out) == {}
+
     def replace(
-        self, files: dict[str, str] | None, subdirectory: str = "", earlier: str = "", end: bytes = b"e"
+        self,
+        files: dict[str, str] | None,
+        subdirectory: str = "",
+        earlier: str = "",
+        end: bytes = b"e",
+        label: str = "",
     ) -> Any:
         stream = io.BytesIO()
         with tarfile.open(fileobj=stream, mode="w") as tar:
@@ -99,7 +109,7 @@ class Volume:
                 member.size = len(text)
                 tar.addfile(member, io.BytesIO(text.encode()))
         self.monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stream.getvalue() + end)))
-        on_node.replace("pv", PATH, LONG_AGO, subdirectory, "e" if files else "", earlier)
+        on_node.replace("pv", PATH, LONG_AGO, subdirectory, "e" if files else "", earlier, label=label)
         return json.loads(self.capfd.readouterr().out)
 
 
@@ -123,6 +133,7 @@ def volume(
             system.path(f"{PATH}/lost+found").mkdir()
         monkeypatch.setattr(on_node, "System", lambda: system)
         monkeypatch.setattr(on_node, "_UNMOUNT_S", 0)
+        monkeypatch.setattr(on_node, "_LOCK_S", 0)
         yield Volume(system, monkeypatch, capfd)
     finally:
         subprocess.run(["umount", "--lazy", tmp_path], check=True)
@@ -299,6 +310,71 @@ def test_a_failure_does_not_release_a_lost_volume(volume: Volume) -> None:
     assert volume.seen_by_a_pod() is None
 
 
+def test_held_data_is_not_gone_and_returns_after_a_reboot(volume: Volume) -> None:
+    volume.fill(OLD)
+    volume.run(on_node.hold)
+    with pytest.raises(AgentError, match="has not finished"):
+        volume.replace(NEW, end=b"", label="copy")
+    volume.reboot()
+    assert "a restore that is not finished" in volume.problem(LONG_AGO)
+    assert volume.seen_by_a_pod() is None
+    assert not volume.inspect()["is_lost"]
+    for _ in range(2):
+        volume.run(on_node.release)
+        assert volume.seen_by_a_pod() == OLD
+    assert not volume.problem(LONG_AGO)
+
+
+def test_a_repeated_step_of_a_downtime_changes_nothing(volume: Volume) -> None:
+    volume.fill(OLD)
+    for _ in range(2):
+        volume.run(on_node.hold)
+        [aside] = volume.replace(NEW, label="copy")["replaced"]
+        assert volume.seen_by_a_pod() is None
+    assert volume.inspect()["restored"] == "copy"
+    assert list(volume.directory.work.glob("replaced-*")) == [Path(aside)]
+    volume.run(on_node.release)
+    assert volume.seen_by_a_pod() == NEW
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("volume", ["directory"], indirect=True)
+def test_version_0_4_ends_a_downtime_after_a_rollback(volume: Volume, tmp_path: Path) -> None:
+    PREVIOUS.extract(tmp_path / "0.4")
+    code = f"""
+import pathlib, sys
+sys.path.insert(0, "{tmp_path}/0.4/recipes")
+from nodebake.agent.cli.main import main
+from nodebake.agent.host.system import System
+from nodebake.agent.volumes import on_node
+on_node.System = lambda: System(pathlib.Path("{tmp_path}"))
+sys.exit(main(sys.argv[1:]))
+"""
+    volume.monkeypatch.setattr(node, "started", lambda _, __, words: nullcontext([sys.executable, "-c", code, *words]))
+    local = LocalVolume("pv", "worker-1", PATH, LONG_AGO)
+    volume.fill(OLD)
+    volume.run(on_node.hold)
+    volume.replace(NEW, label="copy")
+    assert downtime.is_outdated(None, local)
+    downtime._release(None, local)
+    assert volume.seen_by_a_pod() == NEW
+
+
+def test_the_end_of_a_downtime_does_not_release_a_lost_volume(volume: Volume) -> None:
+    volume.reboot()
+    volume.run(on_node.hold)
+    volume.run(on_node.release)
+    assert "is gone" in volume.problem(LONG_AGO)
+    assert volume.seen_by_a_pod() is None
+
+
+def test_the_end_of_a_downtime_does_not_release_inherited_data(inherited: Volume) -> None:
+    inherited.run(on_node.hold, LONG_AGO + 3600)
+    inherited.run(on_node.release, LONG_AGO + 3600)
+    assert "--copy existing" in inherited.problem(LONG_AGO + 3600)
+    assert inherited.seen_by_a_pod() is None
+
+
 def test_a_mounted_volume_and_a_second_restore_are_refused(volume: Volume) -> None:
     volume.fill(OLD)
     with volume.directory.locked(), pytest.raises(BusyError):
@@ -459,7 +535,7 @@ def test_a_directory_below_a_file_is_refused_before_anything_moves(volume: Volum
 @pytest.mark.parametrize("source", ["a copy", "replaced data"])
 def test_a_kill_at_any_step_loses_nothing_and_shows_no_mixture(volume: Volume, source: str, next_restore: str) -> None:
     seconds = itertools.count()
-    volume.monkeypatch.setattr(time, "strftime", lambda *_: str(next(seconds)))  # otherwise each new name takes 1 s
+    volume.monkeypatch.setattr(time, "strftime", lambda *_: f"{next(seconds):08}T000000Z")  # a new name takes 1 s
     for fatal_step in itertools.count():
         volume.replace(NEW)
         subprocess.run(["rm", "-rf", *volume.directory.work.glob("replaced-*")], check=True)
