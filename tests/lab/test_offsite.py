@@ -57,7 +57,9 @@ def restore_with_an_interruption(site: Site) -> None:
     print(output)
     assert "etcd is recovered" in output and f"{bank.CLAIM}: " in output
     site.plane.run("test", "-e", paths.SITE_RESTORE)
-    assert f"{bank.CLAIM}: restored the copy" in lost_site.follow_the_runbook(site, None)
+    output = lost_site.follow_the_runbook(site, None)
+    assert f"{bank.CLAIM}: restored the copy" in output
+    assert f"{bank.CLAIM}: the empty cluster's data is set aside" in output
     assert updates.releases(site.lab) == updates.built_releases(site.lab)
 
 
