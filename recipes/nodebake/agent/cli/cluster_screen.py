@@ -5,13 +5,15 @@ The headline comes last, because a console shows only the end of a long output.
 
 from __future__ import annotations
 
+import re
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from nodebake.protocol.tables import table
+from nodebake.protocol.tables import WIDTH, table
 
-from ..host.log import abbreviate
+from ..host.log import abbreviate, printable
 from ..status import terminal
 from ..status.overview import Application, Kind, Overview, Problem, Release
 from ..volumes import listing
@@ -19,6 +21,8 @@ from .machine_rows import MachineRow
 
 _MAX_APPLICATIONS = 10  # with more, only those that have a problem get a row
 _MAX_PROBLEMS = 5  # of each kind. Machines and backups already share entries, so all of theirs are shown
+_MAX_TEXT = 2000  # characters
+_COMMAND = re.compile(r"\b(?:kubectl|sudo|helm|nodebake) .*?(?=[.,;] |[`]|$)")
 
 
 def text(rows: Sequence[MachineRow], overview: Overview, *, colour: bool = False) -> str:
@@ -30,7 +34,7 @@ def text(rows: Sequence[MachineRow], overview: Overview, *, colour: bool = False
     if overview.notes:
         paragraphs.append(f"notes\n{table([[note] for note in overview.notes], indent=2)}")
     if overview.problems:
-        paragraphs.append(f"problems\n{table(_problem_rows(overview.problems), indent=2)}")
+        paragraphs.append("\n".join(["problems", *_problem_lines(overview.problems)]))
     headline = table([[_headline(overview)]])
     if colour:
         headline = terminal.verdict(headline, is_good=not overview.problems)
@@ -96,14 +100,27 @@ def _rough_age(time: datetime | None, now: datetime) -> str:
     return "under 2 h ago" if time and 0 <= (now - time).total_seconds() < 2 * 3600 else _age(time, now)
 
 
-def _problem_rows(problems: Sequence[Problem]) -> list[tuple[str, str]]:
-    rows: list[tuple[str, str]] = []
+def _problem_lines(problems: Sequence[Problem]) -> list[str]:
+    width = max(len(problem.kind) for problem in problems)
+    lines = []
     for kind in Kind:
         texts = [problem.text for problem in problems if problem.kind == kind]
         if len(texts) > _MAX_PROBLEMS and kind not in (Kind.MACHINE, Kind.BACKUP):
             texts[_MAX_PROBLEMS:] = [f"and {len(texts) - _MAX_PROBLEMS} more. To see all, add --json"]
-        rows += [(kind, text) for text in texts]
-    return rows
+        lines += [_wrapped(f"  {kind:{width}}  ", text) for text in texts]
+    return lines
+
+
+def _wrapped(label: str, text: str) -> str:
+    """Wrap a text beside its label. A command that fits a line stays on one line, so that it can be copied."""
+
+    def joined(command: re.Match[str]) -> str:
+        fits = len(label) + len(command[0]) + len("`.") < WIDTH
+        return command[0].replace(" ", "\0") if fits else command[0]
+
+    words = _COMMAND.sub(joined, printable(" ".join(text.split()), _MAX_TEXT))
+    wrapper = textwrap.TextWrapper(WIDTH, label, " " * len(label), break_on_hyphens=False)
+    return wrapper.fill(words).replace("\0", " ")
 
 
 def _headline(overview: Overview) -> str:

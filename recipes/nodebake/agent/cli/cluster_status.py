@@ -15,7 +15,7 @@ from ..host import generations
 from ..host.system import System
 from ..status import cluster_objects, terminal
 from ..status.overview import Kind, Overview, Problem
-from ..status.target import finished_generation, next_bundle_advice, pause_warnings
+from ..status.target import AFTER_RECOVERY, finished_generation, next_bundle_advice, pause_warnings
 from . import cluster_screen, machine_rows
 from .machine_rows import MachineRow
 
@@ -63,6 +63,9 @@ def read_overview(rows: Sequence[MachineRow]) -> Overview:
     system = System()
     overview = _read_applications(system, rows)
     texts = [cluster_objects.waiting(system), *pause_warnings(system), *cluster_objects.read_report(system).problems]
+    target = generations.record(system).target
+    if target and target.is_restored:
+        texts.append(" ".join(AFTER_RECOVERY))
     overview.problems += [Problem(Kind.CLUSTER, [], text) for text in texts if text]
     overview.problems += machine_rows.problems(rows)
     overview.problems.sort(key=lambda problem: list(Kind).index(problem.kind))

@@ -12,7 +12,6 @@ from ..etcd import client as etcd
 from ..etcd.member.recover import recover as recover_cluster
 from ..host import identity
 from ..host.system import System
-from ..restore import bundles
 from ..status.target import AFTER_RECOVERY
 from .requirements import require_etcd_key, require_root
 
@@ -25,18 +24,6 @@ def backup() -> None:
         print(f"Wrote {file}. A timer uploads it. To do that now: sudo nodebake backup upload")
     else:
         print(f"Wrote {file}. Copy it to a location outside the cluster.")
-
-
-def upload_backups(*, due: bool) -> None:
-    """Bring the backup target up to date. With `due`, some backups may wait for the claims."""
-    require_root()
-    system = System()
-    is_control_plane = identity.identity(system).role == "control-plane"
-    if newest := uploads.upload(system, bundles.upload if is_control_plane else None, may_wait=due):
-        summary = "" if due else "The backup target is up to date. "
-        print(f"{summary}The newest backup at the target is {newest.name}.")
-    else:
-        print("This machine has no backup yet. To write one: sudo nodebake backup")
 
 
 def download_backup(name: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import nullcontext
 from copy import deepcopy
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
@@ -134,6 +135,23 @@ def test_a_cluster_that_waits_for_its_restore_is_not_green(monkeypatch: pytest.M
     monkeypatch.setattr(cluster_objects, "waiting", lambda _: "an earlier installation was found")
     assert cluster_status.show(as_json=False, is_strict=True) == 1
     assert "an earlier installation" in capsys.readouterr().out
+
+
+def test_a_remedy_can_be_copied_from_one_line(cluster: Mock, capsys) -> None:
+    command = "kubectl nodebake restore namespace shop --keep-data"
+    for length in range(0, 40, 5):
+        cluster.overview = Overview([Problem(Kind.RELEASE, [], f"{'a ' * length}\x1b. Run: {command}. Then wait")])
+        cluster_status.show(as_json=False)
+        output = capsys.readouterr().out
+        assert command in output and "\x1b" not in output and max(map(len, output.splitlines())) <= 80
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_recovered_cluster_is_not_green_before_a_plan(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    record = ClusterRecord(target=replace(target_after("2"), is_restored=True))
+    monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
+    assert cluster_status.show(as_json=False, is_strict=True) == 1
+    assert "etcd was restored" in capsys.readouterr().out
 
 
 def test_strict_needs_the_cluster() -> None:
