@@ -19,10 +19,11 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from nodebake.agent.cli import parser
+from nodebake.agent.cli import parser, restore_claim
 from nodebake.agent.cli import restore as command
 from nodebake.agent.etcd import backup_target
 from nodebake.agent.etcd.backup_target import Target
@@ -31,7 +32,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
-from nodebake.agent.restore import interim, site_claims
+from nodebake.agent.restore import after_restore, interim, site_claims
 from nodebake.agent.restore.site_claims import Fate
 from nodebake.agent.volumes import (
     catalog,
@@ -66,6 +67,15 @@ pytestmark = [pytest.mark.built, pytest.mark.needs("root")]
 NODE = "worker-1"
 SHOP = "/api/v1/namespaces/shop"
 RESTRICTED = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+
+
+def pod_with(claim: str) -> Json:
+    return {
+        "nodeName": NODE,
+        "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
+        "containers": [{"name": "main", "image": "none", "securityContext": RESTRICTED}],
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
+    }
 
 
 @dataclass
@@ -141,13 +151,7 @@ class Site:
     def deploy(self, claim: str) -> Json:
         """Create a Deployment with two pods that use the claim, and return a pod."""
         labels = {"app": claim}
-        pod = {
-            "nodeName": NODE,
-            "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
-            "containers": [{"name": "main", "image": "none", "securityContext": RESTRICTED}],
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
-        }
-        template = {"metadata": {"labels": labels}, "spec": pod}
+        template = {"metadata": {"labels": labels}, "spec": pod_with(claim)}
         spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": template}
         deployment = {"metadata": {"name": claim}, "spec": spec}
         self.stand.admin.call("POST", "/apis/apps/v1/namespaces/shop/deployments", deployment)
@@ -157,8 +161,11 @@ class Site:
     def pods(self, claim: str) -> list[Json]:
         return list(self.stand.admin.items(f"{SHOP}/pods", labelSelector=f"app={claim}"))
 
+    def in_pod(self, claim: str, pod: Json) -> Path:
+        return self.system.path(f"/pods/{pod['metadata']['uid']}/volumes/kubernetes.io~local-volume/{claim}")
+
     def mount(self, claim: str, pod: Json) -> Path:
-        target = self.system.path(f"/pods/{pod['metadata']['uid']}/volumes/kubernetes.io~local-volume/{claim}")
+        target = self.in_pod(claim, pod)
         subprocess.run(["mount", "--mkdir", "--bind", self.directory(claim), target], check=True)
         return target
 
@@ -195,10 +202,47 @@ class Site:
         identity = Identity(self.stand.authority, self.stand.folder / f"{thread}.pem", user, "system:masters")
         return Api(self.stand.server, self.stand.authority.certificate, identity)
 
+    def start(self, kind: str, claim: str, **spec: object) -> str:
+        """Create a workload whose pod starts only if it can mount the claim. Return the workload's URL path."""
+        labels = {"app": claim, "user": kind.lower()}
+        pod = {**pod_with(claim), "restartPolicy": "Never" if kind == "Job" else "Always"}
+        manifest = {"metadata": {"name": f"{claim}-{kind.lower()}", "labels": labels}, "spec": pod}
+        collection = f"{SHOP}/pods"
+        if kind != "Pod":
+            manifest["spec"] = {"template": {"metadata": {"labels": labels}, "spec": pod}, **spec}
+            collection = f"/apis/{'batch' if kind == 'Job' else 'apps'}/v1/namespaces/shop/{kind.lower()}s"
+        if kind not in ("Pod", "Job"):
+            manifest["spec"]["selector"] = {"matchLabels": labels}
+        return f"{collection}/{self.stand.admin.call('POST', collection, manifest)['metadata']['name']}"
+
+    def act_as_kubelet(self, api: Api, pod: Json) -> None:
+        path = f"{SHOP}/pods/{pod['metadata']['name']}"
+        claim = pod["metadata"]["labels"]["app"]
+        if "deletionTimestamp" in pod["metadata"]:
+            subprocess.run(["umount", "--quiet", self.in_pod(claim, pod)], check=False)
+            api.call("DELETE", path, {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}})
+        elif pod["status"]["phase"] == "Pending" and self.directory(claim).exists():
+            self.mount(claim, pod)
+            status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+            api.call("PATCH", f"{path}/status", {"status": status}, kind=MERGE)
+
+    def wait_for_pods(self, claim: str, *texts: str) -> None:
+        """Wait until the claim's pods read these texts from their volumes. A pod that waits for it reads ""."""
+
+        def read(pod: Json) -> str:
+            with suppress(FileNotFoundError):
+                return (self.in_pod(claim, pod) / "file").read_text() if pod["status"]["phase"] == "Running" else ""
+            return ""
+
+        eventually(lambda: tuple(map(read, self.pods(claim))) == texts, f"the pods read {texts}")
+
     def run_pods(self, stop: threading.Event) -> None:
         with closing(self.connect("pods")) as api:
             while not stop.wait(0.2):
-                for pod in api.items("/api/v1/pods", fieldSelector="status.phase=Pending"):
+                for pod in api.items("/api/v1/pods", labelSelector="user"):
+                    with suppress(ApiError):
+                        self.act_as_kubelet(api, pod)
+                for pod in api.items("/api/v1/pods", fieldSelector="status.phase=Pending", labelSelector="!user"):
                     path = "/api/v1/namespaces/{namespace}/pods/{name}/status".format(**pod["metadata"])
                     with suppress(ApiError):
                         api.call("PATCH", path, {"status": {"phase": "Running"}}, kind=MERGE)
@@ -244,8 +288,11 @@ def running(binaries: Path, module_path: Path) -> Iterator[Site]:
 def site(running: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     volume_nodes.install(monkeypatch, running.system.root, running.programs, pods=True)
     monkeypatch.setattr(masters, "connect", lambda _, user: closing(running.connect(uuid.uuid4().hex, user)))
-    monkeypatch.setattr(command, "System", lambda: running.system)
-    monkeypatch.setattr(command, "local_content_service", lambda: None)
+    monkeypatch.setattr(restore_claim, "System", lambda: running.system)
+    monkeypatch.setattr(restore_claim, "local_content_service", lambda: None)
+    monkeypatch.setattr(command, "exit_on_signals", lambda: None)
+    for name in ("backups", "identity", "uploads"):  # the backup of etcd
+        monkeypatch.setattr(after_restore, name, Mock())
     yield running
     assert not list(running.stand.admin.items("/apis/batch/v1/jobs"))
 
@@ -256,25 +303,71 @@ def run(*words: str) -> None:
     command.restore(**parameters)
 
 
-def test_a_restore_needs_stopped_pods_and_a_confirmation_and_can_be_undone(
+def test_a_restore_stops_and_starts_the_workloads_after_a_confirmation(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    api = site.stand.admin
     copy = site.claim("db")
-    mount = site.mount("db", site.deploy("db"))
-    with pytest.raises(AgentError, match=r"(?s)scale deployment/db --replicas=0.*scale deployment/db --replicas=2"):
+    workloads = [site.start("StatefulSet", "db"), site.start("Deployment", "db")]
+    job = site.start("Job", "db", backoffLimit=0)
+    lone = site.start("Pod", "db")
+    site.wait_for_pods("db", *["changed"] * 4)
+    with pytest.raises(AgentError, match="kubectl -n shop delete pod db-pod"):
         run("shop/db", "--yes")
-    subprocess.run(["umount", mount], check=True)
+    api.call("DELETE", lone)
     monkeypatch.setattr(sys, "stdin", io.StringIO("n\n"))
     with pytest.raises(AgentError, match="not confirmed"):
         run("shop/db")
-    assert site.text("db") == "changed"
-    assert f"the copy {copy.describe()}" in capsys.readouterr().out
+    site.wait_for_pods("db", *["changed"] * 3)
+    plan = capsys.readouterr().out
+    assert f"the copy {copy.describe()}" in plan
+    assert "stops and starts again: Deployment shop/db-deployment" in plan
 
-    run("shop/db", "--yes", f"--copy={copy.id}")
-    assert site.text("db") == "saved"
-    [way_back] = re.findall("To get it back: kubectl nodebake restore (.*)", capsys.readouterr().out)
-    run(*way_back.split(), "--yes")
-    assert site.text("db") == "changed"
+    run("shop/db", "--yes")
+    site.wait_for_pods("db", *["saved"] * 3)
+    assert not api.call("GET", job)["status"].get("failed")
+    assert [api.call("GET", path)["metadata"]["generation"] for path in workloads] == [1, 1], "nothing was scaled"
+    assert not downtime.unfinished(api) and not list(api.items(f"{SHOP}/resourcequotas"))
+    assert after_restore.uploads.upload.called
+    api.call("DELETE", job, query={"propagationPolicy": "Background"})
+
+
+def test_an_interrupted_restore_can_be_given_up_or_finished(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(module: object, function: str) -> None:
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(module, function, Mock(side_effect=KeyboardInterrupt))
+            run("shop/cut", "--yes")
+        site.wait_for_pods("cut", "")
+
+    copy = site.claim("cut", is_of_0_4=True)
+    monkeypatch.setattr(after_restore, "after_restore", Mock())
+    site.start("Deployment", "cut")
+    site.wait_for_pods("cut", "changed")
+    interrupt(restore, "replace")
+    run("shop/cut", "--cancel", "--yes")
+    site.wait_for_pods("cut", "changed")
+
+    interrupt(downtime, "end")
+    [waiting] = site.pods("cut")
+    [(name, remedy)] = downtime.unfinished(site.stand.admin).items()
+    assert (name, remedy) == ("shop/cut", f"kubectl nodebake restore shop/cut --copy {copy.id}")
+    run(*remedy.split()[3:], "--yes")
+    site.wait_for_pods("cut", "saved")
+    assert site.pods("cut")[0]["metadata"]["uid"] != waiting["metadata"]["uid"], "it would sit in the kubelet's backoff"
+    assert len(list(Directory(site.system, "/srv/claims/cut").work.glob("replaced-*"))) == 1
+
+
+def test_a_claim_that_belongs_to_its_pod_is_refused(site: Site) -> None:
+    site.claim("scratch", is_of_0_4=True)
+    site.start("Deployment", "scratch")
+    site.wait_for_pods("scratch", "changed")
+    metadata = site.pods("scratch")[0]["metadata"]
+    owner = {"apiVersion": "v1", "kind": "Pod", "name": metadata["name"], "uid": metadata["uid"]}
+    patch = {"metadata": {"ownerReferences": [owner]}}
+    site.stand.admin.call("PATCH", restore.claim_path("shop/scratch"), patch, kind=MERGE)
+    with pytest.raises(AgentError, match="would be deleted with the pod"):
+        downtime.begin(site.stand.admin, ["shop/scratch"], "command")
+    assert site.text("scratch") == "changed"
 
 
 def test_the_restored_data_becomes_the_newest_copy(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
@@ -301,13 +394,19 @@ def test_a_copy_goes_to_a_new_claim_in_a_restricted_namespace_or_to_a_file(site:
     assert (tmp_path / "copy.tar").stat().st_mode & 0o077 == 0
 
 
-def test_the_plan_names_the_copy_of_an_earlier_claim(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    earlier = site.claim("recreated", is_of_0_4=True)
-    run("shop/recreated", "--dry-run")
-    assert "warning" not in capsys.readouterr().out
-    site.save_as_0_4("recreated", "another", site.directory("recreated"))
-    run("shop/recreated", "--dry-run")
-    assert f"add: --copy {earlier.id}" in capsys.readouterr().out
+def test_the_operator_chooses_once_between_the_claims_of_one_name(site: Site) -> None:
+    site.directory("first").mkdir(parents=True)
+    (site.directory("first") / "file").write_text("orders")
+    site.save_as_0_4("recreated", "deleted", site.directory("first"))
+    earlier = site.last_good("recreated")
+    blank = site.claim("recreated")
+    with pytest.raises(AgentError, match="only you can choose") as refusal:
+        run("shop/recreated", "--yes")
+    assert re.findall(r"--copy (\S+)", refusal.value.remedy) == [blank.id, earlier.id]
+    run("shop/recreated", "--yes", f"--copy={earlier.id}")
+    newest = site.last_good("recreated")
+    assert (newest.uid, newest.continues) == (blank.uid, "deleted")
+    assert site.copies().objection(newest, {}) is None
 
 
 @pytest.mark.parametrize("is_of_0_4", [False, True])
@@ -324,6 +423,7 @@ def test_a_damaged_repository_changes_nothing(site: Site, is_of_0_4: bool) -> No
         for pack, content in packs.items():
             pack.write_bytes(content)
     assert site.text(name) == "changed"
+    assert not downtime.unfinished(site.stand.admin)
 
 
 def settle(site: Site, copy: Copy) -> site_claims.Outcome:
