@@ -31,7 +31,21 @@ from typing import IO, Any
 
 COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "restore", "free", "images")
 CONTROLS = ("rollback", "reapply", "pause", "resume", "abort")
-FLAGS = ("--cluster", "--json", "--dry-run", "--yes", "--force", "--empty", "--debug", "--help")
+FLAGS = (
+    "--cluster",
+    "--json",
+    "--dry-run",
+    "--yes",
+    "--force",
+    "--with-data",
+    "--empty",
+    "--strict",
+    "--cancel",
+    "--keep-data",
+    "--keep-backups",
+    "--debug",
+    "--help",
+)
 OPTIONS = ("--without", "--accept-loss", "--accept-unstable", "--batch", "--timeout", "--canary", "--copy", "--as")
 WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")

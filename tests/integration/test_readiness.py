@@ -16,11 +16,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodebake.agent.controller import object_record
 from nodebake.agent.controller.charts import ledger, releases
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, STRATEGIC_MERGE, ApiError
 from nodebake.agent.kube.resources import NODES
-from nodebake.agent.update.coordinator import readiness, transitions
+from nodebake.agent.update.coordinator import newer_pods, readiness, transitions
 from nodebake.agent.update.coordinator.main import Coordinator
 from nodebake.agent.update.coordinator.rollout_configmap import RolloutConfigMap
 from nodebake.agent.update.coordinator.scheduler import HelmProgress
@@ -181,6 +182,33 @@ def test_a_crash_loop_does_not_finish_and_does_not_become_the_baseline(site: Sit
     readiness.record_baseline(site.system, site.target, held)
     site.start(held)
     site.run_until(f"are ready: {CRASHING}$")
+
+
+def test_no_pod_of_the_withdrawn_update_is_left_for_the_returned_data(site: Site) -> None:
+    """No earlier pod becomes ready while its database is held, so each rolling update would keep the newer pods."""
+    api = site.stand.admin
+
+    def images() -> set[tuple[str, str]]:
+        pods = api.items("/api/v1/namespaces/default/pods", labelSelector="app in (shop,db,agent,legacy,own)")
+        return {(pod["metadata"]["labels"]["app"], pod["spec"]["containers"][0]["image"]) for pod in pods}
+
+    paths = ("deployments/shop", "statefulsets/db", "daemonsets/agent", "deployments/own")
+    api.call("POST", f"{APPS}/deployments", workload("Deployment", "own", "good:2"))
+    api.call("PATCH", f"{APPS}/statefulsets/db", {"spec": {"replicas": 2}}, kind=MERGE)
+    for path in (*paths, "deployments/legacy"):
+        site.set_image(path, "good:2")
+    site.start(site.target)
+    site.run_until("^finished")
+    for path in paths:
+        site.set_image(path, "good:1")
+    added = "Deployment.apps default/legacy"
+    object_record.modify(site.stand.control_plane, lambda record: replace(record, removed=[added]))
+    consent = {added: object_record.get(api).entries[added].uid}
+
+    eventually(lambda: not newer_pods.end(api, "default", consent, ()), "the newer pods have ended")
+
+    assert {name for name, image in images() if image == "good:2"} == {"own"}
+    eventually(lambda: {("shop", "good:1"), ("db", "good:1"), ("agent", "good:1")} <= images(), "earlier pods wait")
 
 
 def test_pods_run_the_targets_digest_after_an_update_and_a_rollback(site: Site) -> None:

@@ -26,7 +26,7 @@ from nodebake.agent.controller.server_side_apply import ServerSideApply
 from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
-from nodebake.agent.update.command import node_files, removal_plan, volume_plan
+from nodebake.agent.update.command import earlier_data, node_files, removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, transitions
 from nodebake.builder.artifacts.node import any_images
@@ -196,9 +196,9 @@ def test_the_records_of_copies_outlast_the_rollback(site: Site) -> None:
     checkpoint.save(Kind.COPY, "default/data", {"id": "ab12", "text": "copy ab12", "stop": [], "start": []})
     site.update(deployment("copied"))
     site.roll_back()
-    assert volume_plan.rollback_advice(System(), first).endswith("restore default/data --copy ab12 --yes")
+    assert earlier_data.read(checkpoint) == {"default/data": earlier_data.EarlierData("copy ab12", "ab12")}
     checkpoint.forget_all(Kind.COPY)
-    assert volume_plan.rollback_advice(System(), first) == "" and checkpoint.has(Kind.BASE, "")
+    assert earlier_data.read(checkpoint) == {} and checkpoint.has(Kind.BASE, "")
 
 
 def test_a_key_stays_with_its_claim_through_rollbacks_and_updates(site: Site) -> None:
@@ -343,6 +343,21 @@ def test_a_correction_returns_after_two_failed_updates_and_no_upgrade_hook_runs(
     assert remaining["metadata"] == migration["metadata"] and site.secret("fixed", "back")
     assert "this plan keeps revision" in site.roll_back(), "a second rollback runs no hook"
     assert charts.statuses(site.stand, "fixed") == ["superseded", "superseded", "failed", "failed", "deployed"]
+
+
+def test_no_rollback_hook_runs_where_the_data_has_returned(site: Site) -> None:
+    """The hook would wait for a database that is held, or would migrate the earlier data back once more."""
+    hook = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: back, annotations: {helm.sh/hook: pre-rollback}}"
+    site.update(site.chart("returned", charts.SECRET, hook, values="word: old"))
+    site.update(site.chart("returned", charts.SECRET, hook, values="word: new"))
+    target, plan = site.plan_rollback()
+    assert plan.namespaces == {"returned"}
+    rollout = confirm_target(site.stand, site.folder, target, plan)
+    store(site.stand, replace(rollout, held_claims=["returned/data"]))
+    with charts.controller(site.stand, site.folder) as running:
+        running.until_true(lambda: not charts.update_waits_for(site.stand), "the plan is applied")
+    assert site.secret("returned", "app") == {"word": "old"}
+    assert not site.get("/api/v1/namespaces/returned/configmaps/back")
 
 
 def test_objects_return_to_their_live_values(site: Site) -> None:

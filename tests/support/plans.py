@@ -46,6 +46,7 @@ class Site:
         claims: The cluster's claims.
         describe_nodes: Replaces node_plan.describe().
         records: Generation number -> claim -> the undo record of its copy.
+        held: Replaces the result of downtime.unfinished().
     """
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
@@ -60,6 +61,7 @@ class Site:
         self.claims: list[Claim] = []
         self.describe_nodes = Mock(return_value=[])
         self.records: dict[int, dict[str, Json]] = {}
+        self.held: dict[str, str] = {}
         self._patch = patch
         self._blobs: dict[str, bytes] = {}
         self._etcd: dict[str, str] = {}
@@ -118,6 +120,8 @@ class Site:
             "etcd.client.Etcd": Mock(return_value=Mock(call=self._call_etcd)),
             "install.cluster_record._ask_control_planes": lambda system: [],
             "update.command.control.time": Mock(),
+            "update.command.data_rollback.masters": MagicMock(),
+            "update.command.data_rollback.Checkpoint": self._checkpoint,
             "update.command.machine_list.read": lambda system: MANIFEST,
             "update.command.main.backups": self.backups,
             "update.command.main.readiness": self.readiness,
@@ -134,6 +138,7 @@ class Site:
             "update.command.volume_plan.Checkpoint": self._checkpoint,
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,
+            "volumes.downtime.unfinished": lambda api: self.held,
         }
         for name, replacement in replacements.items():
             self._patch.setattr(f"nodebake.agent.{name}", replacement)
@@ -144,6 +149,7 @@ class Site:
         return Mock(
             read=lambda kind, reader: {title: reader.convert(content) for title, content in records.items()},
             save=lambda kind, title, content: records.setdefault(title, content),
+            forget=lambda kind, title: records.pop(title, None),
             forget_all=lambda kind: records.clear(),
         )
 

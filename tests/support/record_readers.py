@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import sys
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -186,11 +187,18 @@ def _cluster(system: System, api: Api) -> dict[str, Any]:
         "inventory record": inventory_configmap.get(api),
         "undo: base": checkpoint.base(),
         "undo: build": node_files.saved_objects(checkpoint).objects,
-        "undo: copies": volume_plan.rollback_advice(system, BUILD),
+        "undo: copies": _copies(system, checkpoint),
         "undo: release": [release.saved, release.outcome, release._saved_objects],
         "repository": survey.Record.read(api),
         "result of a copy": survey.Claim("a/b", CLAIM, api.call("GET", VOLUME), [], Mock()).result,
     }
+
+
+def _copies(system: System, checkpoint: Checkpoint) -> list[str]:
+    """Return the IDs of the copies from before an update."""
+    if hasattr(volume_plan, "rollback_advice"):  # 0.4.0
+        return re.findall("--copy (.*?) --yes", volume_plan.rollback_advice(system, BUILD))
+    return [record.id for record in volume_plan.earlier_data.read(checkpoint).values() if record.id]
 
 
 def plain(value: Any) -> Any:

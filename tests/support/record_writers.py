@@ -28,7 +28,8 @@ from nodebake.agent.install import changes, cluster_record, removed_logins, site
 from nodebake.agent.restore.bundles import Index
 from nodebake.agent.restore.progress import Progress
 from nodebake.agent.status.cluster_objects import Release
-from nodebake.agent.update.command import node_files, volume_plan
+from nodebake.agent.update.command import node_files
+from nodebake.agent.update.command.earlier_data import EarlierData
 from nodebake.agent.update.machine import activation
 from nodebake.agent.volumes import survey
 from nodebake.builder.model.files import File
@@ -169,7 +170,7 @@ class Writer:
         checkpoint = Checkpoint(self._api, BUILD)
         checkpoint.save(Kind.BASE, "", self._new(_SavedBase, inventory=self._system.text(paths.INVENTORY))._asdict())
         checkpoint.save(Kind.BUILD, "", self._new(node_files._SavedBuild)._asdict())
-        checkpoint.save(Kind.COPY, "a/copied", self._new(volume_plan._SavedCopy).document())
-        checkpoint.save(Kind.COPY, "a/not-copied", volume_plan._SavedCopy("NOT COPIED").document())
+        checkpoint.save(Kind.COPY, "a/copied", self._new(EarlierData).document())
+        checkpoint.save(Kind.COPY, "a/not-copied", EarlierData("NOT COPIED").document())
         secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "password"}}
         checkpoint.save(Kind.RELEASE, "a/b", self._new(release_rollback._SavedRelease, objects=[secret])._asdict())

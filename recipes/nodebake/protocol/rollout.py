@@ -207,7 +207,8 @@ class Rollout:
             machines go before the objects and releases, also in a rollback unless that removes Helm.
         absent: The machines other than workers that the operator has allowed to be offline.
         is_outdated: Whether the rollout was aborted because etcd had an old copy.
-        advice: The commands that restore volumes after a rollback, for the end of the operator's command.
+        advice: What a rollback has done with the data, for the end of the operator's command.
+        held_claims: NAMESPACE/CLAIM of the claims whose data a rollback has returned, until pods may use them.
     """
 
     manifest: str
@@ -254,6 +255,7 @@ class Rollout:
     absent: Sequence[str] = ()
     is_outdated: bool = False
     advice: str = ""
+    held_claims: Sequence[str] = ()
 
     def document(self) -> Json:
         """Return the JSON object for parse(). Its "state" is the name that operators and the plug-in know."""
@@ -339,6 +341,11 @@ class Rollout:
         return self.is_forced and self.has_blocked_objects
 
     @property
+    def held_namespaces(self) -> set[str]:
+        """The namespaces of `held_claims`."""
+        return {name.partition("/")[0] for name in self.held_claims}
+
+    @property
     def deadline(self) -> int:
         """The value of `waited` after which the current wait ends."""
         if self.waiting_for in (WaitingFor.CONFIRMATION, WaitingFor.PREPARATION, WaitingFor.COMMIT):
@@ -382,6 +389,7 @@ class Rollout:
             images={},
             blocked_drains=(),
             tried_impacts=(),
+            held_claims=self.held_claims[:1],
         )
 
 

@@ -185,6 +185,12 @@ def _add_update_command(commands: _Commands) -> None:
         help="with resume: delete a blocked drain's pods, or skip failed objects or unready workloads",
     )
     add(
+        "--with-data",
+        action="store_true",
+        help="with rollback: also return the claims that the update has changed to their earlier data."
+        " To leave a claim out, add --without NAMESPACE/CLAIM",
+    )
+    add(
         "--accept-loss",
         dest="accepted_losses",
         action="append",

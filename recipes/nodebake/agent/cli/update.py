@@ -23,6 +23,7 @@ def update(
     dry_run: bool,
     yes: bool,
     force: bool,
+    with_data: bool,
     batch_percent: int,
     timeout: int,
     canary_time: int,
@@ -44,6 +45,11 @@ def update(
     if (accepted_losses or accepted_workloads) and argument in ("pause", "resume", "abort", "rollback"):
         option = "--accept-loss" if accepted_losses else "--accept-unstable"
         raise UsageError(f"`nodebake update {argument}` has no {option}", "Use it with a bundle, or with reapply")
+    claims = [name for name in absent if "/" in name]
+    if (with_data or claims) and argument != "rollback":
+        option = "--with-data" if with_data else "--without NAMESPACE/CLAIM"
+        raise UsageError(f"only `nodebake update rollback` accepts {option}", "Remove the option")
+    machines = [name for name in absent if name not in claims]
     content = local_content_service()
     from ..update.command import control  # needs the package cryptography, which only control planes have
     from ..update.command import main as command
@@ -51,7 +57,16 @@ def update(
     exit_on_signals()
     system = System()
     options = command.Options(
-        dry_run, yes, batch_percent, timeout, canary_time, absent, accepted_losses, accepted_workloads
+        dry_run,
+        yes,
+        batch_percent,
+        timeout,
+        canary_time,
+        machines,
+        accepted_losses,
+        accepted_workloads,
+        with_data=with_data,
+        omitted_claims=claims,
     )
     has_succeeded = True
     try:

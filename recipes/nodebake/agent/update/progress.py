@@ -48,6 +48,10 @@ _PAUSE_REMEDY = (
     "`sudo nodebake update abort`, or apply a corrected update bundle. "
     f"See {paths.RUNBOOK}/the-update-went-wrong.md"
 )
+_HELD_CLAIMS = (
+    "The data is back, but its pods cannot start until the rollback continues. If `resume` is not possible, run on a "
+    "control plane: sudo nodebake update rollback"
+)
 _REBOOT_PAUSE_REMEDY = (
     "No more machines restart. On a control plane, continue with `sudo nodebake update resume`, or end the rollout "
     "with `sudo nodebake update abort`."
@@ -111,6 +115,8 @@ def as_lines(system: System, rollout: Rollout | None) -> list[str]:
         lines.append(f"no progress for {rollout.waited:.0f} s; timing out after {rollout.deadline} s")
     if rollout.state == RolloutState.PAUSED:
         lines.append(_REBOOT_PAUSE_REMEDY if rollout.is_reboot else _PAUSE_REMEDY)
+    if rollout.held_claims and not rollout.is_running:
+        lines.append(_HELD_CLAIMS)
     lines += next_bundle_advice(finished_generation(rollout.target or generations.record(system).target))
     age = _age_seconds(system)
     if age > _OUTDATED_S:

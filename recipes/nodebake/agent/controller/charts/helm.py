@@ -88,10 +88,13 @@ class Helm:
             finally:
                 self._prepare_rollback(release.title)
 
-    def roll_back(self, title: str, undo: Json) -> Outcome | None:
+    def roll_back(self, title: str, undo: Json, *, runs_hooks: bool = True) -> Outcome | None:
         """Return the release NAMESPACE/NAME to its undo record, and return ReleaseRollback.outcome.
 
         Only the chart's rollback hooks run. Existing definitions, claims and volumes keep their newer form.
+
+        Args:
+            runs_hooks: False if the data has returned. A hook would wait for a held claim, or migrate that data again.
 
         Raises:
             HelmError: Helm has failed, an object cannot be restored, or the release's records cannot be trusted.
@@ -102,6 +105,7 @@ class Helm:
             with self._following_up(title), rollback.prepared(self.consent) as revision:
                 self._keep_data(StoredRelease(self.api, title), "rollback")
                 options = ["--server-side=true", "--force-conflicts", "--history-max=0"]
+                options += [] if runs_hooks else ["--no-hooks"]
                 self._run(["rollback", records.name, str(revision), f"--namespace={records.namespace}", *options])
         except HelmError:
             raise

@@ -367,7 +367,8 @@ class ChartInstaller:
             if undo:
                 verb = "roll back"
                 log.info("rolling back the Helm release %s", title)
-                return helm.roll_back(title, undo)
+                has_earlier_data = rollout is not None and title.partition("/")[0] in rollout.held_namespaces
+                return helm.roll_back(title, undo, runs_hooks=not has_earlier_data)
             if release and (correction := self._correction(api, release)):
                 if correction["status"] == "deployed":
                     return Outcome(release.digest)

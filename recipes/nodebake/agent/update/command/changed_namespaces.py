@@ -36,7 +36,11 @@ def find(api: Api, desired: DesiredState, target: ClusterTarget, render: Rendere
     Args:
         removals: The titles of what the update removes. A delete hook or an operator may react to a removal.
     """
-    titles = [*_objects(api, desired, target), *_releases(api, desired, render), *removals]
+    return of([*_objects(api, desired, target), *_releases(api, desired, render), *removals])
+
+
+def of(titles: Iterable[str]) -> set[str]:
+    """Return the namespaces in which a change of these objects and releases may change data."""
     active = [name for name in titles if api_group(name) not in _PASSIVE_GROUPS and not name.startswith(_PASSIVE_KINDS)]
     return {match[1] for name in active if (match := re.search(r" ([^ /]+)/", name))}
 

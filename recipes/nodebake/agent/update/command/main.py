@@ -37,6 +37,7 @@ from ..coordinator import readiness, transitions
 from ..coordinator.rollout_configmap import RolloutConfigMap
 from ..machine import catch_up
 from . import (
+    confirmation,
     control,
     image_plan,
     machine_list,
@@ -49,12 +50,9 @@ from . import (
     volume_plan,
     way_back,
 )
+from .data_rollback import DataRollback, Scope
 from .fast_forward import FastForward
 from .offer import check_may_replace, kept_open, offered, remaining_rounds, require_offer, wait_until_prepared
-
-_RESTORE = "restore"
-_MAX_ADVICE = 20_000  # characters, because the rollout has to fit into a ConfigMap
-_LONG_ADVICE = "For the commands that restore volumes, see the plan, or run: kubectl nodebake update rollback --dry-run"
 
 
 @dataclass(frozen=True)
@@ -71,6 +69,8 @@ class Options:
         accepted_losses: Names of the CustomResourceDefinitions that may lose fields or stored versions.
         accepted_workloads: NAMESPACE/NAME of the unstable workloads that do not keep the way back from advancing.
         reinstalled: The namespaces whose missing applications may be installed from scratch.
+        with_data: A rollback returns the data of the claims that the update has changed.
+        omitted_claims: NAMESPACE/CLAIM of the claims that keep their present data nevertheless.
     """
 
     dry_run: bool
@@ -82,6 +82,8 @@ class Options:
     accepted_losses: Sequence[str] = ()
     accepted_workloads: Sequence[str] = ()
     reinstalled: Sequence[str] = ()
+    with_data: bool = False
+    omitted_claims: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -209,7 +211,7 @@ def reboot(system: System, content: Client, options: Options) -> bool:
                 print("The checks have passed. This was a dry run, so no machine was restarted.")
                 return True
             if not options.yes:
-                _ask_for_confirmation(action)
+                confirmation.ask(action)
             rollout = control.modify(
                 config_map, lambda stored: transitions.start(require_offer(stored, offer), offer.keys_begun)
             )
@@ -259,7 +261,8 @@ def _from_store(
         manifest = rounds[target.build.bundle]
         warnings = preflight.check_cluster(system, config_map.api, manifest, objects, has_new_keys=len(rounds) > 1)
     withdrawn, wanted = (node_files.facts(system, content, build) for build in (target.confirmed, target.build))
-    return _Proposal(target, rounds, objects, plan.describe_target(target, withdrawn, wanted), warnings)
+    changes = plan.describe_target(target, withdrawn, wanted, with_data=options.with_data)
+    return _Proposal(target, rounds, objects, changes, warnings)
 
 
 def _new_rollout(system: System, rounds: Mapping[str, UpdateRound], options: Options) -> Rollout:
@@ -302,9 +305,16 @@ def _propose(
         images = image_plan.create(system, reports[offer.leader].phase, config_map.confirmed)
         obstacle = way_back.obstacle(target, proposal.objects, reports, partial(node_files.facts, system, content))
         has_records = target.way_back is None or removal_plan.has_checkpoint(system, target.way_back)
-        volumes = _volume_plan(system, proposal, offer, objects.namespaces | images.namespaces)
-        advice = "" if volumes else volume_plan.rollback_advice(system, target.build)
-        volume_lines = volumes.describe() if volumes else advice.splitlines()
+        namespaces = objects.namespaces | images.namespaces
+        volumes = None
+        data = None
+        if target.is_rollback:
+            scope = Scope(namespaces, options.omitted_claims, has_images=bool(images.images))
+            data = DataRollback(system, _current_target(system, config_map), target, scope)
+            volume_lines = data.describe(with_data=options.with_data)
+        else:
+            volumes = _volume_plan(system, proposal, offer, namespaces)
+            volume_lines = volumes.describe()
         node_lines = node_plan.describe(system, rounds[0].roles, reports, _removed_kubelets(system, proposal))
         way_back_lines = way_back.describe(target, obstacle, has_records=has_records)
         for line in (*images.lines, *volume_lines, *node_lines, *way_back_lines):
@@ -315,17 +325,22 @@ def _propose(
         needs_id = proposal.fast_forward is not None and proposal.fast_forward.id_to_type
         typed_id = control.ask(descent.PROMPT) if needs_id else ""
         has_agreed = bool(obstacle) and way_back.confirm_loss(_current_target(system, config_map), target)
+        with_data = options.with_data
+        offers_data = data is not None and data.is_possible and not (with_data or options.yes)
         if objects.returning or any(report.loosened for report in reports.values()):
-            _ask_to_restore(action)
+            with_data |= confirmation.ask_to_restore(action, offers_data=offers_data)
         elif not (options.yes or needs_id or has_agreed):
-            _ask_for_confirmation(action)
+            with_data |= confirmation.ask(action, offers_data=offers_data)
+        if data and not with_data:
+            data.check_without_data()
         require_offer(config_map.read(), offer)
         if volumes:
             with kept_open(config_map, offer):
-                volumes.copy(target)
+                volumes.copy(_current_target(system, config_map), target)
             require_offer(config_map.read(), offer)
             volumes.conclude(_current_target(system, config_map), target)
-        readiness.record_baseline(system, _current_target(system, config_map), target)
+        if not (data and data.held):  # pods that wait for held claims must not count as already down
+            readiness.record_baseline(system, _current_target(system, config_map), target)
         print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
         if proposal.fast_forward:
             proposal.fast_forward.commit(typed_id)
@@ -339,10 +354,14 @@ def _propose(
         stored_bundles.keep(content, target, has_peers=_has_peers(system, options))
         objects.record_reinstallations(system)
         keys_begun = rounds[0].keys.number if offer.has_bundle else offer.keys_begun
+        if data and with_data:  # last, because the downtime begins here
+            with kept_open(config_map, offer):
+                data.carry_out()
 
         def begin(stored: Rollout | None) -> Rollout:
-            result = advice if len(advice) <= _MAX_ADVICE else _LONG_ADVICE
-            confirmed = replace(require_offer(stored, offer), images=images.images, advice=result)
+            confirmed = replace(require_offer(stored, offer), images=images.images)
+            if data:
+                confirmed = replace(confirmed, advice="" if with_data else data.advice, held_claims=data.held)
             begun = transitions.start(confirmed, keys_begun, removes_helm=image_plan.removes_helm(system))
             return transitions.confirm(begun, objects.announced, objects.revision)
 
@@ -362,27 +381,7 @@ def _removed_kubelets(system: System, proposal: _Proposal) -> set[str]:
 
 def _volume_plan(
     system: System, proposal: _Proposal, offer: Rollout, namespaces: Collection[str]
-) -> volume_plan.VolumePlan | None:
-    """Return None for a rollback, which takes no copies."""
-    if offer.is_rollback:
-        return None
+) -> volume_plan.VolumePlan:
     rotates_keys = offer.has_bundle and list(proposal.rounds.values())[-1].keys.number > offer.keys_finished
     revokes = proposal.fast_forward is not None and proposal.fast_forward.revokes
     return volume_plan.VolumePlan(system, namespaces, is_urgent=rotates_keys or revokes)
-
-
-def _ask_for_confirmation(action: str) -> None:
-    if control.ask(f"{action.capitalize()}? [y/N] ") not in ("y", "yes"):
-        raise UpdateError(
-            f"cannot {action}: the plan was not confirmed",
-            "Run the command again, and answer y or add --yes",
-        )
-
-
-def _ask_to_restore(action: str) -> None:
-    prompt = f"This plan brings back Secrets, permissions or settings. To {action}, type {_RESTORE}: "
-    if control.ask(prompt) != _RESTORE:
-        raise UpdateError(
-            f"cannot {action}: nobody has confirmed the Secrets, permissions and settings that return",
-            f"Run the command again, and type {_RESTORE}. --yes is not enough",
-        )

@@ -50,13 +50,16 @@ def describe(
     return lines
 
 
-def describe_target(target: ClusterTarget, withdrawn: Facts | None, wanted: Facts | None) -> list[str]:
+def describe_target(
+    target: ClusterTarget, withdrawn: Facts | None, wanted: Facts | None, *, with_data: bool = False
+) -> list[str]:
     """Return the first lines of a plan that needs no new bundle."""
     lines = [f"target: generation {target.build.number}"]
     if target.is_rollback:
         lines += _reversible_changes(withdrawn, wanted)
         lines.append(f"credentials, accounts, members and network stay those of generation {target.confirmed.number}")
-        lines.append("etcd and volumes keep their data, and migrated data stays migrated")
+        if not with_data:
+            lines.append("etcd and volumes keep their data, and migrated data stays migrated")
         if not target.keeps_objects:
             lines.append("unready pods that keep a StatefulSet from rolling back are deleted")
     if target.keeps_objects and target.is_rollback:

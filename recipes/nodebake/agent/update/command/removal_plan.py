@@ -54,7 +54,7 @@ class RemovalPlan:
         returning: Titles of the Secrets and permissions that a rollback brings back. They need their own confirmation.
         repairs: Title -> object, for the repairs of a rollback. See save_repairs().
         revision: etcd's revision before the comparison.
-        namespaces: The namespaces in which an update may change data.
+        namespaces: The namespaces in which the update, or the update that a rollback undoes, may change data.
         reinstalled: The applications that are gone, and that the plan installs from scratch.
     """
 
@@ -122,6 +122,8 @@ class RemovalPlan:
         record = object_rollback.record_after(object_record.get(self._api), base, rollback.objects)
         used = {name for release in rollback.releases.values() for name in release.saved.titles}
         self._add_removals(record.entries, set(record.removed) - used)
+        releases = [f"{consent.RELEASE}{title}" for title in rollback.releases]
+        self.namespaces = changed_namespaces.of([*rollback.objects, *releases, *self.announced])
         if first := [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]:
             self._add_line(f"removed first, so that they cannot block the rollback: {', '.join(first)}")
 

@@ -1,58 +1,31 @@
-"""Copy the claims that an update may change, and tell a rollback's operator how to get their data back.
-
-Each copy gets an undo record with the commands that restore it. So a rollback needs no answer from the backup target,
-and the commands name the workloads and replicas to which the rollback returns.
-"""
+"""Keep the data of the claims that an update may change, so that a rollback can return it (data_rollback.py)."""
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterator
+from datetime import UTC, datetime
 
 from nodebake.protocol import paths
-from nodebake.protocol.claims import Method, is_active
+from nodebake.protocol.claims import Method
 from nodebake.protocol.errors import AgentError, UpdateError
 from nodebake.protocol.target import Build, ClusterTarget
 from nodebake.protocol.typed_json import UnreadableRecord
-from nodebake.protocol.types import Json
 
-from ...controller.checkpoint import Checkpoint, Kind, undo_reader
+from ...controller.checkpoint import Checkpoint, Kind
 from ...etcd import backup_target
 from ...host.identity import identity
 from ...host.log import printable, short_reason
 from ...host.system import System
 from ...kube import masters
-from ...volumes import restore, save, survey
-from ...volumes.moment import Outcome
-from . import control
+from ...volumes import before_update, survey
+from ...volumes.directory import LocalVolume
+from ...volumes.survey import Claim
+from . import control, earlier_data
+from .earlier_data import EarlierData
 
 _CONTINUE = "continue"
-
-
-class _SavedCopy(NamedTuple):
-    """The undo record of the kind COPY.
-
-    Attributes:
-        text: Describes the copy, or says that there is none.
-        id: The ID of the copy, or "".
-        stop: The commands that stop the claim's workloads.
-        start: The commands that start those workloads again.
-        node: The only control plane that can reach the copy, or "".
-    """
-
-    text: str
-    id: str = ""
-    stop: Sequence[str] = ()
-    start: Sequence[str] = ()
-    node: str = ""
-
-    def document(self) -> Json:
-        """Return the fields for JSON. To Nodebake 0.4, a key that is present has a value."""
-        return {name: value for name, value in self._asdict().items() if value}
-
-
-_SAVED_COPY = undo_reader(_SavedCopy)
 
 
 class VolumePlan:
@@ -66,51 +39,65 @@ class VolumePlan:
     def __init__(self, system: System, namespaces: Collection[str], *, is_urgent: bool) -> None:
         self._system = system
         self._is_urgent = is_urgent
+        self._has_target = bool(system.exists(paths.BACKUP_TARGET))
         with masters.connect(system) as api:
-            self._claims = survey.read(api, bool(system.exists(paths.BACKUP_TARGET)))
-        self._affected = [claim for claim in self._claims if claim.name.partition("/")[0] in namespaces]
-        self._chosen = [claim for claim in self._affected if claim.is_covered]
-        self._outcomes: dict[str, Outcome] = {}
+            self._claims = survey.read(api, True)  # a clone needs no target
+        self._affected = [claim for claim in self._claims if claim.namespace in namespaces]
+        self._chosen = [claim for claim in self._affected if self._can_keep(claim)]
+        self._attempted: Collection[str] = ()
+        self._outcomes: dict[str, before_update.Outcome] = {}
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
         uncovered = defaultdict(list)
         for claim in self._claims:
-            if claim.coverage.reason:
+            if not self._has_target and claim.coverage.method != Method.OPTED_OUT:
+                uncovered["the cluster has no backup target"].append(claim.name)
+            elif claim.coverage.reason:
                 uncovered[claim.coverage.reason].append(claim.name)
         for reason, names in uncovered.items():
             yield f"warning: no backup covers {', '.join(names)}: {reason}"
-        if names := [claim.name for claim in self._affected if not claim.is_covered]:
+        kept = () if self._is_urgent and not self._has_target else self._names
+        if names := [claim.name for claim in self._affected if claim.name not in kept]:
             yield f"WARNING: not copied, so nothing can undo what this update does to the data: {', '.join(names)}"
-        if self._is_urgent and self._chosen:
+        if self._is_urgent and kept:
             yield (
                 "WARNING: this update revokes credentials or rotates keys, so it does not wait for copies. To take them"
                 f" first, decline the plan, and run: kubectl nodebake backup volumes {' '.join(self._names)}"
             )
+        if self._is_urgent:
             return
+        verb = "copied first" if self._has_target else "cloned first on its node"
         for claim in self._chosen:
             if claim.coverage.method == Method.COMMAND:
-                yield f"copied first, with its application's command: {claim.name}"
+                yield f"{verb}, with its application's command: {claim.name}"
             else:
-                yield f"copied first, with a short pause if its files keep changing: {claim.name}"
+                yield f"{verb}, with a short pause if its files keep changing: {claim.name}"
 
-    def copy(self, target: ClusterTarget) -> None:
-        """Take the copies, and print the outcomes."""
+    def copy(self, current: ClusterTarget, target: ClusterTarget) -> None:
+        """Take the clones and the copies, and print the outcomes."""
+        way_back = target.way_back
+        if way_back and not _begins_again(current, way_back):
+            self._attempted = self._recorded(way_back)
         if self._is_urgent or not self._chosen:
             return
-        for outcome in save.save(self._system, self._names, before=target.build.number):
-            if isinstance(outcome, Outcome):  # objects have undo records of their own
-                self._outcomes[outcome.name] = outcome
-            print(printable(outcome.describe(), 2000))
+        number = way_back.number if way_back else None
+        for outcome in before_update.take(
+            self._system, self._names, number, target.build.number, attempted=self._attempted
+        ):
+            self._outcomes[outcome.name] = outcome
+            for line in outcome.describe().splitlines():
+                print(printable(line, 2000))
 
     def conclude(self, current: ClusterTarget, target: ClusterTarget) -> None:
-        """Ask the operator if a copy has failed or was skipped, and record the copies for a rollback.
+        """Ask the operator if a claim has neither a clone nor a copy, and record both for a rollback.
 
         Raises:
             UpdateError: The operator does not go on.
         """
-        failed = [name for name, outcome in self._outcomes.items() if outcome.problem]
-        if missing := self._names if self._is_urgent else failed:
+        missing = [name for name in self._names if name not in self._attempted and not self._is_kept(name)]
+        expects_clones = target.way_back and not self._is_urgent
+        if missing and (self._has_target or expects_clones):
             _ask_to_continue(f"there is no new, consistent copy of {', '.join(missing)}")
         if target.way_back is None:
             return
@@ -123,22 +110,56 @@ class VolumePlan:
     def _names(self) -> list[str]:
         return [claim.name for claim in self._chosen]
 
+    def _can_keep(self, claim: Claim) -> bool:
+        return claim.is_covered and (self._has_target or LocalVolume.of(claim.volume) is not None)
+
+    def _is_kept(self, name: str) -> bool:
+        outcome = self._outcomes.get(name)
+        return outcome is not None and bool(outcome.clone or outcome.copy)
+
+    def _recorded(self, way_back: Build) -> set[str]:
+        """Return the claims that an earlier attempt may have migrated."""
+        try:
+            with masters.connect(self._system) as api:
+                records = earlier_data.read(Checkpoint(api, way_back))
+        except UnreadableRecord as error:  # the records stay, so their clones must stay too
+            print(f"WARNING: {error}")
+            return set(self._names)
+        return {name for name, record in records.items() if not record.has_returned}
+
     def _record(self, current: ClusterTarget, way_back: Build) -> None:
-        """Record each chosen claim, also without a copy: after a failed update, a later copy may have migrated data."""
+        """Record each claim, also without a copy: after a failed update, a later copy may have migrated data."""
         with masters.connect(self._system) as api:
             checkpoint = Checkpoint(api, way_back)
-            is_rolling_back = current.is_rollback and not current.is_finished  # it may be waiting for these copies
-            if current.build.generation == way_back.generation and not is_rolling_back:
-                checkpoint.forget_all(Kind.COPY)  # the cluster has run on since an earlier attempt
-            for claim in self._chosen:
-                if copy := claim.name in self._outcomes and self._outcomes[claim.name].copy:
-                    stop, start = restore.stop_commands(api, list(filter(is_active, claim.pods)))
-                    # The other control planes may lack a mounted disk.
-                    node = identity(self._system).node if backup_target.mount_point(self._system) else ""
-                    record = _SavedCopy(f"copy {copy.describe()}", copy.id, stop, start, node)
-                else:
-                    record = _SavedCopy(f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}")
-                checkpoint.save(Kind.COPY, claim.name, record.document())
+            if _begins_again(current, way_back):
+                checkpoint.forget_all(Kind.COPY)
+            for claim in self._affected:
+                if claim.name not in self._attempted and claim.coverage.method != Method.OPTED_OUT:
+                    if current.is_rollback:  # its data may have returned
+                        checkpoint.forget(Kind.COPY, claim.name)
+                    checkpoint.save(Kind.COPY, claim.name, self._record_of(claim).document())
+
+    def _record_of(self, claim: Claim) -> EarlierData:
+        if not self._is_kept(claim.name):
+            text = f"NOT COPIED. Its last good copy was {claim.result.last_good or 'unknown'}"
+            return EarlierData(text, time=time.time())
+        outcome = self._outcomes[claim.name]
+        # The other control planes may lack a mounted disk.
+        is_local = outcome.copy and backup_target.mount_point(self._system)
+        return EarlierData(
+            text=f"its data of {datetime.fromtimestamp(outcome.time, UTC):%Y-%m-%d %H:%M:%S} UTC",
+            id=outcome.copy.id if outcome.copy else "",
+            node=identity(self._system).node if is_local else "",
+            clone=outcome.trace.clone,
+            fingerprint=outcome.trace.fingerprint,
+            time=outcome.time,
+        )
+
+
+def _begins_again(current: ClusterTarget, way_back: Build) -> bool:
+    """Return whether the cluster has run on at the way back, so that the records of earlier attempts are outdated."""
+    is_rolling_back = current.is_rollback and not current.is_finished  # it may be waiting for the recorded data
+    return current.build.generation == way_back.generation and not is_rolling_back
 
 
 def _ask_to_continue(problem: str) -> None:
@@ -148,39 +169,3 @@ def _ask_to_continue(problem: str) -> None:
             f"Nothing was updated. Fix the cause, and run the command again. Or type {_CONTINUE} when it asks:"
             " --yes is not enough",
         )
-
-
-def rollback_advice(system: System, build: Build) -> str:
-    """Return the copies that belong to a build, with the commands that restore them, or "" if there are none.
-
-    Raises:
-        ApiError: The API server refuses to list the undo records.
-        OSError: The API server does not answer.
-    """
-    try:
-        with masters.connect(system) as api:
-            records = Checkpoint(api, build).read(Kind.COPY, _SAVED_COPY)
-            # Version 0.4.0 has recorded commands that can delete claims, and the update may have changed the policy.
-            commands = {name: restore.keeping_claims(api, copy.stop, copy.start) for name, copy in records.items()}
-    except UnreadableRecord as error:  # advice must not stop a rollback
-        return f"A rollback restores no volume, and cannot name the copies from before the update: {error}"
-    if not records:
-        return ""
-    by_workloads: dict[tuple[str, ...], dict[str, _SavedCopy]] = defaultdict(dict)
-    for name, record in sorted(records.items()):
-        by_workloads[tuple(record.stop or [name])][name] = record
-    lines = [
-        "A rollback restores no volume. To return one to its data from before the update, run its commands after the"
-        " rollback has finished or paused. They set the present data aside, with all changes since the copy:"
-    ]
-    for group in by_workloads.values():
-        stop, start = commands[next(iter(group))]
-        lines += [f"  # {name}: {record.text}" for name, record in group.items()]
-        restores = [_restore_command(name, record) for name, record in group.items() if record.id]
-        lines += [f"  {command}" for command in (*stop, *restores, *start)]
-    return "\n".join(lines)
-
-
-def _restore_command(name: str, record: _SavedCopy) -> str:
-    command = f"kubectl nodebake restore {name} --copy {record.id} --yes"
-    return f"{command} --node {record.node}" if record.node else command

@@ -27,7 +27,7 @@ from ...host.crypto import verify_manifest
 from ...host.log import printable
 from ...host.system import System
 from ...kube import events
-from . import commit, drain, key_rotation, scheduler, transitions
+from . import commit, drain, held_claims, key_rotation, scheduler, transitions
 from .evicted_pods import EvictedPods
 from .lease import TAKEOVER_S, Lease, LeaseLost
 from .readiness import WorkloadCheck
@@ -284,6 +284,8 @@ class Coordinator:
             return seen
         if rollout.restores_objects and self._manifest:
             pending = commit.unapplied_objects(self._api, rollout, self._manifest[1])
+            if rollout.held_claims and not rollout.images and (not pending or rollout.skips_objects):
+                return self._release_claims(rollout, seen)
             return replace(seen, pending=pending, helm=commit.helm_progress(self._api, rollout))
         if self._zones is None:
             self._zones = drain.zones(self._api)
@@ -339,6 +341,8 @@ class Coordinator:
         pending = self._continue("revoke", lambda: commit.revoke(self._system, rollout))
         if unapplied and not rollout.skips_objects:
             return replace(seen, pending=unapplied, helm=commit.helm_progress(self._api, rollout), can_skip=True)
+        if rollout.held_claims:
+            return self._release_claims(rollout, seen)
         if pending := pending or key_rotation.blocker(self._api, manifest.keys, seen.reports):
             return replace(seen, pending=pending)
         readiness = self._workloads.observe(rollout)
@@ -346,6 +350,11 @@ class Coordinator:
             pending = self._continue("keys", lambda: commit.finish_keys(self._system, rollout, manifest))
             seen = replace(seen, completed=self._completed["keys"])
         return replace(seen, pending=pending, readiness=readiness)
+
+    def _release_claims(self, rollout: Rollout, seen: Observation) -> Observation:
+        if pending := held_claims.release(self._system, rollout):
+            return replace(seen, pending=pending, can_skip=True)
+        return replace(seen, pending="the pods are starting with the returned data", has_released_claims=True)
 
     def _continue(self, name: str, begin: Callable[[], Iterator[str]]) -> str:
         """Work until the step's time is used up. Return what is left, or ""."""

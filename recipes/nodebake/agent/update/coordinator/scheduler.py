@@ -60,6 +60,7 @@ _NOT_REBOOTED = {
 }
 _FORCE_REMEDY = "regardless of disruption budgets and grace periods: sudo nodebake update resume --force"
 _SKIP_REMEDY = "To finish without the unapplied objects, and postpone the removals: sudo nodebake update resume --force"
+_FORCED_CLAIMS = "That also lets pods use the returned data, which the newer code may then change again"
 _UNDO_REMEDY = "To undo the update: sudo nodebake update rollback"
 _REPEAT_REMEDY = "To run the hooks again: sudo nodebake update resume"
 _FINISH_REMEDY = "To finish without these workloads, and postpone the removals: sudo nodebake update resume --force"
@@ -117,6 +118,7 @@ class Observation:
         readiness: Observed last in the state VERIFYING. With unready workloads, `pending` is about the round's keys.
         warning: What the state COMMITTING has left unapplied or has failed to remove, or "".
         missing_pods: The evicted Pods of the cluster file that are not created again yet, each with the reason.
+        has_released_claims: Whether pods can use Rollout.held_claims now.
         error: Why the coordinator cannot observe the cluster, or "".
         elapsed: Seconds since the stored rollout was written.
         now: Seconds since 1970. Only the start of a round is marked with it.
@@ -136,6 +138,7 @@ class Observation:
     readiness: Readiness = field(default_factory=Readiness)
     warning: str = ""
     missing_pods: Sequence[str] = ()
+    has_released_claims: bool = False
     error: str = ""
     elapsed: float = 0
     now: float = 0
@@ -149,7 +152,8 @@ class _Wait(NamedTuple):
 def advance(rollout: Rollout, seen: Observation) -> Rollout:
     """Return the rollout after one step. It has made progress, or it waits with a message and a deadline."""
     assignments = {name: step for name, step in rollout.assignments.items() if name not in seen.released}
-    current = replace(rollout, assignments=assignments)
+    held_claims = () if seen.has_released_claims else rollout.held_claims
+    current = replace(rollout, assignments=assignments, held_claims=held_claims)
     if seen.error:
         message = seen.error if current.state in WORKING_STATES else current.message
         # A shorter deadline may have passed already, and then one failed request would end a long wait.
@@ -161,7 +165,8 @@ def advance(rollout: Rollout, seen: Observation) -> Rollout:
     if not result.is_active:
         return replace(result, waiting_for=WaitingFor.NOTHING, waited=0)
     has_moved = (result.state, result.assignments) != (rollout.state, rollout.assignments)
-    if has_moved or _is_downloading(result, seen) or result.restores_objects != rollout.restores_objects:
+    has_moved |= result.restores_objects != rollout.restores_objects or seen.has_released_claims
+    if has_moved or _is_downloading(result, seen):
         return replace(result, waited=0)
     completed = _count_completed(result, seen)
     if completed > result.most_completed.get(result.waiting_for, 0):
@@ -285,7 +290,9 @@ def _pass_deadline(rollout: Rollout, seen: Observation) -> Rollout:
     if rollout.state == RolloutState.OFFERED:
         message = f"aborted: the update was not started within {rollout.deadline} s of the machines' last progress"
         return move(rollout, Trigger.PROBLEM, message)
-    if rollout.restores_objects and seen.helm.is_hook_running and not rollout.skips_objects:  # a drain would kill it
+    # A drain would kill a hook. And the machines may go back to a version of Nodebake that releases no claims.
+    holds_machines = seen.helm.is_hook_running or (rollout.held_claims and not rollout.images)
+    if rollout.restores_objects and holds_machines and not rollout.skips_objects:
         if rollout.waited <= rollout.timeout:
             return rollout
         return _pause_for_objects(rollout, f"paused after {rollout.timeout} s: {rollout.message}", seen)
@@ -322,8 +329,9 @@ def _pause_for_objects(rollout: Rollout, reason: str, seen: Observation) -> Roll
         reason += f"; {seen.helm.hook}. {_REPEAT_REMEDY}"
     if not rollout.is_rollback:
         reason += f". {_UNDO_REMEDY}"
+    remedy = f"{_SKIP_REMEDY}. {_FORCED_CLAIMS}" if rollout.held_claims else _SKIP_REMEDY
     rollout = replace(rollout, blocked_drains=(), has_blocked_objects=True, is_forced=False)
-    return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {_SKIP_REMEDY}")
+    return transitions.pause(rollout, Trigger.PROBLEM, f"{reason}. {remedy}")
 
 
 def _warn(rollout: Rollout, warning: str) -> Rollout:
@@ -413,7 +421,8 @@ def _begin_batch(rollout: Rollout, seen: Observation) -> Rollout:
             return _conclude(rollout, seen, "finished", Trigger.REBOOTED)
         return move(rollout, Trigger.DONE, "waiting until the cluster's Kubernetes objects are applied")
     assignments = {name: _first_assignment(name, seen) for name in batch}
-    if workloads and Assignment.DRAIN in assignments.values():
+    can_recover = not rollout.held_claims  # the pods of held claims start only after the machines' turns
+    if workloads and can_recover and Assignment.DRAIN in assignments.values():
         message = f"waiting until evicted workloads are available again: {abbreviate(workloads)}"
         return _wait(rollout, _Wait(WaitingFor.WORKLOADS, message))
     batch_reboots = any(seen.reports[name].needs_reboot for name in batch)

@@ -130,6 +130,7 @@ def for_late_machines(ended: Rollout | None, target: ClusterTarget | None) -> Ro
         target=target,
         is_rollback=target.is_rollback,
         restores_objects=False,
+        held_claims=(),
         is_reboot=False,
         is_outdated=False,
     )

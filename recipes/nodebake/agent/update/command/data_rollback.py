@@ -1,0 +1,295 @@
+"""Return the claims that an update has changed to their earlier data, if the operator of a rollback asks for that.
+
+The command holds the claims and replaces their data before the rollout starts. They stay held until the objects have
+gone back (coordinator/held_claims.py). So the newer code never gets the earlier data, nor the other way round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack
+from typing import NamedTuple
+
+from nodebake.protocol import paths, workloads
+from nodebake.protocol.claims import Method
+from nodebake.protocol.errors import AgentError, UpdateError
+from nodebake.protocol.target import ClusterTarget
+from nodebake.protocol.typed_json import UnreadableRecord
+
+from ...controller.charts import hooks
+from ...controller.checkpoint import Checkpoint, Kind
+from ...host.log import abbreviate, printable
+from ...host.system import System
+from ...kube import masters
+from ...kube.client import Api
+from ...volumes import before_update, catalog, downtime, restore, survey
+from ...volumes.directory import LocalVolume
+from ...volumes.recall import Kept
+from ...volumes.repository import Copy
+from ..coordinator import held_claims
+from ..coordinator.held_claims import COMMAND
+from . import earlier_data
+from .earlier_data import EarlierData
+
+_ACTION = "cannot roll back with the data"
+_PAGE = f"{paths.RUNBOOK}/roll-back-the-cluster.md"
+
+
+class Scope(NamedTuple):
+    """The claims that a rollback is about.
+
+    Attributes:
+        namespaces: The namespaces in which the rollback changes objects or images.
+        omitted: NAMESPACE/CLAIM of the claims that keep their present data.
+        has_images: Whether tags get their earlier content, so that the machines go back first.
+    """
+
+    namespaces: Collection[str]
+    omitted: Collection[str]
+    has_images: bool
+
+
+class DataRollback:
+    """The part of a rollback that is about volumes. All methods raise AgentError or OSError.
+
+    Only check() and carry_out() ask the nodes and the backup target, which must not delay a rollback without data.
+
+    Args:
+        current: The target before this plan.
+        target: The proposed target.
+    """
+
+    def __init__(self, system: System, current: ClusterTarget, target: ClusterTarget, scope: Scope) -> None:
+        self._system = system
+        self._target = target
+        self._scope = scope
+        self._damage = ""
+        with masters.connect(system) as api:
+            self._claims = {claim.name: claim for claim in survey.read(api, True)}
+            self._held = held_claims.held(api)
+            try:
+                records = earlier_data.read(Checkpoint(api, target.build))
+            except UnreadableRecord as error:  # that must not stop a rollback without data
+                self._damage = str(error)
+                records = {}
+        if unknown := set(scope.omitted) - records.keys() - self._claims.keys():
+            raise UpdateError(f"cannot start the rollback: there is no claim {min(unknown)}", "Correct --without")
+        self._returns_to_0_4 = any(not record.time for record in records.values())
+        records = dict(self._unrecorded(current)) | records
+        self._returned = [name for name, record in records.items() if record.has_returned]
+        self._records = {
+            name: record for name, record in records.items() if name not in (*self._returned, *scope.omitted)
+        }
+
+    @property
+    def is_possible(self) -> bool:
+        """True if a claim has earlier data that could return."""
+        return any(record.exists for record in self._records.values())
+
+    def describe(self, *, with_data: bool) -> Iterator[str]:
+        """Yield the lines of the plan.
+
+        Raises:
+            UpdateError: The rollback cannot do what the operator has asked for.
+        """
+        yield from (f"keeps its data, which an earlier rollback has returned: {name}" for name in self._returned)
+        yield from (f"keeps its present data, because of --without: {name}" for name in self._scope.omitted)
+        if with_data:
+            yield from self._describe_return()
+            return
+        if self._damage:
+            yield f"WARNING: cannot list the data from before the update: {self._damage}"
+        for name, record in self._records.items():
+            yield f"{'can return' if record.exists else 'cannot return'}: {name}: {record.text}"
+        if self.is_possible:
+            yield "The data stays as it is, unless you ask for its return. All later writes are then set aside."
+
+    def check_without_data(self) -> None:
+        """Raise UpdateError if an interrupted command has left some claims with the earlier data, and others not."""
+        if names := sorted(self._held & self._records.keys()):
+            raise UpdateError(
+                f"cannot start the rollback: an interrupted rollback has not returned the data of {abbreviate(names)}",
+                f"To finish it, run: {self._command}\n  To leave a claim as it is now, add: --without NAMESPACE/CLAIM",
+            )
+
+    def carry_out(self) -> None:
+        """Hold the changed claims, and replace their data. Nothing changes unless all of that data is available."""
+        with masters.connect(self._system) as api, ExitStack() as stack:
+            sources = self._sources(api, stack)
+            if not sources:
+                return
+            try:
+                downtime.begin(api, sources.keys(), self._command)
+                for name, source in sources.items():
+                    report = restore.replace(api, self._claims[name].manifest, source) if source else []
+                    self._note_return(api, name)
+                    print(f"The data of {name} is back.", *report, sep="\n")
+            except AgentError as error:
+                remedy = f"To see which claims are held, run `kubectl nodebake status --cluster`. Then: {self._command}"
+                raise UpdateError(f"{_ACTION}: {error}", remedy) from error
+
+    @property
+    def held(self) -> tuple[str, ...]:
+        """The value for Rollout.held_claims."""
+        return tuple(sorted(self._held))
+
+    @property
+    def advice(self) -> str:
+        """The text for the end of a rollback without data."""
+        names = abbreviate([name for name, record in self._records.items() if record.exists])
+        if not self.is_possible:
+            return ""
+        if self._returns_to_0_4:
+            return f"The data of {names} is unchanged. To return it with Nodebake 0.4, see {_PAGE}"
+        return f"The rollback does not change the data of {names}. To undo the update there too, run: {self._command}"
+
+    @property
+    def _command(self) -> str:
+        """Return the command that returns the data. It names each claim that would otherwise stop it."""
+        omitted = [*self._scope.omitted, *(name for name, record in self._records.items() if not record.exists)]
+        nodes = {record.node for record in self._records.values() if record.node}
+        return " ".join([COMMAND, *(f"--without {name}" for name in omitted), *(f"--node {name}" for name in nodes)])
+
+    def _unrecorded(self, current: ClusterTarget) -> Iterator[tuple[str, EarlierData]]:
+        """Yield the claims that the update may have changed without a record, as Nodebake 0.4 does without a target."""
+        for name, claim in self._claims.items():
+            is_new = workloads.seconds(claim.manifest["metadata"]["creationTimestamp"]) >= current.sequence
+            is_affected = claim.namespace in self._scope.namespaces and claim.coverage.method != Method.OPTED_OUT
+            if is_affected and not is_new and name not in self._held:
+                yield name, EarlierData("NOT COPIED")
+
+    def _describe_return(self) -> Iterator[str]:
+        with masters.connect(self._system) as api, ExitStack() as stack:
+            sources = self._sources(api, stack)
+            stopped = downtime.describe(api, sources.keys())
+        for name, record in self._records.items():
+            if name not in sources:
+                yield f"unchanged since the update: {name}"
+                continue
+            source = sources[name]
+            origin = f"the copy {source.id} at the backup target" if isinstance(source, Copy) else "its node"
+            yield f"DATA RETURNS: {name}: {record.text}, from {origin}. All later writes are set aside"
+        yield from stopped
+        if namespaces := sorted({name.partition("/")[0] for name in sources}):
+            yield (
+                f"in {', '.join(namespaces)}: the update's pods and added workloads end before the data is used again,"
+                " and no rollback hook runs"
+            )
+        elif not self._records and not self._returned:
+            yield "no data returns, because the update has changed no namespace with a claim to copy"
+
+    def _sources(self, api: Api, stack: ExitStack) -> dict[str, Kept | Copy | None]:
+        """Return claim -> its earlier data, or None if an interrupted command has put that data in place.
+
+        Args:
+            stack: Keeps the backup target attached, if a copy is needed.
+
+        Raises:
+            UpdateError: A claim cannot get its data.
+        """
+        if self._damage:
+            raise UpdateError(f"{_ACTION}: {self._damage}", "Or roll back without the data")
+        problems = {name: reason for name in self._records if (reason := self._obstacle(name))}
+        traces = {name: record.trace for name, record in self._records.items() if name not in problems}
+        found = before_update.find(api, traces)
+        # When a pod stops, it may write to a claim that has been quiet so far.
+        changed = {name.partition("/")[0] for name, state in found.items() if state.has_changed or name in self._held}
+        sources: dict[str, Kept | Copy | None] = {}
+        needed = []
+        for name, state in found.items():
+            if name.partition("/")[0] not in changed:
+                continue
+            if state.problem:
+                problems[name] = state.problem
+            elif self._is_in_place(api, name):
+                sources[name] = None
+            elif state.clone:
+                sources[name] = state.clone
+            elif self._records[name].id:
+                needed.append(name)
+            else:
+                problems[name] = "its clone is gone, and the backup target has no copy"
+        if needed:
+            sources |= self._copies(api, stack, needed, problems)
+        if problems:
+            raise _refusal(problems)
+        if sources:
+            self._require_earlier_code(api)
+        return sources
+
+    def _obstacle(self, name: str) -> str:
+        """Return why a claim cannot get its earlier data, as far as the API server knows, or ""."""
+        if not self._records[name].exists:
+            return self._records[name].text
+        if name not in self._claims:
+            return f"the claim no longer exists. To create it again, read {restore.PAGE}"
+        if LocalVolume.of(self._claims[name].volume) is None:
+            return f"its volume is not local. To restore the copy {self._records[name].id}, read {restore.PAGE}"
+        return ""
+
+    def _is_in_place(self, api: Api, name: str) -> bool:
+        """Return whether a node has finished the work of a command that was interrupted."""
+        if name not in self._held:
+            return False
+        record = self._records[name]
+        restored = restore.inspect(api, self._claims[name].manifest).restored
+        return bool(restored) and restored in (record.clone, record.id)
+
+    def _copies(self, api: Api, stack: ExitStack, names: Collection[str], problems: dict[str, str]) -> dict[str, Copy]:
+        """Return the claims' copies at the backup target. Add the other claims to `problems`."""
+        try:
+            available = stack.enter_context(catalog.opened(self._system)).copies
+        except AgentError as error:
+            for name in names:
+                node = self._records[name].node
+                problems[name] = error.problem + (f". The backup disk was attached to {node}" if node else "")
+            return {}
+        copies = {}
+        for name in names:
+            wanted = self._records[name].id
+            copy = next((copy for copy in reversed(available) if (copy.name, copy.id) == (name, wanted)), None)
+            if copy is None:
+                problems[name] = f"the backup target has no readable copy {wanted}"
+            elif not copy.is_consistent:
+                problems[name] = f"the copy {wanted} is not consistent. To use it nevertheless, read {restore.PAGE}"
+            elif (lacking := copy.size - restore.inspect(api, self._claims[name].manifest).usable_bytes) > 0:
+                problems[name] = f"its disk needs {lacking / 1e6 + 1:.0f} MB more for the copy {wanted}"
+            else:
+                copies[name] = copy
+        return copies
+
+    def _require_earlier_code(self, api: Api) -> None:
+        """Raise UpdateError if the newer code could get the earlier data, or if nothing would release the claims."""
+        if self._target.keeps_objects:
+            raise UpdateError(f"{_ACTION}: the objects and Helm releases cannot go back", "Roll back without the data")
+        if self._returns_to_0_4 and self._scope.has_images:
+            raise UpdateError(
+                f"{_ACTION}: images get their earlier content, so the machines return to Nodebake 0.4 first",
+                f"Roll back without the data, and then follow {_PAGE}",
+            )
+        for hook in hooks.repeated(api):
+            if hook.state in (hooks.State.RUNNING, hooks.State.WAITING):
+                kind, _, place = hook.title.partition(" ")
+                namespace, _, name = place.partition("/")
+                raise UpdateError(
+                    printable(f"{_ACTION}: the hook {hook.title} {hook.state}", 500),
+                    printable(f"Wait for its end, or run: kubectl -n {namespace} delete {kind.lower()} {name}", 500),
+                )
+
+    def _note_return(self, api: Api, name: str) -> None:
+        """Record that the data is back, so that a repeated command does not set the application's new writes aside."""
+        self._held.add(name)
+        checkpoint = Checkpoint(api, self._target.build)
+        record = self._records[name]
+        checkpoint.forget(Kind.COPY, name)
+        note = EarlierData(f"has returned to {record.text}", time=record.time, has_returned=True)
+        checkpoint.save(Kind.COPY, name, note.document())
+
+
+def _refusal(problems: Mapping[str, str]) -> UpdateError:
+    lines = "".join(f"\n  {name}: {printable(reason, 1000)}" for name, reason in sorted(problems.items()))
+    options = " ".join(f"--without {name}" for name in sorted(problems))
+    return UpdateError(
+        f"{_ACTION}:{lines}",
+        f"Nothing was rolled back. Fix the cause, or let these claims keep their present data: add {options}",
+    )

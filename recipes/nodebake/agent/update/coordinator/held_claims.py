@@ -1,0 +1,47 @@
+"""Let pods use the claims whose data a rollback has returned, as soon as only the earlier code can start.
+
+The operator's command holds these claims and replaces their data before the rollout starts (command/data_rollback.py).
+"""
+
+from __future__ import annotations
+
+import time
+
+from nodebake.protocol.rollout import Rollout
+
+from ...host.log import abbreviate, printable
+from ...host.system import System
+from ...kube import masters
+from ...kube.client import Api
+from ...volumes import downtime
+from . import image_digests, listing, newer_pods
+
+COMMAND = "kubectl nodebake update rollback --with-data"
+
+
+def held(api: Api) -> set[str]:
+    """Return NAMESPACE/CLAIM of the claims that a rollback holds. Raise ApiError or OSError."""
+    return {name for name, command in downtime.unfinished(api).items() if command.startswith(COMMAND)}
+
+
+def release(system: System, rollout: Rollout) -> str:
+    """Release Rollout.held_claims, after the objects have gone back. Return what has to happen first, or "".
+
+    Raises:
+        AgentError: The API server or a node has refused a request.
+        OSError: The API server does not answer.
+    """
+    if rollout.target is None:
+        return ""
+    with masters.connect(system) as api:
+        if rollout.images:
+            image_digests.replace_pods(api, rollout.images, rollout.target.sequence, time.time())
+        offline = listing.node_names(api).offline
+        waiting = []
+        for namespace in sorted(rollout.held_namespaces):
+            waiting += newer_pods.end(api, namespace, rollout.consent, offline)
+        if waiting and not rollout.skips_objects:
+            return f"waiting until the withdrawn update's pods have ended: {printable(abbreviate(waiting), 400)}"
+        if names := sorted(held(api).intersection(rollout.held_claims)):
+            downtime.end(api, names)
+    return ""

@@ -1,0 +1,2 @@
+# The hook runs this SQL.
+statement: SELECT 1
