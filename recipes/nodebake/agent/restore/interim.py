@@ -6,13 +6,16 @@ were provisioned for those, so their directories would stay on the nodes without
 
 from __future__ import annotations
 
+import json
 import logging
 import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from nodebake.protocol.errors import AgentError
+from nodebake.protocol.typed_json import Reader
 
+from ..host.files import write_atomic
 from ..host.log import printable
 from ..host.system import System
 from ..kube import masters
@@ -23,6 +26,22 @@ from ..volumes.set_aside import claim_of
 from ..volumes.survey import VOLUMES
 
 log = logging.getLogger(__name__)
+
+_FILE = "/var/lib/nodebake/site-restore-volumes.json"  # version 0.4.0 would refuse another field in Progress
+_VOLUMES = Reader(dict[str, str], _FILE, f"To leave the empty cluster's data where it is, run: sudo rm {_FILE}")
+
+
+def pending(system: System) -> dict[str, str]:
+    """Return directory -> node for the volumes that a confirmed restore still has to set aside."""
+    return _VOLUMES.read(system.path(_FILE)) or {}
+
+
+def remember(system: System, volumes: Mapping[str, str]) -> None:
+    """Store the result of pending()."""
+    if volumes:
+        write_atomic(system.path(_FILE), json.dumps(volumes))
+    else:
+        system.path(_FILE).unlink(missing_ok=True)
 
 
 def find(system: System) -> dict[str, str]:

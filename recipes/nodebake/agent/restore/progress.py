@@ -26,12 +26,10 @@ class Progress:
     Attributes:
         backup: The confirmed backup of etcd, as `nodebake backup list` names it.
         abandoned: ID of an etcd cluster that the restore ends -> UID of its namespace kube-system, or "".
-        interim: Directory -> node, for the volumes of those clusters whose data still has to be set aside.
     """
 
     backup: str
     abandoned: dict[str, str] = field(default_factory=dict)
-    interim: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def load(cls, system: System) -> Progress | None:

@@ -123,7 +123,7 @@ def _agree(
     if installed.generation.number >= index.generation:
         with _opened_catalog(system) as found:
             copies = found.last_good_copies()
-    written = (earlier.interim if earlier else {}) | (interim.find(system) if ended else {})
+    written = interim.pending(system) | (interim.find(system) if ended else {})
     print(*plan.describe(index, None if is_restored else backup, copies, ended, written), sep="\n")
     if options.dry_run:
         return None
@@ -134,7 +134,8 @@ def _agree(
     if not is_confirmed and control.ask("Restore the site? [y/N] ") not in ("y", "yes"):
         raise AgentError("the plan was not confirmed", "Nothing was changed. Answer y, or add --yes")
     print(f"If this command is interrupted, continue with: {options.again}")
-    return Progress(backup.name, dict.fromkeys(ended, "") | abandoned, written)
+    interim.remember(system, written)
+    return Progress(backup.name, dict.fromkeys(ended, "") | abandoned)
 
 
 def _install_generation(system: System, index: Index, progress: Progress) -> None:
@@ -180,7 +181,7 @@ def _restore_applications(
         if not _report("back up etcd", partial(_back_up_etcd, system)):
             failed.append("a new backup of etcd")
         claims = _restore_claims(api, found, progress, options)
-        _set_interim_data_aside(system, api, progress, options)
+        _set_interim_data_aside(system, api, options)
     missing = [claim.name for claim in claims if claim.fate == Fate.MISSING]
     if failed or missing:
         remedy = f"Follow the advice above, and run again: {options.again}"
@@ -212,14 +213,15 @@ def _restore_claims(api: Api, found: catalog.Catalog, progress: Progress, option
     return outcomes
 
 
-def _set_interim_data_aside(system: System, api: Api, progress: Progress, options: Options) -> None:
-    """The site is whole without this step, so a failure only says where the data is."""
-    for path, node in list(progress.interim.items()):
+def _set_interim_data_aside(system: System, api: Api, options: Options) -> None:
+    """Set the empty cluster's volumes aside. The site is whole without this step, so a failure only names the place."""
+    volumes = interim.pending(system)
+    for path, node in list(volumes.items()):
         action = partial(interim.set_aside, api, path, node)
         if node in options.absent or not _report("set the empty cluster's data aside", action):
             print(f"The empty cluster's data stays on {node} in {path}")
-        del progress.interim[path]
-        progress.store(system)
+        del volumes[path]
+        interim.remember(system, volumes)
 
 
 def _wait_for_applications(system: System, names: Collection[str]) -> None:

@@ -155,8 +155,9 @@ def test_the_data_of_the_empty_cluster_is_set_aside_once(
 ) -> None:
     monkeypatch.setattr(site.interim, "set_aside", steps.set_aside)
     system = System(tmp_path)
-    site._restore_applications(system, steps.catalog, Progress("backup", interim={"/claims/pvc": "w1"}), OPTIONS)
-    site._restore_applications(system, steps.catalog, Progress.load(system), OPTIONS)
+    site.interim.remember(system, {"/claims/pvc": "w1"})
+    for _ in range(2):
+        site._restore_applications(system, steps.catalog, Progress("backup"), OPTIONS)
     steps.set_aside.assert_called_once_with(None, "/claims/pvc", "w1")
 
 
