@@ -46,7 +46,17 @@ FLAGS = (
     "--debug",
     "--help",
 )
-OPTIONS = ("--without", "--accept-loss", "--accept-unstable", "--batch", "--timeout", "--canary", "--copy", "--as")
+OPTIONS = (
+    "--without",
+    "--accept-loss",
+    "--accept-unstable",
+    "--batch",
+    "--timeout",
+    "--canary",
+    "--copy",
+    "--as",
+    "--reinstall",
+)
 WORKING_STATES = ("updating", "verifying", "committing", "rolling-back")
 PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.13"

@@ -191,6 +191,14 @@ def _add_update_command(commands: _Commands) -> None:
         " To leave a claim out, add --without NAMESPACE/CLAIM",
     )
     add(
+        "--reinstall",
+        dest="reinstalled",
+        action="append",
+        default=[],
+        metavar="NAMESPACE",
+        help="install this namespace's missing application from scratch, although its data is saved",
+    )
+    add(
         "--accept-loss",
         dest="accepted_losses",
         action="append",

@@ -30,6 +30,7 @@ def update(
     absent: Sequence[str],
     accepted_losses: Sequence[str],
     accepted_workloads: Sequence[str],
+    reinstalled: Sequence[str],
     as_json: bool,
 ) -> ExitCode:
     """Update, roll back or reapply the cluster, or control the rollout. Without an argument, print the progress."""
@@ -45,6 +46,8 @@ def update(
     if (accepted_losses or accepted_workloads) and argument in ("pause", "resume", "abort", "rollback"):
         option = "--accept-loss" if accepted_losses else "--accept-unstable"
         raise UsageError(f"`nodebake update {argument}` has no {option}", "Use it with a bundle, or with reapply")
+    if reinstalled and argument in ("pause", "resume", "abort"):
+        raise UsageError(f"`nodebake update {argument}` has no --reinstall", "Start the update again with that option")
     claims = [name for name in absent if "/" in name]
     if (with_data or claims) and argument != "rollback":
         option = "--with-data" if with_data else "--without NAMESPACE/CLAIM"
@@ -65,6 +68,7 @@ def update(
         machines,
         accepted_losses,
         accepted_workloads,
+        reinstalled,
         with_data=with_data,
         omitted_claims=claims,
     )

@@ -100,12 +100,12 @@ def test_the_plan_gets_the_accepted_losses_and_stops_before_any_offer(
     monkeypatch.setattr(cli, "exit_on_signals", Mock())
     for name in ("signal", "configure"):  # they would change the whole test process
         monkeypatch.setattr(f"nodebake.agent.cli.main.{name}", Mock())
-    options = ["--yes", "--accept-loss=a.test", "--accept-loss=b.test"]
+    options = ["--yes", "--accept-loss=a.test", "--accept-loss=b.test", "--reinstall=shop"]
 
     assert main(["update", "reapply", *options]) == ExitCode.FAILURE
 
     assert "may lose data" in caplog.text
-    assert create.call_args.args[-1] == ["a.test", "b.test"]
+    assert create.call_args.args[-2:] == (["shop"], ["a.test", "b.test"])
     assert not cluster.config_map
     assert main(["update", "rollback", *options]) == ExitCode.USAGE
 

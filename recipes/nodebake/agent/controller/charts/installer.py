@@ -362,7 +362,7 @@ class ChartInstaller:
         verb = "install" if release else "uninstall"
         try:
             if (release or undo) and self._is_missing(title, ReleaseRecords(api, *title.split("/")).trusted()):
-                missing = Missing(*title.split("/"))
+                missing = Missing.of_release(title)
                 return Outcome(error=f"{missing.problem}. Pause the update, and run: {missing.restore_command}")
             if undo:
                 verb = "roll back"
@@ -398,7 +398,7 @@ class ChartInstaller:
             outcome = self._ledger.releases.get(title, Outcome())
             manual = last_manual(self._revisions[title])
             if self._is_missing(title, self._revisions[title]):
-                warnings.append(Missing(*title.split("/")).text)
+                warnings.append(Missing.of_release(title, is_rolled_back=deployment.target.is_rollback).text)
             elif manual and (outcome.digest == digest or self._ledger.yields_to(manual, title, digest)):
                 warnings.append(
                     f"an administrator has changed the Helm release {title}. Revision {manual['labels']['version']}"
