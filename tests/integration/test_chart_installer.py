@@ -995,7 +995,7 @@ def whole_plan(stand: Stand, helm: Helm, folder: Path, *accepted: str) -> Remova
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nodebake.agent.kube.masters.connect", lambda *_: nullcontext(stand.admin))
         patch.setattr(removal_plan, "Helm", lambda *_: helm)
-        return removal_plan.create(System(), target, files, None, accepted)
+        return removal_plan.create(System(), target, files, None, accepted_losses=accepted)
 
 
 def test_the_plan_names_the_objects_that_an_upgrade_deletes(stand: Stand, helm: Helm, tmp_path: Path) -> None:
