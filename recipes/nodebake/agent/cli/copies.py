@@ -107,6 +107,8 @@ def list_backups() -> None:
     with backup_target.attached(system) as target:
         contents = Contents(target)
         found = catalog.read(contents)
+    for text in moments.listing(contents.index):
+        print(f"\n{text}")
     by_claim = sorted(found.copies, key=lambda copy: copy.name)
     for name, copies in groupby(by_claim, key=lambda copy: copy.name):
         rows = [
@@ -114,8 +116,6 @@ def list_backups() -> None:
             for copy in copies
         ]
         print(f"\n{table([[f'copies of {name}']])}\n{table(rows, indent=2)}")
-    for text in moments.listing(contents.index):
-        print(f"\n{text}")
     if found.problems:
         raise AgentError(f"cannot list all copies of claims: {'; '.join(found.problems)}", REMEDY)
 
