@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -308,6 +309,15 @@ def test_a_deleted_secret_returns_and_then_a_deleted_claim_needs_a_choice(shop: 
 def test_a_claim_whose_pod_delays_its_deletion_gets_its_data_back(shop: Shop) -> None:
     shop.api.call("DELETE", f"{shop.path}/persistentvolumeclaims/{CLAIM}")
     assert "it is being deleted" in shop.run("--keep-data")
+    assert shop.read() == NEWER
+    shop.site.starts.clear()
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(AgentError, match="the target is gone"):
+        patch.setattr(restore, "replace", Mock(side_effect=AgentError("the target is gone")))
+        shop.run(f"--copy {shop.moment}")
+    assert not shop.read() and "is cancelled" in shop.run("--cancel")
+    eventually(shop.starts, "the database starts")
+    eventually(lambda: shop.found("pods", "db-0")["status"]["phase"] == "Running", "the database runs")
     shop.assert_back(NEWER)
 
 
@@ -408,14 +418,17 @@ def test_manifests_and_a_retained_volume_return_but_a_tenant_gains_nothing(empty
     for path in (f"{ROLES}/{shop.name}-forged", f"{DEFINITIONS}/{definition['metadata']['name']}", shop.path):
         shop.api.call("DELETE", path)
 
-    with pytest.raises(AgentError, match="--yes is not enough"):
+    forged = f"--without clusterrole/{shop.name}-forged"
+    with pytest.raises(AgentError, match=f"no release that Nodebake manages lists it.*{forged}"):
         shop.run("--yes")
+    with pytest.raises(AgentError, match="--yes is not enough"):
+        shop.run(f"--yes {forged}")
     assert "To leave it out, add: --without rolebinding/guest" in shop.capsys.readouterr().out
     shop.api.call("PATCH", f"{VOLUMES}/{shop.name}", {"spec": {"claimRef": {"namespace": "other"}}}, kind=MERGE)
     with pytest.raises(AgentError, match="belongs to another claim"):
-        shop.run("--dry-run")
+        shop.run(f"--dry-run {forged}")
     shop.api.call("PATCH", f"{VOLUMES}/{shop.name}", {"spec": {"claimRef": {"namespace": shop.name}}}, kind=MERGE)
-    shop.run("--yes --keep-data --without rolebinding/guest")
+    shop.run(f"--yes --keep-data --without rolebinding/guest {forged}")
     shop.assert_back(NEWER)
     assert stand.found(f"{collection}/a")
     assert not stand.found(f"{bindings}/guest") and not stand.found(f"{ROLES}/{shop.name}-forged")

@@ -29,14 +29,16 @@ def restore(
     cancel: bool,
 ) -> None:
     """Restore the site, a namespace or a claim. The parser's help describes the options."""
-    if cancel and ("/" not in subject or other_name or output):
-        raise UsageError("--cancel is only for one claim", "Run: kubectl nodebake restore NAMESPACE/CLAIM --cancel")
+    if cancel and (subject == "site" or other_name or output):
+        raise UsageError(
+            "--cancel is only for a claim or a namespace", "Run: kubectl nodebake restore NAMESPACE/CLAIM --cancel"
+        )
     if subject == "namespace":
         if target or empty or other_name or output:
             remedy = "Remove the option"
             raise UsageError("`nodebake restore namespace` has no --target, --empty, --as or --output", remedy)
         exit_on_signals()
-        restore_namespace.restore(name, copy_id, absent, keep_data=keep_data, dry_run=dry_run, yes=yes)
+        restore_namespace.restore(name, copy_id, absent, keep_data=keep_data, cancel=cancel, dry_run=dry_run, yes=yes)
         return
     if name or keep_data:
         raise UsageError("a second name and --keep-data are only for a namespace", "Write: restore namespace NAME")

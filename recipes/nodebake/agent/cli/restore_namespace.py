@@ -11,11 +11,14 @@ from ..host.system import System
 from .requirements import local_content_service
 
 
-def restore(name: str, moment: str, without: Sequence[str], *, keep_data: bool, dry_run: bool, yes: bool) -> None:
-    """Restore a namespace. The parser's help describes the options."""
+def restore(
+    name: str, moment: str, without: Sequence[str], *, keep_data: bool, cancel: bool, dry_run: bool, yes: bool
+) -> None:
+    """Restore a namespace, or give up its restore. The parser's help describes the options."""
     if not re.fullmatch("[a-z0-9][a-z0-9-]{0,62}", name):
         raise UsageError("the namespace's name is missing or invalid", "Write: restore namespace NAME")
     local_content_service()
     from ..restore.application import main, plan  # needs `cryptography`, which only control planes have
 
-    main.restore(System(), plan.Options(name, moment, keep_data, without, dry_run, yes))
+    run = main.cancel if cancel else main.restore
+    run(System(), plan.Options(name, moment, keep_data, without, dry_run, yes))

@@ -28,7 +28,7 @@ class Progress:
         keeps_data: The operator has given --keep-data.
         without: The values of --without.
         taken: NAMESPACE/CLAIM -> the name of the deleted claim's data that is moving into that claim.
-        filled: The claims that have their data. Their pods may have written since, so nothing replaces it again.
+        filled: NAMESPACE/CLAIM -> UID, for the claims that have their data. Their pods may have written since.
         has_data: All claims have their data.
         stale: The titles of the replaced Secrets and ConfigMaps whose pods still have to restart.
     """
@@ -38,7 +38,7 @@ class Progress:
     keeps_data: bool = False
     without: list[str] = field(default_factory=list)
     taken: dict[str, str] = field(default_factory=dict)
-    filled: list[str] = field(default_factory=list)
+    filled: dict[str, str] = field(default_factory=dict)
     has_data: bool = False
     stale: list[str] = field(default_factory=list)
 

@@ -52,6 +52,7 @@ class Changes:
         removed: The workloads that a newer revision of a restored release has added. They would run on the old data.
         newer: The titles of the other objects that the moment lacks. They stay.
         notes: Lines about the objects that are left alone.
+        obstacles: Lines about the missing objects that this restore must not create, unless --without names them.
 
     Raises:
         AgentError: The restore cannot work.
@@ -66,6 +67,7 @@ class Changes:
         self.removed: list[Json] = []
         self.newer: list[str] = []
         self.notes: list[str] = []
+        self.obstacles: list[str] = []
         self._client = ServerSideApply(api)
         self._saved = saved
         self._namespace = saved.moment.namespace
@@ -88,8 +90,9 @@ class Changes:
             self._find_newer(without)
 
     def of_stage(self, stage: Stage) -> list[Json]:
-        """Return the items that are written at a stage."""
-        return [item for item in self.items if kinds.stage_of(item) == stage]
+        """Return the items that are written at a stage. Kubernetes deletes a token whose account is missing."""
+        items = [item for item in self.items if kinds.stage_of(item) == stage]
+        return sorted(items, key=lambda item: kind_of(item) != "ServiceAccount")
 
     def lines(self) -> Iterator[str]:
         """Yield the text of the plan, which has no secret values."""
@@ -142,12 +145,18 @@ class Changes:
             return True
         if name not in self._owners:
             if not live and kind_of(item) != "PersistentVolume":  # data.py reports a volume that is needed
-                self.notes.append(f"left out, because no release of Nodebake or an administrator lists it: {name}")
+                self._refuse(item, "no release that Nodebake manages lists it, so create it yourself")
+            return False
+        if not live and kind_of(item) in _STATEFUL:  # in another namespace, it would start without its data
+            self._refuse(item, f"first run `{namespace_restores.command(item['metadata']['namespace'])}`")
             return False
         if live and owner != f"{self._namespace}/{self._owners[name].name}":
             self.notes.append(f"left alone, because it no longer belongs to the release: {name}")
             return False
         return True
+
+    def _refuse(self, item: Json, remedy: str) -> None:
+        self.obstacles.append(f"{title(item)}: {remedy}. To leave it out, add: --without {kinds.option_for(item)}")
 
     def _is_used(self, definition: Json) -> bool:
         spec = definition["spec"]
@@ -165,17 +174,12 @@ class Changes:
         """Yield the missing objects that the releases have in other namespaces. The moment has only their manifests."""
         for release in self._trusted():
             for item in release.objects:
-                other = item["metadata"]["namespace"]
-                if other == self._namespace or self._client.find(item):
+                if item["metadata"]["namespace"] == self._namespace or self._client.find(item):
                     continue
                 with suppress(AgentError):  # its kind is gone, which writing the object reports
                     if self._client.title(item) != title(item):  # it is cluster-wide
                         continue
-                if kind_of(item) in _STATEFUL:  # it would start without its data
-                    command = namespace_restores.command(other)
-                    self.notes.append(f"left out: {title(item)}. To bring it back with its data, run: {command}")
-                else:
-                    yield _as_helm_writes(item, self._namespace, release.name)
+                yield _as_helm_writes(item, self._namespace, release.name)
 
     def _find_newer(self, without: Collection[str]) -> None:
         releases = {f"{self._namespace}/{release.name}": titles_of(release.objects) for release in self._saved.releases}

@@ -13,7 +13,7 @@ from ...host.log import printable
 from ...kube.as_node import is_ready
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES
-from ...volumes import recall, restore, series
+from ...volumes import node, recall, restore, series
 from ...volumes.directory import LocalVolume
 from ...volumes.namespace_restores import Progress
 from ...volumes.recall import Kept
@@ -118,7 +118,7 @@ class _Claim:
     def step(self, created: Collection[str]) -> Step:
         volume = self._retained_volume(created)
         step = Step(self._manifest(volume), volume=volume)
-        if self._name in self._progress.filled and self._live:
+        if self._live and self._progress.filled.get(self._name) == self._live["metadata"]["uid"]:
             return replace(step, lines=["has its data already"])
         if self._name in self._progress.without:
             return replace(step, lines=[f"left out, as you have asked. It {self._fate(volume)}"])
@@ -201,6 +201,7 @@ class _Claim:
         return facts
 
     def _find_deleted(self, facts: _Facts, taken: str) -> None:
+        node.wait_for(lambda: {} if self._has_stale_volume() else {"is_released": True})
         found, doubts = recall.find(self._api, self._name)
         deleted = [kept for kept in found if kept.entry.is_deleted]
         own = [kept for kept in deleted if kept.entry.uid in self._uids or kept.entry.name == taken]
@@ -212,6 +213,13 @@ class _Claim:
         facts.remarks += [f"warning: {doubt}" for doubt in doubts]
         others = [kept for kept in deleted if kept != facts.deleted]
         facts.remarks += [f"not used, and expires: the data of a deleted claim: {kept.describe()}" for kept in others]
+
+    def _has_stale_volume(self) -> bool:
+        """Return whether a volume still counts as bound to a claim that was deleted a moment ago."""
+        bound = [volume["spec"]["claimRef"] for volume in self._api.items(VOLUMES) if restore.is_bound(volume)]
+        uids = {claim.get("uid") for claim in bound if f"{claim.get('namespace')}/{claim.get('name')}" == self._name}
+        present = get_object(self._api, restore.claim_path(self._name)).get("metadata", {}).get("uid")
+        return bool(uids - {present})
 
     def _retained_volume(self, created: Collection[str]) -> str:
         """Return the name of the claim's volume if that has outlived the claim, and no other claim has had it since."""

@@ -17,7 +17,7 @@ from ...kube import masters
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES
 from ...update.command.control import ask
-from ...volumes import listing, namespace_restores, schedule, session, survey
+from ...volumes import downtime, listing, namespace_restores, schedule, session, survey
 from ...volumes.index import Contents
 from ...volumes.moment import Saver
 from ..after_restore import after_restore
@@ -52,7 +52,14 @@ def restore(system: System, options: Options) -> None:
             if not planned.is_resumed and (planned.changes.changed or planned.changes.removed):
                 _save_replaced(system, namespace)
             attempt = work.Work(api, planned)
-            attempt.restore()
+            try:
+                attempt.restore()
+            except BaseException:
+                command = namespace_restores.command(namespace)
+                log.warning(
+                    "The restore is not finished. To finish it: %s\n  To give up: %s --cancel", command, command
+                )
+                raise
         try:
             attempt.finish()
         except AgentError:
@@ -65,13 +72,39 @@ def restore(system: System, options: Options) -> None:
     print(f"The namespace {namespace} is restored, from {moments.describe(planned.saved.moment)}.")
 
 
+def cancel(system: System, options: Options) -> None:
+    """Give up an unfinished restore, and let the pods start with the data that their claims have now."""
+    namespace = options.namespace
+    with masters.connect(system, _USER) as api:
+        held = work.held_claims(api, namespace)
+        progress = namespace_restores.read(api).get(namespace)
+        if not progress:
+            print(f"The namespace {namespace} has no unfinished restore.")
+            return
+        print(f"Plan for the namespace {namespace}\n  the objects that have been restored so far stay")
+        for name in held:
+            data = "its restored data" if name in progress.filled else "the data that it has now, which may be EMPTY"
+            print(f"  claim {name}: its pods start with {data}")
+        if options.dry_run:
+            return
+        _ask(yes=options.yes)
+        downtime.end(api, held)
+        namespace_restores.write(api, namespace, None)
+    print(f"The restore is cancelled. The namespace {namespace} may have parts from different times.")
+
+
 def _confirm(planned: Plan, *, yes: bool) -> None:
     if planned.changes.doubtful:
         print("The objects marked BROUGHT BACK may give access that was taken away on purpose.")
         if ask("To continue, type `restore`: ") != "restore":
             remedy = "Nothing was changed. Run the command again, and type `restore`. --yes is not enough"
             raise AgentError("the plan was not confirmed", remedy)
-    elif not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
+    else:
+        _ask(yes=yes)
+
+
+def _ask(*, yes: bool) -> None:
+    if not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
         raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
 
 

@@ -97,15 +97,17 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
         without = sorted({*earlier.without, *options.without})
         progress = replace(earlier, keeps_data=earlier.keeps_data or options.keeps_data, without=without)
     changes = Changes(api, saved, history.newest(), progress.without, keeps_data=progress.keeps_data)
-    stale = {name for name in changes.changed if name.startswith(("Secret ", "ConfigMap "))}
-    stale &= {name for name, fields in changes.changed.items() if not all(map(_is_metadata, fields))}
+    if changes.obstacles:
+        lines = ["Nothing was changed.", *(printable(line, 1000) for line in changes.obstacles)]
+        raise AgentError("objects outside the namespace are missing", "\n  ".join(lines))
+    stale = [name for name, fields in changes.changed.items() if _outdates_pods(name, fields)]
     progress = replace(progress, stale=sorted({*stale, *(earlier.stale if earlier else ())}))
     steps = data.plan(api, saved, history.copies, progress, changes.created)
     return Plan(saved, history.copies, progress, is_resumed, remarks, changes, steps)
 
 
-def _is_metadata(field: str) -> bool:
-    return field.startswith(".metadata.")
+def _outdates_pods(name: str, fields: Sequence[str]) -> bool:
+    return name.startswith(("Secret ", "ConfigMap ")) and not all(field.startswith(".metadata.") for field in fields)
 
 
 def _expected(api: Api, namespace: str) -> set[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Collection, Iterable, Iterator
 from http import HTTPStatus
 
@@ -65,10 +67,15 @@ def unready(client: ServerSideApply, items: Iterable[Json]) -> list[str]:
 
     Also delete the pods that keep a StatefulSet from returning to its restored template.
     """
-    short = [workload for workload in _live_servers(client, items) if workloads.count_pods(workload).missing]
     lines = []
-    for workload, pods in listing.with_pods(client.api, short):
-        lines.append(f"{title(workload)}: {printable(workloads.explain(workload, pods), 300)}")
+    for workload, pods in listing.with_pods(client.api, _live_servers(client, items)):
+        count = workloads.count_pods(workload)
+        # The workload's status lags behind its pods, and a pod that crashes is ready now and then.
+        reasons = [workloads.instability(pod, math.inf, time.time()) for pod in pods]
+        if count.missing or sum(map(workloads.is_serving, pods)) < count.wanted:
+            reasons.insert(0, workloads.explain(workload, pods))
+        if reason := next(filter(None, reasons), ""):
+            lines.append(f"{title(workload)}: {printable(reason, 300)}")
         if workload["kind"] == "StatefulSet":
             for pod in workloads.stuck_pods(workload, pods):
                 delete(client.api, pod)

@@ -45,6 +45,12 @@ def wait(find: Callable[[], Sequence[str]], seconds: float) -> Sequence[str]:
     return obstacles
 
 
+def held_claims(api: Api, namespace: str) -> list[str]:
+    """Return the claims whose pods wait for the restore of a namespace."""
+    command = namespace_restores.command(namespace)
+    return [name for name, finishing in downtime.unfinished(api).items() if finishing == command]
+
+
 class Work:
     """One attempt at a restore. It prints what it has done.
 
@@ -65,7 +71,8 @@ class Work:
     def restore(self) -> None:
         """Bring back the objects and the data, and let the pods start."""
         changes = self._plan.changes
-        self._note(has_data=not any(step.sources or step.is_deleting for step in self._plan.steps))
+        had_data = self._progress.has_data or not self._plan.is_resumed
+        self._note(has_data=had_data and not any(step.sources or step.is_deleting for step in self._plan.steps))
         steps = self._after_deletions()
         downtime.begin(self._api, [step.name for step in steps if step.sources], self._command)
         log.info("restoring the objects that pods need")
@@ -124,13 +131,20 @@ class Work:
             return [f"the deletion of {name}" for name in titles]
 
         self._require(remaining)
-        return data.plan(self._api, plan.saved, plan.copies, self._progress, plan.changes.created)
+        steps = data.plan(self._api, plan.saved, plan.copies, self._progress, plan.changes.created)
+        for confirmed, step in zip(plan.steps, steps, strict=True):
+            if step.copy not in (None, confirmed.copy):
+                problem = f"no node reports the data of the deleted claim {step.name}"
+                raise AgentError(problem, f"To see the new plan, run again: {self._command}")
+        return steps
 
     def _fill(self, step: data.Step) -> None:
         api = self._api
         if step.volume:
             volume = api.call("GET", f"{VOLUMES}/{step.volume}")
-            if volume["status"].get("phase") == "Released":  # the claim's name stays, so no other claim gets the volume
+            present = get_object(api, restore.claim_path(step.name)).get("metadata", {}).get("uid")
+            if volume["spec"].get("claimRef", {}).get("uid") not in (None, present):
+                # The claim's name stays, so no other claim gets the volume.
                 unbound = {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}}
                 version = {"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}}
                 api.call("PATCH", f"{VOLUMES}/{step.volume}", unbound | version, kind=MERGE)
@@ -153,12 +167,12 @@ class Work:
         for source in step.sources:
             for line in restore.replace(api, claim, source):
                 print(line)
-        self._note(filled=[*self._progress.filled, step.name])
+        self._note(filled={**self._progress.filled, step.name: claim["metadata"]["uid"]})
 
     def _start_pods(self) -> None:
         """Release all held claims, also those of an earlier attempt with another plan."""
         changes = self._plan.changes
-        held = [name for name, command in downtime.unfinished(self._api).items() if command == self._command]
+        held = held_claims(self._api, self._namespace)
         client = ServerSideApply(self._api)
         if held:
             self._require(lambda: [f"the deletion of {title(item)}" for item in changes.removed if client.find(item)])
