@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import re
 import shlex
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,20 +27,6 @@ Source = Copy | Kept | str | None  # str: a name in VolumeState.replaced, or EXI
 
 PAGE = f"{paths.RUNBOOK}/restore-a-volume.md"
 _EMPTY = "empty"
-_PARKED = '{"spec":{"template":{"spec":{"nodeSelector":{"nodebake.local/stopped":%s}}}}}'
-_PATCHES = {  # the kind of a workload without replicas -> the patches that stop and start it
-    "DaemonSet": (_PARKED % '"true"', _PARKED % "null"),
-    "Job": ('{"spec":{"suspend":true}}', '{"spec":{"suspend":false}}'),
-}
-_SCALE_DOWN = re.compile(r"kubectl -n ([a-z0-9-]+) scale statefulset/([a-z0-9.-]+) --replicas=0")
-_WHEN_SCALED = '{"spec":{"persistentVolumeClaimRetentionPolicy":{"whenScaled":"%s"}}}'
-_WORKLOAD_GROUPS = {
-    "Deployment": "apps",
-    "ReplicaSet": "apps",
-    "StatefulSet": "apps",
-    "DaemonSet": "apps",
-    "Job": "batch",
-}
 
 
 @dataclass(frozen=True)
@@ -171,53 +155,6 @@ def bind(api: Api, claim: Json, preferred_node: str) -> Json:
         if bound := node.wait_for(bound_claim):
             return bound
     raise AgentError("the claim has got no volume", f"See `kubectl -n {metadata['namespace']} events`, and read {PAGE}")
-
-
-def stop_commands(api: Api, pods: Sequence[Json]) -> tuple[list[str], list[str]]:
-    """Return the commands that stop the pods' workloads, and the commands that start the workloads again."""
-    stop = []
-    start = []
-    for pod in pods:
-        workload = _workload_of(api, {**pod, "kind": "Pod"})
-        kind = workload["kind"]
-        kubectl = f"kubectl -n {pod['metadata']['namespace']}"
-        name = f"{kind.lower()}/{workload['metadata']['name']}"
-        if kind == "Pod":
-            stop.append(f"{kubectl} delete {name}")
-        elif kind in _PATCHES:
-            stop.append(f"{kubectl} patch {name} --patch '{_PATCHES[kind][0]}'")
-            start.append(f"{kubectl} patch {name} --patch '{_PATCHES[kind][1]}'")
-        else:
-            stop.append(f"{kubectl} scale {name} --replicas=0")
-            if kind == "StatefulSet" and workload["spec"]["replicas"] > 1:  # its first pod runs until the others end
-                stop.append(f"{kubectl} wait {name} --for=jsonpath={{.status.replicas}}=0 --timeout=1h")
-            start.append(f"{kubectl} scale {name} --replicas={workload['spec']['replicas']}")
-    return keeping_claims(api, list(dict.fromkeys(stop)), list(dict.fromkeys(start)))
-
-
-def keeping_claims(api: Api, stop: Sequence[str], start: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Extend the commands of stop_commands(), so that scaling down deletes no claim of a StatefulSet as it is now."""
-    before = []
-    after = []
-    for match in filter(None, map(_SCALE_DOWN.fullmatch, stop)):
-        namespace, name = match.groups()
-        spec = get_object(api, f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}").get("spec", {})
-        if spec.get("persistentVolumeClaimRetentionPolicy", {}).get("whenScaled") == "Delete":
-            patch = f"kubectl -n {namespace} patch statefulset/{name} --patch '{_WHEN_SCALED}'"
-            before.append(patch % "Retain")
-            after.append(patch % "Delete")
-    return list(dict.fromkeys([*before, *stop])), list(dict.fromkeys([*start, *after]))
-
-
-def _workload_of(api: Api, item: Json) -> Json:
-    """Return the outermost built-in workload that controls a pod, or the pod. Tenants can write any owner's name."""
-    for _ in range(2):  # a ReplicaSet, and its Deployment
-        owners = [owner for owner in item["metadata"].get("ownerReferences", ()) if owner.get("controller")]
-        if owners and (group := _WORKLOAD_GROUPS.get(owners[0]["kind"])):
-            collection = f"/apis/{group}/v1/namespaces/{item['metadata']['namespace']}/{owners[0]['kind'].lower()}s"
-            if re.fullmatch(r"[a-z0-9][a-z0-9.-]*", owners[0]["name"]):
-                item = get_object(api, f"{collection}/{owners[0]['name']}") or item
-    return item
 
 
 def _move(api: Api, volume: LocalVolume, label: str, *options: str) -> Json:
