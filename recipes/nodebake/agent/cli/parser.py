@@ -398,7 +398,7 @@ def _add_free_command(commands: _Commands) -> None:
         "cli.free:free",
         "free the space",
         help="list or delete the data that was set aside on this machine",
-        description="List the data of deleted claims and the data that restores have replaced on this machine, prompt,"
+        description="List the data of deleted claims, replaced data and the clones of updates on this machine, prompt,"
         " and delete that data.",
     ).add_argument
     add("names", nargs="*", metavar="NAME", help="NAMESPACE/CLAIM, or a name from the list (default: all)")
