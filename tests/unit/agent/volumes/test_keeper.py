@@ -344,6 +344,12 @@ def test_the_output_of_a_command_returns_to_its_directory(node, has_target):
     assert node.system.path(f"{path}/rows").exists()
 
 
+def test_a_command_whose_directory_is_missing_leaves_the_clone_to_the_files(node):
+    keeping = Keeper(node.system, 1, {"pv": Directory(node.system, node.volume())})
+    assert keeping.keep_output("pv", "missing", iter(()), lambda _: SNAPSHOT) == SNAPSHOT
+    assert keeping.wants("pv")
+
+
 def test_the_output_of_a_command_neither_fills_the_disk_nor_stays_in_part(node):
     path = node.volume()
     chunks = archive("table", os.urandom(30 * MIB))
