@@ -157,7 +157,7 @@ def test_documents_name_commands_that_exist() -> None:
     commands = command_reference.nodebake_commands()
     for plugin, command, arguments in re.findall(r"(kubectl )?(?<![\w/-])nodebake ([a-z][a-z-]*)([^`\n]*)", text):
         assert command in (kubectl_plugin.COMMANDS if plugin else commands)
-        usage = commands[command].format_usage() + ("--node --output" if plugin else "")
+        usage = command_reference.whole_usage(commands[command]) + ("--node --output" if plugin else "")
         for option in re.findall(r"(?<= )--[a-z-]+", arguments):
             assert option in usage, f"nodebake {command} {option}"
 

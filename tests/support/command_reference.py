@@ -55,6 +55,11 @@ def nodebake_commands() -> dict[str, argparse.ArgumentParser]:
     return {name: parser for name, parser, _ in _subcommands(agent_parser.build())}
 
 
+def whole_usage(parser: argparse.ArgumentParser) -> str:
+    """Return the usage of a command, followed by those of its subcommands."""
+    return parser.format_usage() + "".join(whole_usage(command) for _, command, _ in _subcommands(parser))
+
+
 def nodebake_page() -> str:
     """Return recipes/docs/reference/nodebake.md."""
     root = agent_parser.build()

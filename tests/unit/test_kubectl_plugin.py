@@ -19,7 +19,7 @@ from nodebake.agent.update.command import stored_bundles
 from nodebake.builder.sources.debian.runtime import PYTHON
 from nodebake.protocol import paths
 from nodebake.protocol.rollout import Assignment, Phase, Rollout, RolloutState
-from tests.support.command_reference import nodebake_commands
+from tests.support.command_reference import nodebake_commands, whole_usage
 
 RUNNING = Rollout("a", 2, 0, 10, 600, state=RolloutState.UPDATING, rounds=("a",))
 
@@ -30,8 +30,8 @@ def follow(*rollouts: Rollout) -> int:
 
 def test_it_knows_the_agents_options_python_and_output() -> None:
     commands = nodebake_commands()
-    usage = "".join(commands[name].format_usage() for name in plugin.COMMANDS)
-    own = ("--output", "--target")  # the plug-in handles the first itself, and refuses `restore site`
+    usage = "".join(whole_usage(commands[name]) for name in plugin.COMMANDS)
+    own = ("--output", "--target", "--due")  # the plug-in handles the first. The others are for consoles and timers
     assert {"--help", *re.findall(r"--[a-z-]+", usage)} == {*plugin.FLAGS, *plugin.OPTIONS, *own}
     assert f"[BUNDLE|{'|'.join(plugin.CONTROLS)}]" in usage
     assert set(plugin.PENDING_PHASES) == set(progress._PENDING_PHASES)
