@@ -36,6 +36,7 @@ from nodebake.agent.restore import after_restore, interim, site_claims
 from nodebake.agent.restore.site_claims import Fate
 from nodebake.agent.volumes import (
     catalog,
+    claim_pods,
     delivery,
     downtime,
     expiry,
@@ -355,6 +356,22 @@ def test_an_interrupted_restore_can_be_given_up_or_finished(site: Site, monkeypa
     site.wait_for_pods("cut", "saved")
     assert site.pods("cut")[0]["metadata"]["uid"] != waiting["metadata"]["uid"], "it would sit in the kubelet's backoff"
     assert len(list(Directory(site.system, "/srv/claims/cut").work.glob("replaced-*"))) == 1
+
+
+def test_no_pod_is_created_while_the_kubelet_forgets_its_backoff(site: Site) -> None:
+    api = site.stand.admin
+    pod = {"metadata": {"name": "early"}, "spec": pod_with("none")}
+
+    def is_refused() -> bool:
+        try:
+            api.call("POST", f"{SHOP}/pods", pod, query={"dryRun": "All"})
+        except ApiError as error:
+            return "exceeded quota" in error.message
+        return False
+
+    with claim_pods._without_new_pods(api, "shop"):
+        eventually(is_refused, "a pod is refused")
+    eventually(lambda: not is_refused(), "pods are accepted again")
 
 
 def test_a_claim_that_belongs_to_its_pod_is_refused(site: Site) -> None:
