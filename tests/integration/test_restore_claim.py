@@ -218,11 +218,12 @@ class Site:
 
     def act_as_kubelet(self, api: Api, pod: Json) -> None:
         path = f"{SHOP}/pods/{pod['metadata']['name']}"
-        claim = pod["metadata"]["labels"]["app"]
+        labels = pod["metadata"]["labels"]
+        claim = labels["app"]
         if "deletionTimestamp" in pod["metadata"]:
             subprocess.run(["umount", "--quiet", self.in_pod(claim, pod)], check=False)
             api.call("DELETE", path, {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}})
-        elif pod["status"]["phase"] == "Pending" and self.directory(claim).exists():
+        elif "user" in labels and pod["status"]["phase"] == "Pending" and self.directory(claim).exists():
             self.mount(claim, pod)
             status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
             api.call("PATCH", f"{path}/status", {"status": status}, kind=MERGE)
@@ -240,7 +241,7 @@ class Site:
     def run_pods(self, stop: threading.Event) -> None:
         with closing(self.connect("pods")) as api:
             while not stop.wait(0.2):
-                for pod in api.items("/api/v1/pods", labelSelector="user"):
+                for pod in api.items("/api/v1/pods", labelSelector="app"):
                     with suppress(ApiError):
                         self.act_as_kubelet(api, pod)
                 for pod in api.items("/api/v1/pods", fieldSelector="status.phase=Pending", labelSelector="!user"):
@@ -485,16 +486,7 @@ def test_the_node_reports_a_lost_volume_until_it_is_restored(site: Site) -> None
 def test_a_site_restore_ends_the_pods_that_run_on_the_data_of_an_empty_cluster(site: Site) -> None:
     copy = site.claim("interim", is_of_0_4=True)
     Directory(site.system, "/srv/claims/interim").release(int(time.time()) + 3600)
-    pod = site.deploy("interim")
-    mount = site.mount("interim", pod)
-
-    def unmount_when_deleted() -> None:
-        with closing(site.connect("unmount")) as api:
-            path = f"{SHOP}/pods/{pod['metadata']['name']}"
-            eventually(lambda: "deletionTimestamp" in api.call("GET", path)["metadata"], "the pod is deleted")
-        subprocess.run(["umount", mount], check=True)
-
-    threading.Thread(target=unmount_when_deleted, daemon=True).start()
+    site.mount("interim", site.deploy("interim"))
     assert "The replaced data is on worker-1" in settle(site, copy).text
     assert site.text("interim") == "saved"
     assert not downtime.unfinished(site.stand.admin)
