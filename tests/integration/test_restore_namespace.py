@@ -21,8 +21,8 @@ from nodebake.agent.cli import parser, restore_namespace
 from nodebake.agent.cli import restore as command
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.controller.charts import ledger, state
+from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
 from nodebake.agent.etcd import backup_target, backups, uploads
-from nodebake.agent.host import identity
 from nodebake.agent.kube import masters
 from nodebake.agent.kube.client import MERGE
 from nodebake.agent.kube.resources import CONFIG_MAPS
@@ -30,7 +30,7 @@ from nodebake.agent.restore.application import main, moments, work
 from nodebake.agent.volumes import downtime, namespace_restores, restore, save, schedule, session
 from nodebake.agent.volumes.index import Contents
 from nodebake.agent.volumes.survey import VOLUMES
-from nodebake.builder.model.cluster import ManifestFile
+from nodebake.builder.model.cluster import HelmChart, ManifestFile
 from nodebake.builder.model.resources import RBAC, resource
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError, UsageError
@@ -129,11 +129,14 @@ class Shop:
 
     def __post_init__(self) -> None:
         self.api = self.site.stand.admin
-        self.path = f"/api/v1/namespaces/{self.name}"
+
+    @property
+    def path(self) -> str:
+        return f"/api/v1/namespaces/{self.name}"
 
     def open(self) -> None:
         """Wait for the application, save its orders, and write newer ones."""
-        eventually(lambda: BLANK in [data for start in self.starts() for data in start.data], "the database runs")
+        eventually(lambda: self.read() == BLANK, "the database runs")
         self.write(SAVED)
         self.password = self.site.password(self.name)
         self.moment = self.back_up()
@@ -196,6 +199,7 @@ def site(binaries: Path, module_path: Path) -> Iterator[Site]:
         running.stand.admin.call("POST", ROLE_BINDINGS, role_binding("trusted", "cluster-admin", ADMINISTRATOR))
         package(running.stand.folder / "app.tgz", *TEMPLATES)
         running.charts = {}
+        running.unused = []
         running.manifests = ()
         yield running
 
@@ -210,10 +214,15 @@ def update(site: Site) -> None:
     if record := inventory_configmap.get(stand.admin):
         previous = Build(record.deployed.lineage.generation)
         confirm_target(stand, folder, ClusterTarget(build_of(folder), build_of(folder), previous, sequence))
+
+    def is_stamped(entry: HelmChart) -> bool:
+        revisions = ReleaseRecords(stand.admin, entry.namespace, "app").trusted()
+        return bool(revisions and stamp_of(revisions[-1])) and not ledger.get(stand.admin).holder
+
     with controller(stand, folder) as running:
         stand.applied(sequence)
         running.until_true(lambda: not any(release.problem for release in state.states(stand.admin)), "Helm has run")
-        running.until_true(lambda: not ledger.get(stand.admin).holder, "Helm has ended")
+        running.until_true(lambda: all(map(is_stamped, charts)), "the records are stamped")
     stand.control_plane.call("DELETE", CONFIG_MAPS, query={"fieldSelector": f"metadata.name={CONFIG_MAP}"})
 
 
@@ -229,7 +238,6 @@ def empty(site: Site, capsys, monkeypatch) -> Shop:
     monkeypatch.setattr(restore_namespace, "System", lambda: site.system)
     monkeypatch.setattr(restore_namespace, "local_content_service", lambda: None)
     monkeypatch.setattr(command, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(identity, "environment", lambda _: None)
     monkeypatch.setattr(backups, "create", lambda _: None)
     monkeypatch.setattr(uploads, "upload", lambda *_: None)
     monkeypatch.setattr(work, "_READY_S", 120)
@@ -238,7 +246,13 @@ def empty(site: Site, capsys, monkeypatch) -> Shop:
 
 @pytest.fixture
 def shop(empty: Shop) -> Shop:
-    deploy(empty)
+    """Return an unused installation of the chart. One run of the controller installs several, to save time."""
+    site = empty.site
+    if not site.unused:
+        site.unused = [f"shop-{next(SEQUENCES)}" for _ in range(3)]
+        site.charts |= {name: chart(site.stand, name, site.stand.folder / "app.tgz") for name in site.unused}
+        update(site)
+    empty.name = site.unused.pop()
     empty.open()
     return empty
 
