@@ -374,7 +374,7 @@ def _add_restore_command(commands: _Commands) -> None:
         " With namespace: the number of a moment. With site: the name of a backup of etcd",
     )
     source("--empty", action="store_true", help="continue with an empty volume")
-    source("--cancel", action="store_true", help="give up a claim's unfinished restore, and let its pods start")
+    source("--cancel", action="store_true", help="give up an unfinished restore, and let the pods start")
     place = restore.add_mutually_exclusive_group().add_argument
     place("--as", dest="other_name", default="", metavar="NAME", help="restore into this claim, which may be new")
     place("--output", type=Path, metavar="FILE", help="only write the copy to a file, as a tar archive")
