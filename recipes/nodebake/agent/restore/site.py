@@ -34,6 +34,7 @@ from ..kube.client import Api
 from ..update.command import control
 from ..update.machine import behind
 from ..volumes import added_images, catalog, survey
+from ..volumes.directory import LocalVolume
 from ..volumes.repository import Repository
 from . import bundles, control_planes, interim, nodes, plan, retired_keys, site_claims, typed_target
 from .after_restore import after_restore
@@ -101,8 +102,9 @@ def restore(system: System, options: Options) -> None:
             if restored := [claim.name for claim in claims if claim.fate == Fate.RESTORED]:
                 after_restore(system, restored)
             system.path(paths.SITE_RESTORE).unlink()
-            _confirm_target(system, options)
-            omissions = [*options.absent, *(claim.name for claim in claims if claim.fate == Fate.LEFT_OUT)]
+            left_out = [claim.name for claim in claims if claim.fate == Fate.LEFT_OUT]
+            _confirm_target(system, options, left_out)
+            omissions = [*options.absent, *left_out]
             print(f"The site is restored, without {', '.join(omissions)}." if omissions else "The site is restored.")
     finally:
         if not system.exists(paths.SITE_RESTORE):
@@ -231,12 +233,23 @@ def _wait_for_applications(system: System, names: Collection[str]) -> None:
     def obstacle() -> str:
         if time.monotonic() > deadline:
             return ""
-        with masters.connect(system, "nodebake:restore") as api:
-            restored = [claim for claim in survey.read(api, True) if claim.name in names]
-        waiting = [claim.name for claim in restored if not all(map(is_serving, filter(is_active, claim.pods)))]
+        waiting = _with_waiting_pods(system, names)
         return f"up to {_SETTLE_S // 60} minutes until the pods of {abbreviate(waiting)} are ready" if waiting else ""
 
     wait(obstacle)
+
+
+def _with_waiting_pods(system: System, names: Collection[str], absent: Collection[str] = ()) -> list[str]:
+    """Return those of these claims that have a pod which is not ready, except the claims on the absent machines."""
+    with masters.connect(system, "nodebake:restore") as api:
+        claims = [claim for claim in survey.read(api, True) if claim.name in names]
+    waiting = []
+    for claim in claims:
+        volume = LocalVolume.of(claim.volume)
+        is_absent = volume is not None and volume.node in absent
+        if not is_absent and not all(map(is_serving, filter(is_active, claim.pods))):
+            waiting.append(claim.name)
+    return waiting
 
 
 def _attempt(verb: str, action: Callable[[], _T]) -> _T | None:
@@ -283,8 +296,11 @@ def _end_restored_rollout(system: System) -> str:
     return ""
 
 
-def _confirm_target(system: System, options: Options) -> None:
-    """Confirm the site's own plan again. That rollout updates objects, and whatever machines still lack."""
+def _confirm_target(system: System, options: Options, left_out: Collection[str]) -> None:
+    """Confirm the site's own plan again. That rollout updates objects, and whatever machines still lack.
+
+    The rollout would wait in vain for the pods of the claims in `left_out`, unless their machines are offline.
+    """
     target = cluster_record.synchronize(system).target
     reapply = [paths.NODEBAKE, "update", "reapply", *_without(options.absent)]
     remedy = f"Read the plan of `{shlex.join(['sudo', 'nodebake', *reapply[1:]])}`, and confirm it"
@@ -294,6 +310,11 @@ def _confirm_target(system: System, options: Options) -> None:
             print(f"The last update or rollback had not finished. {remedy}, or run: {rollback}")
         elif behind.installed(system).highest.generation.number > target.confirmed.number:
             print(f"This machine's ISO is newer than the site's last update, so no object changes for now. {remedy}.")
+        elif left_out and (waiting := _with_waiting_pods(system, left_out, options.absent)):
+            print(
+                f"The pods of {abbreviate(waiting)} are not ready, so no object changes for now. First restore each"
+                f" claim, or accept an empty volume with --empty: sudo nodebake restore {waiting[0]}\n{remedy}."
+            )
         else:
             print("Checking that all machines and objects have the site's generation")
             deadline = time.monotonic() + _SETTLE_S

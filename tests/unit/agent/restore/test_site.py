@@ -138,9 +138,28 @@ def test_the_remedies_keep_the_options(steps: Mock, tmp_path: Path, monkeypatch:
     target = replace(target_after("2"), is_restored=True, is_finished=False)
     monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))
     with redirect_stdout(io.StringIO()) as output:
-        site._confirm_target(System(tmp_path), options)
+        site._confirm_target(System(tmp_path), options, [])
     commands = re.findall(r"sudo nodebake (update [^`\n]*)", output.getvalue())
     assert [parser.build().parse_args(line.split()).absent for line in commands] == [["w1", "w2"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("ready", "absent", "reapplies"), [("False", [], False), ("True", [], True), ("False", ["w1"], True)]
+)
+def test_no_rollout_waits_for_the_pods_of_a_claim_that_is_left_out(
+    steps: Mock, monkeypatch: pytest.MonkeyPatch, capsys, ready: str, absent: list[str], reapplies: bool
+) -> None:
+    pod = {"metadata": {}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}
+    steps.claims.return_value = [survey.Claim("shop/cache", {}, {}, [pod], Mock())]
+    monkeypatch.setattr(site.LocalVolume, "of", lambda volume: Mock(node="w1"))
+    target = replace(target_after("2"), is_restored=True)
+    monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target))
+    install(monkeypatch, FIRST)
+    monkeypatch.setattr(site, "subprocess", steps.subprocess)
+    steps.subprocess.run.return_value.returncode = 0
+    site._confirm_target(Mock(), replace(OPTIONS, omitted=absent), ["shop/cache"])
+    assert steps.subprocess.run.called == reapplies
+    assert ("sudo nodebake restore shop/cache" in capsys.readouterr().out) != reapplies
 
 
 def test_a_missing_claim_fails_the_restore_and_the_remedy_leaves_it_out(steps: Mock, tmp_path: Path) -> None:
