@@ -15,7 +15,13 @@ from ..host import generations
 from ..host.system import System
 from ..status import cluster_objects, terminal
 from ..status.overview import Kind, Overview, Problem
-from ..status.target import AFTER_RECOVERY, finished_generation, next_bundle_advice, pause_warnings
+from ..status.target import (
+    finished_generation,
+    next_bundle_advice,
+    pause_warnings,
+    recovery_warnings,
+    unfinished_restore,
+)
 from . import cluster_screen, machine_rows
 from .machine_rows import MachineRow
 
@@ -62,10 +68,12 @@ def read_overview(rows: Sequence[MachineRow]) -> Overview:
     """Return the applications, and all problems in the order of their kinds."""
     system = System()
     overview = _read_applications(system, rows)
-    texts = [cluster_objects.waiting(system), *pause_warnings(system), *cluster_objects.read_report(system).problems]
     target = generations.record(system).target
-    if target and target.is_restored:
-        texts.append(" ".join(AFTER_RECOVERY))
+    texts = [*pause_warnings(system), *recovery_warnings(system, target)]
+    if target and not target.is_finished and not texts:  # after an abort, all machines may be at the target
+        texts.append("the last update or rollback has not finished. For the next steps, run: sudo nodebake update")
+    texts += [cluster_objects.waiting(system), *cluster_objects.read_report(system).problems]
+    overview.problems += [Problem(Kind.RESTORE, [], text) for text in unfinished_restore(system)]
     overview.problems += [Problem(Kind.CLUSTER, [], text) for text in texts if text]
     overview.problems += machine_rows.problems(rows)
     overview.problems.sort(key=lambda problem: list(Kind).index(problem.kind))

@@ -15,7 +15,8 @@ from nodebake.protocol import paths, workloads
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
 
-from ..controller import object_record
+from ..controller import inventory_configmap, object_record
+from ..controller.apply_report import describe_refusal
 from ..controller.charts import state as charts
 from ..controller.inventory import title
 from ..host.log import abbreviate, printable
@@ -51,6 +52,8 @@ class _Reader:
     def read(self) -> Overview:
         with self._checking(Kind.RESTORE, "look for unfinished restores"):
             self._check_restores()
+        with self._checking(Kind.CLUSTER, "read which objects are applied"):
+            self._check_objects()
         with self._checking(Kind.RELEASE, "read the Helm releases"):
             self._check_releases()
         with self._checking(Kind.WORKLOAD, "read the workloads"):
@@ -82,6 +85,19 @@ class _Reader:
             text = f"the restore of {abbreviate(names)} is not finished, so pods wait. To finish it: {command}"
             self._problems.append(Problem(Kind.RESTORE, names, text))
 
+    def _check_objects(self) -> None:
+        """An object that was never applied has no workload, and no release, that could fail."""
+        record = inventory_configmap.get(self._api)
+        if record is None:
+            return
+        if record.deployed is None:
+            text = record.damage or "the objects of the cluster file are not applied yet"
+            self._problems.append(Problem(Kind.CLUSTER, [], text))
+        for name, reason in record.refused.items():
+            path = name.partition(" ")[2]
+            names = [path] if "/" in path else []
+            self._problems.append(Problem(Kind.CLUSTER, names, printable(describe_refusal(name, reason), 600)))
+
     def _check_releases(self) -> None:
         self._releases = charts.states(self._api)
         for release in self._releases:
@@ -105,7 +121,9 @@ class _Reader:
         wanted = record.namespaces | {release.namespace for release in intact}
         explained = {release.namespace for release in self._releases if release.state == charts.MISSING}
         deleted = wanted - self._namespaces.keys() - explained
-        self._problems += [Problem(Kind.WORKLOAD, [name], charts.Missing(name).text) for name in sorted(deleted)]
+        for name in sorted(deleted):
+            missing = charts.Missing(name, is_rolled_back=charts.is_rolled_back(self._api))
+            self._problems.append(Problem(Kind.WORKLOAD, [name], missing.text))
         present = set(map(title, self._running.workloads))
         deployed = {f"{release.namespace}/{release.name}" for release in intact if release.namespace not in deleted}
         self._problems += deleted_workloads.of_manifests(record, present, self._namespaces)

@@ -11,6 +11,7 @@ from nodebake.protocol.target import REAPPLY, ClusterTarget, Position
 from nodebake.protocol.typed_json import Reader, UnreadableRecord
 
 from ..host import generations, last_rollout, slots
+from ..host.identity import identity
 from ..host.system import System
 
 # `nodebake recover` prints these lines, and status repeats them until a plan is confirmed.
@@ -34,7 +35,7 @@ _POSITION = Reader(_Position, paths.POSITION, "Run: sudo systemctl restart nodeb
 
 def state(system: System) -> tuple[str, list[str]]:
     """Return a line for `nodebake status`, or "" if the machine knows no target, and warnings."""
-    warnings = _unreadable_records(system)
+    warnings = [*_unreadable_records(system), *unfinished_restore(system)]
     target = generations.record(system).target
     if target is None:
         return "", warnings
@@ -42,11 +43,23 @@ def state(system: System) -> tuple[str, list[str]]:
     position, reason = _position(system)
     if reason:
         warnings.append(f"this machine is {position}: {reason}")
-    if target.is_restored and system.exists(paths.INVENTORY):
-        warnings.append(" ".join(AFTER_RECOVERY))
+    if system.exists(paths.INVENTORY):
+        warnings += recovery_warnings(system, target)
     if position == Position.AT_TARGET and not target.build.bundle and slots.running(system):
         position += " (OS not compared)"  # only a bundle names the operating system
     return f"generation {target.build.number}; this machine: {position}", warnings
+
+
+def unfinished_restore(system: System) -> list[str]:
+    """Return a line if `nodebake restore site` has begun on this machine, and has not reached its last step."""
+    text = "the restore of the site is not finished. To finish it, log in on {}, and run: sudo nodebake restore site"
+    return [text.format(identity(system).node)] if system.exists(paths.SITE_RESTORE) else []
+
+
+def recovery_warnings(system: System, target: ClusterTarget | None) -> list[str]:
+    """Return the next steps after a restore of etcd, unless the restore of the site still has to take them."""
+    is_due = target and target.is_restored and not system.exists(paths.SITE_RESTORE)
+    return [" ".join(AFTER_RECOVERY)] if is_due else []
 
 
 def pause_warnings(system: System) -> list[str]:

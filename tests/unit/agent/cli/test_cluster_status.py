@@ -12,11 +12,14 @@ from unittest.mock import Mock
 import pytest
 
 from nodebake.agent.cli import cluster_status, machine_rows, status
+from nodebake.agent.host.files import write_atomic
+from nodebake.agent.host.system import System
 from nodebake.agent.kube import masters
-from nodebake.agent.status import applications, cluster_objects
+from nodebake.agent.status import applications, cluster_objects, target
 from nodebake.agent.status.overview import Application, Kind, Overview, Problem, Release
 from nodebake.agent.update.command import machine_list
 from nodebake.agent.volumes.listing import ANNOTATION
+from nodebake.protocol import paths
 from nodebake.protocol.errors import UsageError
 from nodebake.protocol.record import ClusterRecord
 from nodebake.protocol.types import Json
@@ -152,6 +155,29 @@ def test_a_recovered_cluster_is_not_green_before_a_plan(monkeypatch: pytest.Monk
     monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
     assert cluster_status.show(as_json=False, is_strict=True) == 1
     assert "etcd was restored" in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("cluster")
+def test_an_unfinished_restore_of_the_site_is_the_only_next_step(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    system = System(tmp_path)
+    write_atomic(system.path(paths.SITE_RESTORE), "{}")
+    write_atomic(system.path(paths.INVENTORY), "{}")
+    write_atomic(system.path(paths.NODE_JSON), json.dumps({"cluster": "site", "node": "c1", "role": "control-plane"}))
+    record = ClusterRecord(target=replace(target_after("2"), is_restored=True))
+    monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
+    monkeypatch.setattr(cluster_status, "System", lambda: system)
+    [problem] = cluster_status.read_overview(machine_rows.read()).problems
+    assert problem.kind == Kind.RESTORE and problem.text.endswith("on c1, and run: sudo nodebake restore site")
+    assert target.state(system)[1] == [problem.text]
+
+
+@pytest.mark.usefixtures("cluster")
+def test_an_aborted_update_is_not_green(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    record = ClusterRecord(target=target_after("2 3?"))
+    monkeypatch.setattr("nodebake.agent.host.generations.record", lambda system: record)
+    assert cluster_status.show(as_json=False, is_strict=True) == 1
+    assert "has not finished" in capsys.readouterr().out
+    assert cluster_status.show(as_json=False) == 0
 
 
 def test_strict_needs_the_cluster() -> None:
