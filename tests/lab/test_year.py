@@ -38,6 +38,8 @@ STATUS = "kubectl nodebake status --cluster --strict"
 FOLLOWING_S = 10  # the timer may start a backup before an update's command has seen the end of the rollout
 BYSTANDER = Release("web", "web", namespace="other")
 MOUNT_UNIT = """\
+[Unit]
+ConditionHost=control-1
 [Mount]
 What=LABEL=backups
 Where=/mnt/backups
@@ -107,7 +109,9 @@ class Site:
         return self.kubectl("exec", "deployment/notes", "--", "psql", "-Atc", statement).splitlines()
 
     def status(self) -> dict[str, Any]:
-        result = host.run(self.lab.on_network(*STATUS.split(), "--json"), check=False)
+        """Return the cluster's status after a login, which is faster than the plug-in."""
+        command = [self.lab.build / "lab/shell", PLANE, "nodebake", "status", "--cluster", "--json"]
+        result = host.run(command, check=False)
         if not result.stdout.startswith("{"):
             raise host.LabError(result.stdout + result.stderr)
         return dict(json.loads(result.stdout))
@@ -140,7 +144,8 @@ def install(site: Site) -> None:
     wait(lambda: site.sql("SELECT count(*) FROM notes"), 2 * BOOT, "the hook has created the table", interval=3)
     site.password = password(site)
     assert site.kubectl("get", "pod/notes-database-0", "--output=jsonpath={.spec.nodeName}") == WORKER
-    check_green(site)
+    wait_for_problems(site, "backup")
+    assert "no backup target" in check_red(site)
 
 
 @contextmanager
@@ -354,15 +359,20 @@ def check_set_aside(site: Site) -> None:
     assert any(entry["days_left"] is None for entry in worker["set_aside"]["entries"]), worker
 
 
-def check_green(site: Site) -> None:
-    """Machines report with a delay, and pods have to be stable."""
+def wait_for_problems(site: Site, *kinds: str) -> None:
+    """Wait until status has only these problems. Machines report with a delay, and pods have to be stable."""
 
-    def is_green() -> bool:
-        if problems := site.status()["problems"]:
+    def has_settled() -> bool:
+        problems = site.status()["problems"]
+        if tuple(problem["kind"] for problem in problems) != kinds:
             raise host.LabError(json.dumps(problems, indent=2))
         return True
 
-    wait(is_green, 180, "status finds no problem", interval=3)
+    wait(has_settled, 120, "status has settled", interval=3)
+
+
+def check_green(site: Site) -> None:
+    wait_for_problems(site)
     site.lab.workstation(STATUS)
 
 
