@@ -72,7 +72,8 @@ def build_both_generations(bake: Baker) -> None:
 def write_cluster(bake: Baker, *releases: Release) -> None:
     folder = bake.project.clusters
     addons = "addons: {metricsServer: false, networkPolicy: false}"
-    bake.write(CLUSTER, addons, *bank.write(folder), helm_charts(folder, releases))
+    accepted = "acknowledgedWarnings: [no-backup-target]"
+    bake.write(CLUSTER, addons, accepted, *bank.write(folder), helm_charts(folder, releases))
 
 
 def install_the_bank(site: Site) -> None:
