@@ -128,7 +128,7 @@ def _state(system: System) -> dict[str, Any]:
         "original sysctls": machine_settings._original_sysctls(system),
         "removed logins": removed_logins.read(system),
         "choices": Choices.read(system.root),
-        "position": target.state(system),
+        "position": _position(system),
         "last rollout": target.pause_warnings(system),
         "controller's report": cluster_objects.read_report(system),
         "content index": content_index.Index(system.root).load(has_blobs=False),
@@ -192,6 +192,13 @@ def _cluster(system: System, api: Api) -> dict[str, Any]:
         "repository": survey.Record.read(api),
         "result of a copy": survey.Claim("a/b", CLAIM, api.call("GET", VOLUME), [], Mock()).result,
     }
+
+
+def _position(system: System) -> list[Any]:
+    """Return the line and the warnings of status. The advice about restores differs between versions."""
+    advice = ("etcd was restored", "the restore of the site")
+    line, warnings = target.state(system)
+    return [line, [warning for warning in warnings if not warning.startswith(advice)]]
 
 
 def _copies(system: System, checkpoint: Checkpoint) -> list[str]:

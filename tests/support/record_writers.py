@@ -119,7 +119,8 @@ class Writer:
         self._write(paths.POSITION, [self._new(Position), "reason"])
         self._write(paths.LAST_ROLLOUT, self._new(Rollout).document())
         digest = inventory.parse(self._system.read(paths.INVENTORY)).digest
-        self._write(paths.CONTROLLER_STATUS, asdict(self._new(ApplyReport, artifact=digest, deployed="build")))
+        report = self._new(ApplyReport, artifact=digest, deployed="build", waiting="")  # only this version shows a wait
+        self._write(paths.CONTROLLER_STATUS, asdict(report))
         charts = {"deployed": "build", "warnings": ["warning"], "releases": [asdict(self._new(Release))]}
         self._write(paths.CHARTS_STATUS, charts)
 
