@@ -36,8 +36,10 @@ def end(api: Api, namespace: str, consent: Mapping[str, str], offline: Collectio
     waiting = [title(owner) for owner in owners if not _is_observed(owner)]
     replica_sets = list(_newer_replica_sets(api, namespace, owners))
     waiting += [title(item) for item in replica_sets if not _scale_down(api, item)]
+    jobs = list(_newer_jobs(api, namespace, record.entries))
+    waiting += [title(job) for job in jobs if not _delete_job(api, job)]
     added = _delete_added(api, namespace, consent, record)
-    newer_sets = {item["metadata"]["uid"] for item in replica_sets}
+    newer_owners = {item["metadata"]["uid"] for item in (*replica_sets, *jobs)}
     for pod in api.items(f"/api/v1/namespaces/{namespace}/pods"):
         metadata = pod["metadata"]
         if pod["status"].get("phase") in ("Succeeded", "Failed") or pod["spec"].get("nodeName") in offline:
@@ -48,7 +50,7 @@ def end(api: Api, namespace: str, consent: Mapping[str, str], offline: Collectio
             unchanged = {"preconditions": {"uid": metadata["uid"]}}
             try_call(api, "DELETE", path, unchanged, tolerated=(HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT))
         is_left = _is_left_behind(pod, existing) or workloads.workload_of(pod) in added
-        if is_newer or is_left or _controller_of(pod) in newer_sets:
+        if is_newer or is_left or _controller_of(pod) in newer_owners:
             waiting.append(f"Pod {namespace}/{metadata['name']}")
     return waiting
 
@@ -60,14 +62,13 @@ def _is_managed(workload: Json, applied: Collection[str]) -> bool:
 
 
 def _is_left_behind(pod: Json, existing: Sequence[Json]) -> bool:
-    """Return whether a pod is still shutting down, after Helm has deleted its workload."""
-    is_ending = "deletionTimestamp" in pod["metadata"] and workloads.workload_of(pod)[0] in _KINDS
-    return is_ending and not any(workloads.owns(workload, pod) for workload in existing)
+    """Return whether a pod is still shutting down, after its workload or the Job of a migration was deleted."""
+    return "deletionTimestamp" in pod["metadata"] and not any(workloads.owns(workload, pod) for workload in existing)
 
 
-def _list(api: Api, namespace: str, kind: str) -> Iterator[Json]:
-    for item in api.items(f"/apis/apps/v1/namespaces/{namespace}/{kind.lower()}s"):
-        yield {**item, "apiVersion": "apps/v1", "kind": kind}
+def _list(api: Api, namespace: str, kind: str, version: str = "apps/v1") -> Iterator[Json]:
+    for item in api.items(f"/apis/{version}/namespaces/{namespace}/{kind.lower()}s"):
+        yield {**item, "apiVersion": version, "kind": kind}
 
 
 def _is_observed(workload: Json) -> bool:
@@ -101,6 +102,26 @@ def _scale_down(api: Api, replica_set: Json) -> bool:
     return False
 
 
+def _newer_jobs(api: Api, namespace: str, applied: Collection[str]) -> Iterator[Json]:
+    """Yield the unfinished Jobs that CronJobs have created before they went back."""
+    owners = [item for item in _list(api, namespace, "CronJob", "batch/v1") if _is_managed(item, applied)]
+    specs = {owner["metadata"]["uid"]: owner["spec"]["jobTemplate"]["spec"]["template"]["spec"] for owner in owners}
+    for job in _list(api, namespace, "Job", "batch/v1"):
+        has_ended = workloads.condition(job, "Complete") or workloads.condition(job, "Failed")
+        wanted = specs.get(_controller_of(job))
+        if wanted and not has_ended and job["spec"]["template"]["spec"] != wanted:
+            yield job
+
+
+def _delete_job(api: Api, job: Json) -> bool:
+    """Return whether the Job creates no more pods. It exists until its pods are gone."""
+    if "deletionTimestamp" in job["metadata"]:
+        return True
+    path = "/apis/batch/v1/namespaces/{namespace}/jobs/{name}".format(**job["metadata"])
+    try_call(api, "DELETE", path, {"propagationPolicy": "Foreground"}, tolerated=(HTTPStatus.NOT_FOUND,))
+    return False
+
+
 def _is_of_other_template(workload: Json, pod: Json) -> bool:
     """Return whether the pod of a StatefulSet or a DaemonSet would be created differently now."""
     labels = pod["metadata"].get("labels", {})
@@ -113,7 +134,7 @@ def _is_of_other_template(workload: Json, pod: Json) -> bool:
     partition = spec["updateStrategy"].get("rollingUpdate", {}).get("partition", 0)
     ordinal = pod["metadata"]["name"].rpartition("-")[2]
     is_updated = ordinal.isdecimal() and int(ordinal) >= spec.get("ordinals", {}).get("start", 0) + partition
-    return is_updated and labels.get("controller-revision-hash") != workload["status"].get("updateRevision")
+    return bool(is_updated and labels.get("controller-revision-hash") != workload["status"].get("updateRevision"))
 
 
 def _delete_added(
