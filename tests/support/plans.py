@@ -139,6 +139,7 @@ class Site:
             "update.coordinator.main.verify_manifest": lambda system, blob: update_round.parse(blob),
             "update.progress.follow": lambda system, rollout: rollout.is_running,
             "volumes.downtime.unfinished": lambda api: self.held,
+            "volumes.namespace_restores.read": lambda api: {},
         }
         for name, replacement in replacements.items():
             self._patch.setattr(f"nodebake.agent.{name}", replacement)

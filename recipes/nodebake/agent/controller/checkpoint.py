@@ -48,7 +48,7 @@ class Kind(StrEnum):
 
     BASE = "base"
     BUILD = "build"  # see update/command/node_files.py
-    COPY = "copy"  # of a claim, see update/command/volume_plan.py
+    COPY = "copy"  # of a claim, see update/command/earlier_data.py
     OBJECT = "object"  # the live object, or {} if the update has added it
     RELEASE = "release"  # see charts/release_rollback.py
 

@@ -226,6 +226,13 @@ def test_a_claim_without_earlier_data_has_to_be_named(site: Site, data: ClaimDat
     assert data.replaced == [(DB, "before-1")]
 
 
+def test_the_plan_names_a_claim_that_is_left_out_of_the_backup(site: Site, data: ClaimData, capsys: Output) -> None:
+    site.claims.append(claim("shop/cache", Method.OPTED_OUT))
+    site.finish(SECOND)
+    site.run(command.roll_back, with_data=True, dry_run=True)
+    assert "keeps its present data, because it is left out of the backup: shop/cache" in capsys.readouterr().out
+
+
 def test_only_a_namespace_without_any_change_keeps_running(site: Site, data: ClaimData, capsys: Output) -> None:
     site.claims.append(claim("shop/log"))
     site.objects.namespaces = {"shop", "blog"}
@@ -298,3 +305,17 @@ def test_an_update_after_a_rollback_keeps_the_earlier_data_only_if_the_rollback_
     site.finish(THIRD)
     site.run(command.roll_back, with_data=True)
     assert data.replaced[-1] == (DB, f"before-{clone}")
+
+
+def test_data_that_has_returned_once_returns_again_after_a_later_update(site: Site, data: ClaimData) -> None:
+    site.finish(SECOND)
+    site.run(command.roll_back, with_data=True)
+    reconcile(site.cluster, 1)
+    control.pause(site.cluster.system)
+    site.objects.namespaces = set()
+    site.update(THIRD)
+    control.pause(site.cluster.system)
+    site.objects.namespaces = {"shop"}
+    site.finish(child(THIRD, 4))
+    site.run(command.roll_back, with_data=True)
+    assert data.replaced == [(DB, "before-1"), (DB, "before-2")]

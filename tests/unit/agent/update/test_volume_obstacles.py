@@ -9,8 +9,7 @@ import pytest
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.update.command import volume_obstacles
 from nodebake.agent.update.coordinator import listing, readiness, waiting_pods
-from nodebake.agent.volumes import downtime, namespace_restores
-from nodebake.protocol.errors import UpdateError
+from nodebake.agent.volumes import namespace_restores
 from nodebake.protocol.types import Json
 
 GONE = "the data of the claim shop/data is gone"
@@ -47,13 +46,7 @@ def test_the_wait_for_a_workload_says_that_its_data_is_gone(monkeypatch: pytest.
     assert (GONE in line) == (phase == "Pending")
 
 
-def test_an_unfinished_restore_of_a_namespace_stops_an_update(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unfinished_restore_of_a_namespace_is_an_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(namespace_restores, "read", lambda _: {"shop": Mock()})
-    with pytest.raises(UpdateError, match="Finish it first: kubectl nodebake restore namespace shop"):
-        volume_obstacles.require_no_restore(Mock(items=Mock(return_value=[])))
-
-
-def test_a_held_claim_stops_an_update(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(downtime, "unfinished", lambda _: {"shop/data": "kubectl nodebake restore shop/data"})
-    with pytest.raises(UpdateError, match="Finish it first: kubectl nodebake restore shop/data"):
-        volume_obstacles.require_no_restore(Mock(call=Mock(return_value={})))
+    problem = volume_obstacles.unfinished_restore(Mock(items=Mock(return_value=[])))
+    assert problem.endswith("Finish it first: kubectl nodebake restore namespace shop")

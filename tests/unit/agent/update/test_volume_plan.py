@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import sys
 import time
 from dataclasses import replace
 from unittest.mock import Mock
@@ -108,6 +109,7 @@ def test_without_a_target_only_a_failed_clone_needs_more_than_yes(site: Site, da
     assert "cloned first on its node, with its application's command: shop/db-0\n" in output
     assert "no backup covers shop/db-0, blog/files, shop/remote: the cluster has no backup target\n" in output
     assert "nothing can undo what this update does to the data: shop/remote\n" in output
+    assert "look for earlier clones: kubectl nodebake free --dry-run --node worker-1\n" in output
 
 
 def test_without_a_target_a_key_rotation_neither_waits_nor_asks(site: Site, data: ClaimData, capsys: Output) -> None:
@@ -115,6 +117,30 @@ def test_without_a_target_a_key_rotation_neither_waits_nor_asks(site: Site, data
     site.update(SECOND)
     assert "nothing can undo what this update does to the data: shop/db-0\n" in capsys.readouterr().out
     assert data.saved == []
+
+
+def test_an_unfinished_restore_stops_all_but_an_urgent_update(
+    site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.held["blog/files"] = "kubectl nodebake restore blog/files"
+    monkeypatch.setattr("sys.stdin", io.StringIO("continue\n"))
+    with pytest.raises(UpdateError, match="Finish it first: kubectl nodebake restore blog/files"):
+        site.update(SECOND)
+    site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
+    site.update(SECOND)
+    assert site.cluster.rollout.is_running and not sys.stdin.read()
+
+
+def test_the_plan_promises_no_clone_that_it_does_not_take(site: Site, data: ClaimData, capsys: Output) -> None:
+    site.run(command.reapply, dry_run=True)  # no rollback can undo it
+    output = capsys.readouterr().out
+    assert "to the data: shop/db-0\n" in output and "cloned first" not in output
+    site.update(SECOND)
+    control.pause(site.cluster.system)
+    capsys.readouterr()
+    site.update(THIRD, dry_run=True)
+    output = capsys.readouterr().out
+    assert "not cloned again" in output and "cloned first" not in output
 
 
 def test_a_copy_after_a_failed_update_is_not_offered(

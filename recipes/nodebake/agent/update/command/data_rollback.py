@@ -124,7 +124,7 @@ class DataRollback:
                     report = restore.replace(api, self._claims[name].manifest, source) if source else []
                     self._note_return(api, name)
                     print(f"The data of {name} is back.", *report, sep="\n")
-            except AgentError as error:
+            except (AgentError, OSError) as error:
                 remedy = f"To see which claims are held, run `kubectl nodebake status --cluster`. Then: {self._command}"
                 raise UpdateError(f"{_ACTION}: {error}", remedy) from error
 
@@ -169,6 +169,10 @@ class DataRollback:
             source = sources[name]
             origin = f"the copy {source.id} at the backup target" if isinstance(source, Copy) else "its node"
             yield f"DATA RETURNS: {name}: {record.text}, from {origin}. All later writes are set aside"
+        for name, claim in self._claims.items():
+            is_left_out = claim.coverage.method == Method.OPTED_OUT and name not in self._records
+            if is_left_out and claim.namespace in self._scope.namespaces:
+                yield f"WARNING: keeps its present data, because it is left out of the backup: {name}"
         yield from stopped
         if namespaces := sorted({name.partition("/")[0] for name in sources}):
             yield (

@@ -7,7 +7,7 @@ The commands print their progress to standard output, and return whether the rol
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -308,12 +308,13 @@ def _propose(
         namespaces = objects.namespaces | images.namespaces
         volumes = None
         data = None
+        current = _current_target(system, config_map)
         if target.is_rollback:
             scope = Scope(namespaces, options.omitted_claims, has_images=bool(images.images))
-            data = DataRollback(system, _current_target(system, config_map), target, scope)
+            data = DataRollback(system, current, target, scope)
             volume_lines = data.describe(with_data=options.with_data)
         else:
-            volumes = _volume_plan(system, proposal, offer, namespaces)
+            volumes = volume_plan.VolumePlan(system, current, target, namespaces, is_urgent=_is_urgent(proposal, offer))
             volume_lines = volumes.describe()
         node_lines = node_plan.describe(system, rounds[0].roles, reports, _removed_kubelets(system, proposal))
         way_back_lines = way_back.describe(target, obstacle, has_records=has_records)
@@ -336,9 +337,9 @@ def _propose(
         require_offer(config_map.read(), offer)
         if volumes:
             with kept_open(config_map, offer):
-                volumes.copy(_current_target(system, config_map), target)
+                volumes.copy()
             require_offer(config_map.read(), offer)
-            volumes.conclude(_current_target(system, config_map), target)
+            volumes.conclude()
         if not (data and data.held):  # pods that wait for held claims must not count as already down
             readiness.record_baseline(system, _current_target(system, config_map), target)
         print(f"etcd is backed up in {backups.create(identity.environment(system), is_before_update=True)}")
@@ -379,9 +380,7 @@ def _removed_kubelets(system: System, proposal: _Proposal) -> set[str]:
     return removed_kubelets(newest.facts) if newest else set()
 
 
-def _volume_plan(
-    system: System, proposal: _Proposal, offer: Rollout, namespaces: Collection[str]
-) -> volume_plan.VolumePlan:
+def _is_urgent(proposal: _Proposal, offer: Rollout) -> bool:
     rotates_keys = offer.has_bundle and list(proposal.rounds.values())[-1].keys.number > offer.keys_finished
     revokes = proposal.fast_forward is not None and proposal.fast_forward.revokes
-    return volume_plan.VolumePlan(system, namespaces, is_urgent=rotates_keys or revokes)
+    return rotates_keys or revokes

@@ -208,8 +208,6 @@ def create(
     with masters.connect(system) as api:
         plan = RemovalPlan(api)
         missing = MissingPlan(api, partial(saved_data.find, system, api), reinstalled)
-        if not target.is_rollback:
-            volume_obstacles.require_no_restore(api)
         if staying is not None:
             plan.add_members(removal.members(cluster_record.ask_etcd(system).member), staying)
         if target.is_rollback and not target.keeps_objects:

@@ -5,24 +5,20 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from nodebake.protocol.errors import UpdateError
-
 from ...host.log import abbreviate
 from ...kube.client import Api
 from ...volumes import downtime, namespace_restores
 from ..coordinator import waiting_pods
 
 
-def require_no_restore(api: Api) -> None:
-    """Raise UpdateError during a restore. An update would change objects and run hooks beside incomplete data."""
+def unfinished_restore(api: Api) -> str:
+    """Return the problem and its remedy, or "". An update would change objects and run hooks beside incomplete data."""
     unfinished = {name: namespace_restores.command(name) for name in namespace_restores.read(api)}
     unfinished |= downtime.unfinished(api)
-    if unfinished:
-        commands = "; ".join(dict.fromkeys(unfinished.values()))
-        raise UpdateError(
-            f"cannot start the update: the restore of {abbreviate(list(unfinished))} has not finished",
-            f"Finish it first: {commands}",
-        )
+    if not unfinished:
+        return ""
+    commands = "; ".join(dict.fromkeys(unfinished.values()))
+    return f"the restore of {abbreviate(list(unfinished))} has not finished. Finish it first: {commands}"
 
 
 def warnings(api: Api) -> Iterator[str]:

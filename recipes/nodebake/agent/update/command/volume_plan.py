@@ -22,7 +22,7 @@ from ...kube import masters
 from ...volumes import before_update, survey
 from ...volumes.directory import LocalVolume
 from ...volumes.survey import Claim
-from . import control, earlier_data
+from . import control, earlier_data, volume_obstacles
 from .earlier_data import EarlierData
 
 _CONTINUE = "continue"
@@ -32,19 +32,38 @@ class VolumePlan:
     """The part of an update's plan that is about volumes. All methods raise ApiError or OSError.
 
     Args:
+        current: The target before this plan.
+        target: The proposed target.
         namespaces: The namespaces in which the update may change data.
-        is_urgent: The update revokes credentials or rotates keys, so it must not wait for a copy.
+        is_urgent: The update revokes credentials or rotates keys, so it must not wait for a copy or a restore.
+
+    Raises:
+        UpdateError: A restore has not finished.
     """
 
-    def __init__(self, system: System, namespaces: Collection[str], *, is_urgent: bool) -> None:
+    def __init__(
+        self,
+        system: System,
+        current: ClusterTarget,
+        target: ClusterTarget,
+        namespaces: Collection[str],
+        *,
+        is_urgent: bool,
+    ) -> None:
         self._system = system
+        self._target = target
         self._is_urgent = is_urgent
         self._has_target = bool(system.exists(paths.BACKUP_TARGET))
         with masters.connect(system) as api:
             self._claims = survey.read(api, True)  # a clone needs no target
+            self._restore = volume_obstacles.unfinished_restore(api)
+        if self._restore and not is_urgent:
+            raise UpdateError(f"cannot start the update: {self._restore}")
         self._affected = [claim for claim in self._claims if claim.namespace in namespaces]
         self._chosen = [claim for claim in self._affected if self._can_keep(claim)]
-        self._attempted: Collection[str] = ()
+        way_back = target.way_back
+        self._begins_again = way_back is not None and _begins_again(current, way_back)
+        self._attempted = self._recorded(way_back) if way_back and not self._begins_again else set()
         self._outcomes: dict[str, before_update.Outcome] = {}
 
     def describe(self) -> Iterator[str]:
@@ -57,7 +76,9 @@ class VolumePlan:
                 uncovered[claim.coverage.reason].append(claim.name)
         for reason, names in uncovered.items():
             yield f"warning: no backup covers {', '.join(names)}: {reason}"
-        kept = () if self._is_urgent and not self._has_target else self._names
+        if self._restore:
+            yield f"WARNING: {self._restore}"
+        kept = self._names if self._has_target or self._expects_clones else ()
         if names := [claim.name for claim in self._affected if claim.name not in kept]:
             yield f"WARNING: not copied, so nothing can undo what this update does to the data: {', '.join(names)}"
         if self._is_urgent and kept:
@@ -65,50 +86,57 @@ class VolumePlan:
                 "WARNING: this update revokes credentials or rotates keys, so it does not wait for copies. To take them"
                 f" first, decline the plan, and run: kubectl nodebake backup volumes {' '.join(self._names)}"
             )
-        if self._is_urgent:
+        if self._is_urgent or not kept:
             return
         verb = "copied first" if self._has_target else "cloned first on its node"
         for claim in self._chosen:
-            if claim.coverage.method == Method.COMMAND:
+            if claim.name in self._attempted and not self._has_target:
+                yield f"not cloned again, because a rollback also undoes the previous update: {claim.name}"
+            elif claim.coverage.method == Method.COMMAND:
                 yield f"{verb}, with its application's command: {claim.name}"
             else:
                 yield f"{verb}, with a short pause if its files keep changing: {claim.name}"
 
-    def copy(self, current: ClusterTarget, target: ClusterTarget) -> None:
+    def copy(self) -> None:
         """Take the clones and the copies, and print the outcomes."""
-        way_back = target.way_back
-        if way_back and not _begins_again(current, way_back):
-            self._attempted = self._recorded(way_back)
         if self._is_urgent or not self._chosen:
             return
-        number = way_back.number if way_back else None
+        way_back = self._target.way_back.number if self._target.way_back else None
         for outcome in before_update.take(
-            self._system, self._names, number, target.build.number, attempted=self._attempted
+            self._system, self._names, way_back, self._target.build.number, attempted=self._attempted
         ):
             self._outcomes[outcome.name] = outcome
             for line in outcome.describe().splitlines():
                 print(printable(line, 2000))
 
-    def conclude(self, current: ClusterTarget, target: ClusterTarget) -> None:
-        """Ask the operator if a claim has neither a clone nor a copy, and record both for a rollback.
+    def conclude(self) -> None:
+        """Ask the operator about an unfinished restore and about missing copies, and record the copies for a rollback.
 
         Raises:
             UpdateError: The operator does not go on.
         """
+        if self._restore:
+            _ask_to_continue(self._restore)
         missing = [name for name in self._names if name not in self._attempted and not self._is_kept(name)]
-        expects_clones = target.way_back and not self._is_urgent
-        if missing and (self._has_target or expects_clones):
+        if missing and (self._has_target or self._expects_clones):
+            volumes = [LocalVolume.of(claim.volume) for claim in self._chosen if claim.name in missing]
+            for node in sorted({volume.node for volume in volumes if volume}) if self._expects_clones else ():
+                print(f"If {node} lacks space, look for earlier clones: kubectl nodebake free --dry-run --node {node}")
             _ask_to_continue(f"there is no new, consistent copy of {', '.join(missing)}")
-        if target.way_back is None:
+        if self._target.way_back is None:
             return
         try:
-            self._record(current, target.way_back)
+            self._record(self._target.way_back)
         except (AgentError, OSError) as error:  # the update may repair a webhook that refuses Secrets
             _ask_to_continue(f"a rollback could not name the copies, for lack of undo records: {short_reason(error)}")
 
     @property
     def _names(self) -> list[str]:
         return [claim.name for claim in self._chosen]
+
+    @property
+    def _expects_clones(self) -> bool:
+        return self._target.way_back is not None and not self._is_urgent
 
     def _can_keep(self, claim: Claim) -> bool:
         return claim.is_covered and (self._has_target or LocalVolume.of(claim.volume) is not None)
@@ -127,16 +155,15 @@ class VolumePlan:
             return set(self._names)
         return {name for name, record in records.items() if not record.has_returned}
 
-    def _record(self, current: ClusterTarget, way_back: Build) -> None:
+    def _record(self, way_back: Build) -> None:
         """Record each claim, also without a copy: after a failed update, a later copy may have migrated data."""
         with masters.connect(self._system) as api:
             checkpoint = Checkpoint(api, way_back)
-            if _begins_again(current, way_back):
+            if self._begins_again:
                 checkpoint.forget_all(Kind.COPY)
             for claim in self._affected:
                 if claim.name not in self._attempted and claim.coverage.method != Method.OPTED_OUT:
-                    if current.is_rollback:  # its data may have returned
-                        checkpoint.forget(Kind.COPY, claim.name)
+                    checkpoint.forget(Kind.COPY, claim.name)  # the note that its data has returned
                     checkpoint.save(Kind.COPY, claim.name, self._record_of(claim).document())
 
     def _record_of(self, claim: Claim) -> EarlierData:
