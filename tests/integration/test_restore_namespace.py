@@ -24,7 +24,7 @@ from nodebake.agent.controller.charts import ledger, state
 from nodebake.agent.controller.charts.records import ReleaseRecords, stamp_of
 from nodebake.agent.etcd import backup_target, backups, uploads
 from nodebake.agent.kube import masters
-from nodebake.agent.kube.client import MERGE
+from nodebake.agent.kube.client import MERGE, try_call
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.restore.application import main, moments, work
 from nodebake.agent.volumes import downtime, namespace_restores, restore, save, schedule, session
@@ -418,10 +418,10 @@ def test_manifests_and_a_retained_volume_return_but_a_tenant_gains_nothing(empty
     shop.site.manifests += (ManifestFile(file),)
     update(shop.site)
     definition = widgets.definition(v1=widgets.fields())
-    shop.api.call("POST", DEFINITIONS, definition)
+    try_call(shop.api, "POST", DEFINITIONS, definition)
     version = f"{definition['spec']['group']}/{definition['spec']['versions'][0]['name']}"
     collection = f"/apis/{version}/namespaces/{shop.name}/{definition['spec']['names']['plural']}"
-    eventually(lambda: stand.found(collection) is not None, "the kind is served")
+    eventually(lambda: try_call(shop.api, "GET", collection, tolerated=(404, 429)), "the kind is served")
     shop.api.call("POST", collection, resource(version, "Widget", "a"))
     templates = [TEMPLATES[3].replace("-reader", "-forged")]
     shop.helm("install", "own", str(package(stand.folder / "own.tgz", *templates)))  # its record is not trusted
