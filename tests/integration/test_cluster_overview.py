@@ -194,6 +194,11 @@ def test_backups_are_current_only_if_the_target_has_everything(site: Site, monke
     assert upload.upload_backups(due=False) == ExitCode.OK
     assert "The backup target is up to date" in capsys.readouterr().out
 
+    add_namespace(site, "stateless")
+    assert upload.upload_backups(due=False) == ExitCode.OK
+    output = capsys.readouterr().out
+    assert "no whole copy of stateless yet" in output and "up to date" not in output
+
     site.claim("shop/remote", is_local=False)
     assert "no backup covers shop/remote" in texts(site, Kind.BACKUP)
     assert copies.save_claims([], due=False) == ExitCode.FAILURE

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
 
 from ..etcd import uploads
 from ..host import identity
-from ..host.log import abbreviate
 from ..host.system import System
 from ..restore import bundles
 from .requirements import require_root
@@ -46,8 +46,9 @@ def note_etcd_backup(system: System) -> None:
 
 def _report_claims(system: System) -> None:
     """Print the state of the claims' copies. Raise AgentError if a fault is known."""
-    from ..status import copies
-    from ..volumes import session
+    from ..kube import masters
+    from ..status import copies, last_backups
+    from ..volumes import collector, session, turn
 
     facts = copies.read(system)
     if facts and facts[0].problem:  # the operator may have repaired the target since the last run
@@ -62,7 +63,10 @@ def _report_claims(system: System) -> None:
     if problems := [*copies.faults(system, record, claims), *copies.doubts(claims)]:
         summary = "cannot bring the backup target up to date: etcd is uploaded, but the volumes' backup has problems:"
         raise AgentError("\n  ".join([summary, *(problem.text for problem in problems)]))
-    if waiting := [claim.name for claim in claims if claim.is_covered and not claim.result.copied]:
-        print(f"The target has no copy of {abbreviate(waiting)} yet. To copy now: sudo nodebake backup volumes")
-    else:
+    with masters.connect(system, turn.USER) as api:
+        namespaces = collector.namespaces(api)
+    due = last_backups.of_applications(system, record, claims, namespaces, datetime.now(UTC))
+    for problem in due:
+        print(f"Still to do: {problem.text}")
+    if not due:
         print("The backup target is up to date.")
