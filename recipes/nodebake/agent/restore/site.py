@@ -324,6 +324,9 @@ def _confirm_target(system: System, options: Options, left_out: Collection[str])
                 time.sleep(5)
             if subprocess.run([*reapply, "--yes"]).returncode:
                 raise AgentError("cannot finish the restore: the rollout has failed", remedy)
+    elif target and not target.is_finished:  # an earlier run has started the rollout
+        remedy = "To see its state and the next steps, run: sudo nodebake update"
+        raise AgentError("cannot finish the restore: the rollout has not finished", remedy)
 
 
 @contextmanager

@@ -162,6 +162,13 @@ def test_no_rollout_waits_for_the_pods_of_a_claim_that_is_left_out(
     assert ("sudo nodebake restore shop/cache" in capsys.readouterr().out) != reapplies
 
 
+@pytest.mark.parametrize("plans", ["2", "2 2?"])
+def test_a_repetition_succeeds_only_after_the_rollout(monkeypatch: pytest.MonkeyPatch, plans: str) -> None:
+    monkeypatch.setattr(cluster_record, "synchronize", lambda system: ClusterRecord(target=target_after(plans)))
+    with pytest.raises(AgentError, match="the rollout has not finished") if "?" in plans else nullcontext():
+        site._confirm_target(Mock(), OPTIONS, [])
+
+
 def test_a_missing_claim_fails_the_restore_and_the_remedy_leaves_it_out(steps: Mock, tmp_path: Path) -> None:
     steps.settle.side_effect = AgentError("the node does not answer")
     with pytest.raises(AgentError, match="lacks shop/data") as caught:
