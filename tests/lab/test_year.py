@@ -24,7 +24,7 @@ from tests.lab import customer, notes
 from tests.lab.drill import Drill, drill
 from tests.lab.releases import Release, helm_charts
 from tests.lab.scenario import BOOT, Baker, report, run_steps
-from tests.support import cluster_files
+from tests.support import cluster_files, runbook
 from tests.support.charts import publish_helm
 from tests.support.doit_runs import last_bundle
 
@@ -308,7 +308,9 @@ def restore_namespace(site: Site, option: str = "") -> str:
     """Restore the application, and assert that no hook runs and that the other application is left alone."""
     pods = ("get", "pods", f"--namespace={BYSTANDER.namespace}", "--output=jsonpath={.items[*].metadata.uid}")
     bystander = site.lab.kubectl(*pods)
-    output = site.lab.workstation(f"kubectl nodebake restore namespace {NAMESPACE} {option}", answer="y")
+    last_step = runbook.steps("restore-a-namespace")[-1]
+    output = site.lab.workstation(f"{last_step.commands.replace('NAME', NAMESPACE).strip()} {option}", answer="y")
+    assert f"The namespace {NAMESPACE} is restored" in output
     assert site.sql("SELECT 1"), "the command has ended before the application works"
     assert not site.kubectl("get", "jobs", "--output=name")
     assert bystander and site.lab.kubectl(*pods) == bystander
