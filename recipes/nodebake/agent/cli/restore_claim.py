@@ -73,7 +73,7 @@ def restore(
             claim = _create_claim(api, name, _size_of(source))
         if not volumes.is_bound(claim):
             if isinstance(source, Kept):
-                recall.attract(api, claim, source)
+                recall.attract(api, claim, source.node)
             claim = volumes.bind(api, claim, source.node if isinstance(source, Copy | Kept) else "")
         report = _replace(api, name, claim, source, command)
     print(f"The claim {name} is {'empty' if empty else 'restored'}, and its pods can start.", *report, sep="\n")

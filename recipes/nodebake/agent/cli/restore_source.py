@@ -16,7 +16,7 @@ from ..volumes import catalog, recall, repository
 from ..volumes.directory import EXISTING
 from ..volumes.recall import Kept
 from ..volumes.repository import Copy
-from ..volumes.restore import PAGE, VolumeState
+from ..volumes.restore import PAGE, VolumeState, label_of
 from ..volumes.set_aside import BEFORE, DELETED
 from ..volumes.survey import Record
 from ..volumes.swap import REPLACED
@@ -42,7 +42,7 @@ def on_nodes(system: System, api: Api, name: str, copy_id: str, state: VolumeSta
     Raises:
         AgentError: The named data does not exist, or the operator has to choose.
     """
-    if state and state.restored and copy_id in ("", state.restored):
+    if state and state.restored not in ("", label_of(None)) and copy_id in ("", state.restored):
         return state.restored
     own = state.replaced if state else []
     if copy_id == EXISTING or copy_id in own:

@@ -19,6 +19,7 @@ from nodebake.protocol.types import Json
 from ..host.log import abbreviate, printable
 from ..kube.client import MERGE, Api, ApiError, get_object, try_call
 from ..kube.resources import NAMESPACE
+from . import namespace_restores
 
 log = logging.getLogger(__name__)
 
@@ -70,8 +71,16 @@ def require_replaceable(api: Api, pods: Sequence[Json], names: Collection[str]) 
     owners = {pod["metadata"]["uid"]: pod["metadata"]["name"] for pod in pods if _controller(pod)}
     for namespace in _namespaces(names):
         for claim in api.items(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims"):
+            if claims.name_of(claim) not in names:
+                continue
+            if _is_deleted(claim):
+                raise AgentError(
+                    f"the claim {claims.name_of(claim)} is being deleted, and would vanish when its pods stop",
+                    "Delete its pods, so that its data is set aside, and run the command again."
+                    f" Or run: {namespace_restores.command(namespace)} --keep-data",
+                )
             for owner in claim["metadata"].get("ownerReferences", ()):
-                if owner["uid"] in owners and claims.name_of(claim) in names:
+                if owner["uid"] in owners:
                     raise AgentError(
                         f"the claim {claims.name_of(claim)} would be deleted with the pod {owners[owner['uid']]}",
                         "Restore the data into another claim, with --as NAME",
@@ -202,5 +211,5 @@ def _has_started(pod: Json) -> bool:
     return status.get("phase") == "Running" or any(container.get("containerID") for container in containers)
 
 
-def _is_deleted(pod: Json) -> bool:
-    return "deletionTimestamp" in pod["metadata"]
+def _is_deleted(item: Json) -> bool:
+    return "deletionTimestamp" in item["metadata"]

@@ -77,12 +77,12 @@ def find(api: Api, claim: str) -> tuple[list[Kept], list[str]]:
     return sorted(found, key=lambda kept: kept.entry.name), doubts
 
 
-def attract(api: Api, claim: Json, kept: Kept) -> None:
-    """Have an unbound claim of the default class provisioned next to the data, even if that node is cordoned."""
+def attract(api: Api, claim: Json, node_name: str) -> None:
+    """Have an unbound claim of the default class provisioned on a node, even if that node is cordoned or tainted."""
     if claim["spec"].get("storageClassName") == _STORAGE_CLASS and _SELECTED_NODE not in claims.annotations_of(claim):
         path = "/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}".format(**claim["metadata"])
         with suppress(ApiError):  # on any other node, the claim gets a copy of the data
-            api.call("PATCH", path, {"metadata": {"annotations": {_SELECTED_NODE: kept.node}}}, kind=MERGE)
+            api.call("PATCH", path, {"metadata": {"annotations": {_SELECTED_NODE: node_name}}}, kind=MERGE)
 
 
 def chunks_of(api: Api, kept: Kept) -> Iterator[bytes]:

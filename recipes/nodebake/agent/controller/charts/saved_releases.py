@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -88,6 +88,17 @@ def require_no_update(api: Api) -> None:
     ledger.require_idle(ledger.get(api))
 
 
+def require_trusted(managed: Container[str], namespace: str, saved_releases: Iterable[SavedRelease]) -> None:
+    """Raise AgentError if a tenant may have written the saved records of a managed release NAMESPACE/NAME."""
+    for saved in saved_releases:
+        title = f"{namespace}/{saved.name}"
+        if title in managed and not saved.is_trusted:
+            raise AgentError(
+                f"cannot restore the Helm release {title}: a user of the namespace may have written its saved records",
+                "Choose a moment after Nodebake has installed or adopted the release, and add it with --copy",
+            )
+
+
 def adopt(api: Api, namespace: str, items: Iterable[Json]) -> list[str]:
     """Make the saved records the only ones of their releases, and let Nodebake manage these releases as before.
 
@@ -106,14 +117,11 @@ def adopt(api: Api, namespace: str, items: Iterable[Json]) -> list[str]:
         OSError: The API server does not answer.
     """
     managed = ledger.get(api).releases
+    saved_releases = describe_saved(items)
+    require_trusted(managed, namespace, saved_releases)
     lines = []
-    for saved in describe_saved(items):
+    for saved in saved_releases:
         title = f"{namespace}/{saved.name}"
-        if title in managed and not saved.is_trusted:
-            raise AgentError(
-                f"cannot restore the Helm release {title}: a user of the namespace may have written its saved records",
-                "Choose a moment after Nodebake has installed or adopted the release",
-            )
         if title in managed:
             # The ledger comes first. Otherwise the controller might stamp a saved record with a later entry.
             ledger.set_outcome(api, title, Outcome(saved.digest or _UNKNOWN_ENTRY))

@@ -20,7 +20,6 @@ from ...volumes.recall import Kept
 from ...volumes.repository import Copy, last_good
 from ...volumes.restore import VolumeState
 from ...volumes.survey import VOLUMES
-from .kinds import CLAIM, kind_of
 from .moments import Saved
 
 _PROVISIONED = "pv.kubernetes.io/provisioned-by"
@@ -92,8 +91,7 @@ def plan(api: Api, saved: Saved, copies: Sequence[Copy], progress: Progress, cre
         progress: The operator's choices, and what an earlier attempt has done.
         created: The titles of the other objects that the restore creates.
     """
-    items = [item for item in saved.items.values() if kind_of(item) == CLAIM]
-    return [_Claim(api, saved, item, copies, progress).step(created) for item in items]
+    return [_Claim(api, saved, item, copies, progress).step(created) for item in saved.claims]
 
 
 class _Claim:
@@ -161,7 +159,7 @@ class _Claim:
         if not facts.is_certain:
             remedy = "\n  ".join(["Nothing was changed.", *facts.remarks, self._without])
             raise AgentError(f"the newest data of {self._name} may be on a machine that does not answer", remedy)
-        copy = last_good([copy for copy in self._copies if copy.is_consistent], self._name) or self._copy
+        copy = self._newest_copy()
         if copy and LocalVolume.of(self._saved_volume):
             return replace(step, lines=[f"no node has its data, so it gets the {_describe(copy)}", *aside], copy=copy)
         if claims.annotations_of(self._item).get(claims.ENABLED) == "false":
@@ -177,7 +175,14 @@ class _Claim:
         if facts.deleted:
             lines.append(f"its NEWER data stays set aside, and no longer expires: {_describe(facts.deleted)}")
         has_newer = facts.is_in_place or bool(facts.deleted)
+        newest = self._newest_copy()
+        if not has_newer and newest and self._copy and newest.run > self._copy.run:
+            lines.append(f"the backup target has NEWER data: the {_describe(newest)}")
+            has_newer = True
         return replace(step, lines=lines, deleted=facts.deleted, copy=self._copy, has_newer=has_newer)
+
+    def _newest_copy(self) -> Copy | None:
+        return last_good([copy for copy in self._copies if copy.is_consistent], self._name) or self._copy
 
     def _facts(self, retained: str) -> _Facts:
         facts = _Facts(is_in_place=bool(retained))

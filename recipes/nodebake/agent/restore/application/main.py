@@ -50,7 +50,7 @@ def restore(system: System, options: Options) -> None:
             _confirm(planned, yes=options.yes)
             saved_releases.require_no_update(api)
             if not planned.is_resumed and (planned.changes.changed or planned.changes.removed):
-                _save_replaced(system, namespace)
+                _save_replaced(system, api, namespace)
             attempt = work.Work(api, planned)
             try:
                 attempt.restore()
@@ -78,12 +78,13 @@ def cancel(system: System, options: Options) -> None:
     with masters.connect(system, _USER) as api:
         held = work.held_claims(api, namespace)
         progress = namespace_restores.read(api).get(namespace)
-        if not progress:
+        if not progress and not held:
             print(f"The namespace {namespace} has no unfinished restore.")
             return
         print(f"Plan for the namespace {namespace}\n  the objects that have been restored so far stay")
         for name in held:
-            data = "its restored data" if name in progress.filled else "the data that it has now, which may be EMPTY"
+            is_filled = progress and name in progress.filled
+            data = "its restored data" if is_filled else "the data that it has now, which may be EMPTY"
             print(f"  claim {name}: its pods start with {data}")
         if options.dry_run:
             return
@@ -118,7 +119,9 @@ def _wait_for_termination(api: Api, namespace: str) -> None:
         raise AgentError(f"the namespace {namespace} is still being deleted", remedy)
 
 
-def _save_replaced(system: System, namespace: str) -> None:
+def _save_replaced(system: System, api: Api, namespace: str) -> None:
+    if not get_object(api, f"/api/v1/namespaces/{namespace}"):
+        return  # only cluster-wide objects change, and there is no moment without a namespace
     try:
         run = _save_objects(system, namespace)
     except AgentError as error:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
 
+from nodebake.protocol import claims
 from nodebake.protocol.consent import RELEASE
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.tables import table
@@ -21,9 +22,9 @@ from ...controller.charts.saved_releases import SavedRelease
 from ...controller.charts.stored_release import titles_of
 from ...controller.inventory import title
 from ...host.log import abbreviate, printable
-from ...volumes import catalog, objects
+from ...volumes import catalog, objects, series
 from ...volumes.index import Contents, Index, Moment
-from ...volumes.repository import Copy
+from ...volumes.repository import Copy, last_good
 from . import kinds
 
 _SEE_LIST = "`kubectl nodebake backup list` shows the moments"
@@ -55,6 +56,11 @@ class Saved:
     def titles(self) -> set[str]:
         """The titles of the objects and of the releases."""
         return {*self.items, *(f"{RELEASE}{self.moment.namespace}/{release.name}" for release in self.releases)}
+
+    @property
+    def claims(self) -> list[Json]:
+        """The PersistentVolumeClaims."""
+        return [item for item in self.items.values() if kinds.kind_of(item) == kinds.CLAIM]
 
     @property
     def has_workloads(self) -> bool:
@@ -119,12 +125,34 @@ class History:
                 return self.load(moment)
         return self.load(self.moments[-1])
 
-    def offer(self, copy: Copy, claim: str) -> str:
-        """Return the line that says how to choose the last moment with this copy's claim."""
+    def choices(self, saved: Saved, claim: Json, expected: Collection[str]) -> list[str]:
+        """Return a line for each claim that has had the name of a saved claim, or [] unless the operator must choose.
+
+        A new claim that is empty, or has no volume yet, counts too. Otherwise it would hide the earlier claim's data.
+        """
+        name = claims.name_of(claim)
+        own = saved.copies.get(name)
+        if own and (rivals := series.rivals(self.copies, name)):
+            earlier = [self._offer(rival, "an earlier claim", expected) for rival in rivals[1:]]
+            return [self._offer(rivals[0], "the newest claim", expected), *earlier]
+        is_blank = own.is_empty and not own.continues if own else "volumeName" not in claim["spec"]
+        good = last_good([copy for copy in self.copies if copy.run < saved.moment.run], name)
+        if is_blank and good and not good.is_empty and good.uid != claim["metadata"]["uid"]:
+            newest = f"For the newest claim, which is EMPTY in {describe(saved.moment)}, add: --copy {saved.moment.run}"
+            return [newest, self._offer(good, "an earlier claim", expected)]
+        return []
+
+    def _offer(self, copy: Copy, claim: str, expected: Collection[str]) -> str:
+        """Return the line that says how to choose a copy's claim. A claim often outlives its release and Secrets."""
         runs = {other.run for other in self.copies if other.uid == copy.uid and not other.is_empty}
         candidates = [moment for moment in self.moments if moment.run in runs]
-        if moment := min(candidates, key=lambda moment: not moment.is_whole, default=None):
-            return f"For {claim}, in {describe(moment)}, add: --copy {moment.run}"
+        for moment in candidates:
+            with suppress(AgentError):
+                if not self.flaw(self.load(moment), expected):
+                    return f"For {claim}, in {describe(moment)}, add: --copy {moment.run}"
+        if candidates:
+            moment = candidates[0]
+            return f"For {claim}, in {describe(moment)}, which may lack parts, add: --copy {moment.run}"
         return f"For {claim}, which no moment has, first run: kubectl nodebake restore {copy.name} --copy {copy.id}"
 
     def flaw(self, saved: Saved, expected: Collection[str]) -> str:

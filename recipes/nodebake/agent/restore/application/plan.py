@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from nodebake.protocol import claims
 from nodebake.protocol.consent import RELEASE
 from nodebake.protocol.errors import AgentError, UsageError
 
 from ...controller import object_record
-from ...controller.charts import ledger
+from ...controller.charts import ledger, saved_releases
 from ...host.log import printable
-from ...kube.client import Api
-from ...volumes import downtime, namespace_restores, series
+from ...kube.client import Api, get_object
+from ...volumes import downtime, namespace_restores, restore
 from ...volumes.index import Contents
 from ...volumes.namespace_restores import Progress
 from ...volumes.repository import Copy
@@ -66,10 +67,10 @@ class Plan:
         yield from self.changes.lines()
         for step in self.steps:
             yield from (f"claim {step.name}: {line}" for line in step.lines)
-        yield from downtime.describe(api, [step.name for step in self.steps if step.sources])
+        yield from downtime.describe(api, [step.name for step in self.steps if step.sources and not step.is_deleting])
         for workload in pods.readers(api, self.saved.moment.namespace, self.progress.stale):
             yield f"restarts, because it has read a replaced Secret or ConfigMap: {workload}"
-        if any(step.has_newer for step in self.steps):
+        if not self.progress.filled and any(step.has_newer for step in self.steps):
             yield "To bring back only the objects, and use the NEWER data, add: --keep-data"
 
 
@@ -86,16 +87,16 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
         remarks = [f"warning: {flaw}" for flaw in (history.flaw(saved, expected), *saved.gaps) if flaw]
     else:
         saved, remarks = history.newest_usable(expected)
-        _require_no_choice(api, contents, history, saved, options.without)
+        _require_newest(api, contents, saved)
+        _require_one_series(history, saved, expected, options.without)
     _check_omissions(saved, options.without)
-    _require_trusted(api, saved)
+    saved_releases.require_trusted(ledger.get(api).releases, options.namespace, saved.releases)
     progress = Progress(contents.index.id, saved.moment.run, options.keeps_data, list(options.without))
     is_resumed = False
     if earlier and (earlier.target, earlier.run) == (progress.target, progress.run):
         is_resumed = True
         remarks.insert(0, "finishes the restore that was begun earlier")
-        without = sorted({*earlier.without, *options.without})
-        progress = replace(earlier, keeps_data=earlier.keeps_data or options.keeps_data, without=without)
+        progress = _resumed(api, earlier, options)
     changes = Changes(api, saved, history.newest(), progress.without, keeps_data=progress.keeps_data)
     if changes.obstacles:
         lines = ["Nothing was changed.", *(printable(line, 1000) for line in changes.obstacles)]
@@ -104,6 +105,28 @@ def create(api: Api, contents: Contents, options: Options) -> Plan:
     progress = replace(progress, stale=sorted({*stale, *(earlier.stale if earlier else ())}))
     steps = data.plan(api, saved, history.copies, progress, changes.created)
     return Plan(saved, history.copies, progress, is_resumed, remarks, changes, steps)
+
+
+def _resumed(api: Api, earlier: Progress, options: Options) -> Progress:
+    """Once a claim has the moment's copy, --keep-data would give the other claims data from another time."""
+    if options.keeps_data and not earlier.keeps_data and _has_replaced_data(api, earlier, options.namespace):
+        remedy = (
+            f"Finish it: {namespace_restores.command(options.namespace)}\n"
+            "  The newer data stays on its node. To list it, run: kubectl nodebake free --node NAME --dry-run"
+        )
+        raise AgentError("cannot add --keep-data: the unfinished restore has replaced data already", remedy)
+    without = sorted({*earlier.without, *options.without})
+    return replace(earlier, keeps_data=earlier.keeps_data or options.keeps_data, without=without)
+
+
+def _has_replaced_data(api: Api, progress: Progress, namespace: str) -> bool:
+    """A node may have finished a claim just before the interruption, so ask the nodes too."""
+    for name in downtime.unfinished(api):
+        if name.startswith(f"{namespace}/"):
+            state = restore.inspect(api, get_object(api, restore.claim_path(name)))
+            if state.restored not in ("", progress.taken.get(name)):
+                return True
+    return bool(progress.filled)
 
 
 def _outdates_pods(name: str, fields: Sequence[str]) -> bool:
@@ -117,8 +140,8 @@ def _expected(api: Api, namespace: str) -> set[str]:
     return titles | {f"{RELEASE}{name}" for name in ledger.get(api).releases if name.startswith(f"{namespace}/")}
 
 
-def _require_no_choice(api: Api, contents: Contents, history: History, saved: Saved, without: Sequence[str]) -> None:
-    """Raise AgentError if another moment may be the right one."""
+def _require_newest(api: Api, contents: Contents, saved: Saved) -> None:
+    """Raise AgentError if there may be a newer moment."""
     option = f"to restore {moments.describe(saved.moment)}, add: --copy {saved.moment.run}"
     if contents.problems or contents.unknown_keys:
         problem = "the newest moment may be among those that cannot be read"
@@ -126,12 +149,13 @@ def _require_no_choice(api: Api, contents: Contents, history: History, saved: Sa
     others = [used for target, used in Record.read(api).targets.items() if target != contents.index.id]
     if max(others, default=0) > saved.moment.time:
         raise AgentError("the newest moment may be on another backup disk", f"Attach that disk. Or, {option}")
-    for name in sorted({copy.name for copy in history.copies} & saved.copies.keys() - set(without)):
-        if rivals := series.rivals(history.copies, name):
-            lines = ["A claim that was created again often has only a new, blank database."]
-            for rival in rivals:
-                claim = "the newest claim" if rival == rivals[0] else "an earlier claim"
-                lines.append(history.offer(rival, claim))
+
+
+def _require_one_series(history: History, saved: Saved, expected: Collection[str], without: Sequence[str]) -> None:
+    for claim in saved.claims:
+        name = claims.name_of(claim)
+        if name not in without and (choices := history.choices(saved, claim, expected)):
+            lines = ["A claim that was created again often has only a new, blank database.", *choices]
             raise AgentError(f"only you can choose among the claims that were named {name}", "\n  ".join(lines))
 
 
@@ -141,13 +165,3 @@ def _check_omissions(saved: Saved, without: Sequence[str]) -> None:
     if unknown := sorted(set(without) - known):
         remedy = "After --without, write NAMESPACE/CLAIM, or KIND/NAME in lower case, such as secret/db"
         raise UsageError(f"{moments.describe(saved.moment)} has no {printable(unknown[0])}", remedy)
-
-
-def _require_trusted(api: Api, saved: Saved) -> None:
-    managed = ledger.get(api).releases
-    for release in saved.releases:
-        if f"{saved.moment.namespace}/{release.name}" in managed and not release.is_trusted:
-            raise AgentError(
-                f"a user of the namespace may have written the moment's records of the Helm release {release.name}",
-                "Choose a moment after Nodebake has installed or adopted the release, and add it with --copy",
-            )

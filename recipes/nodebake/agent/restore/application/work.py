@@ -16,9 +16,10 @@ from ...controller.charts import saved_releases
 from ...controller.inventory import title
 from ...controller.server_side_apply import ServerSideApply
 from ...host.log import printable, short_reason
+from ...kube.as_node import is_ready
 from ...kube.client import MERGE, Api, get_object, try_call
+from ...kube.resources import NODES
 from ...volumes import downtime, namespace_restores, recall, restore, series
-from ...volumes.recall import Kept
 from ...volumes.survey import VOLUMES
 from . import data, kinds, pods, writer
 from .kinds import Stage
@@ -49,6 +50,14 @@ def held_claims(api: Api, namespace: str) -> list[str]:
     """Return the claims whose pods wait for the restore of a namespace."""
     command = namespace_restores.command(namespace)
     return [name for name, finishing in downtime.unfinished(api).items() if finishing == command]
+
+
+def _bind(api: Api, claim: Json, step: data.Step) -> Json:
+    """Give a claim a volume on its earlier node, which may be the only one where its pods can run."""
+    node = next((source.node for source in step.sources if not isinstance(source, str)), "")
+    if node and is_ready(get_object(api, f"{NODES}/{node}")):
+        recall.attract(api, claim, node)
+    return restore.bind(api, claim, node)
 
 
 class Work:
@@ -148,15 +157,12 @@ class Work:
                 unbound = {"spec": {"claimRef": {"uid": None, "resourceVersion": None}}}
                 version = {"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}}
                 api.call("PATCH", f"{VOLUMES}/{step.volume}", unbound | version, kind=MERGE)
-        self._write([step.item], [title(step.item)])
+        self._write([step.item], [] if step.name in self._progress.without else [title(step.item)])
         if not step.sources and not step.series:
             return
         claim = get_object(api, restore.claim_path(step.name))
         if not restore.is_bound(claim):
-            if isinstance(step.deleted, Kept):
-                recall.attract(api, claim, step.deleted)
-            nodes = [source.node for source in step.sources if not isinstance(source, str)]
-            claim = restore.bind(api, claim, nodes[0] if nodes else "")
+            claim = _bind(api, claim, step)
         if step.series:
             series.record(api, claim, step.series)
         if step.deleted:

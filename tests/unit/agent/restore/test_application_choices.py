@@ -1,0 +1,121 @@
+"""When `nodebake restore namespace` lets the operator choose, and what it offers."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import pytest
+
+from nodebake.agent.cli import restore_source
+from nodebake.agent.controller.inventory import title
+from nodebake.agent.restore.application import data, main, moments, plan, work
+from nodebake.agent.volumes.index import Moment
+from nodebake.agent.volumes.namespace_restores import Progress
+from nodebake.agent.volumes.objects import Objects
+from nodebake.protocol.errors import AgentError
+
+SECRET = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "db", "namespace": "shop"}}
+
+
+def claim_of(uid):
+    metadata = {"name": "db", "namespace": "shop", "uid": uid}
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": {}}
+
+
+def copy_of(uid, run, continues="", *, is_empty=False):
+    copy = Mock(uid=uid, continues=continues, is_empty=is_empty, run=run)
+    copy.name = "shop/db"
+    return copy
+
+
+def choices(monkeypatch, text):
+    """Return the numbers of the offered moments. Each word is a moment, the oldest first.
+
+    In "a- b! c? d<a!", a's moment lacks the Secret, b is empty, c has no volume, and d continues a, but is empty.
+    """
+    saved, copies, stored = [], [], {}
+    for run, word in enumerate(text.split(), 1):
+        uid, _, continues = word.rstrip("-!?").partition("<")
+        claim = claim_of(uid)
+        if "?" not in word:
+            claim["spec"]["volumeName"] = uid
+            copies.append(copy_of(uid, run, continues, is_empty="!" in word))
+        stored[str(run)] = Objects([claim] if "-" in word else [claim, SECRET])
+        saved.append(Moment(run, "shop", 0, objects=str(run), is_whole=True))
+    monkeypatch.setattr(moments.catalog, "listed_copies", lambda *_: copies)
+    monkeypatch.setattr(moments.objects, "load", lambda _, name: stored[name])
+    history = moments.History(Mock(index=Mock(moments=saved)), "shop")
+    newest = history.newest()
+    return [int(line.rpartition("--copy ")[2]) for line in history.choices(newest, *newest.claims, {title(SECRET)})]
+
+
+@pytest.mark.parametrize(
+    ("history", "offered"),
+    [
+        ("a a", []),
+        ("a b", [2, 1]),
+        ("a b!", [2, 1]),
+        ("a b?", [2, 1]),
+        ("a a!", []),
+        ("a! b!", []),
+        ("a b<a!", []),
+        ("a a- b", [3, 1]),  # the claim has outlived `helm uninstall`
+    ],
+)
+def test_a_new_claim_does_not_hide_the_moment_with_the_earlier_claim_and_its_secret(monkeypatch, history, offered):
+    assert choices(monkeypatch, history) == offered
+
+
+@pytest.mark.parametrize(
+    ("filled", "restored", "is_refused"),
+    [({}, "", False), ({}, "deleted-1", False), ({}, "a1b2c3d4", True), ({"shop/log": "uid"}, "", True)],
+)
+def test_a_repetition_does_not_mix_the_moment_with_newer_data(monkeypatch, filled, restored, is_refused):
+    monkeypatch.setattr(plan.downtime, "unfinished", lambda _: {"shop/db": "a command"})
+    monkeypatch.setattr(plan, "get_object", Mock())
+    monkeypatch.setattr(plan.restore, "inspect", lambda *_: Mock(restored=restored))
+    begun = Progress("target", 1, taken={"shop/db": "deleted-1"}, filled=filled)
+    with pytest.raises(AgentError, match="cannot add --keep-data") if is_refused else nullcontext():
+        assert plan._resumed(Mock(), begun, plan.Options("shop", keeps_data=True)).keeps_data
+
+
+def test_the_plan_names_a_newer_copy_than_that_of_the_moment(monkeypatch):
+    copies = [copy_of("a", run) for run in (1, 2)]
+    monkeypatch.setattr(data, "get_object", lambda *_: {})
+    for copy, has_newer in zip(copies, (True, False), strict=True):
+        saved = moments.Saved(Moment(copy.run, "shop", 0), {}, (), {"shop/db": copy})
+        claim = data._Claim(Mock(), saved, claim_of("a"), copies, Progress("target", copy.run))
+        assert claim._with_copy(data.Step({}), data._Facts()).has_newer == has_newer
+
+
+@pytest.mark.parametrize("status", ["True", "Unknown"])
+def test_a_claim_returns_to_the_node_of_its_copy_despite_taints_unless_that_node_is_down(monkeypatch, status):
+    monkeypatch.setattr(
+        work, "get_object", lambda *_: {"status": {"conditions": [{"type": "Ready", "status": status}]}}
+    )
+    monkeypatch.setattr(work.restore, "bind", Mock())
+    api = Mock()
+    claim = claim_of("a") | {"spec": {"storageClassName": "local-path"}}
+    work._bind(api, claim, data.Step(claim, copy=Mock(node="database-1")))
+    assert ("database-1" in str(api.call.call_args)) == (status == "True")
+
+
+def test_an_interrupted_emptying_does_not_pass_for_a_restore(monkeypatch):
+    monkeypatch.setattr(restore_source.recall, "find", lambda *_: ([], []))
+    assert restore_source.on_nodes(Mock(), Mock(), "shop/db", "", Mock(restored="empty", replaced=[])) is None
+
+
+def test_a_changed_cluster_wide_object_does_not_block_the_restore_of_a_deleted_namespace(monkeypatch):
+    monkeypatch.setattr(main, "get_object", lambda *_: {})
+    monkeypatch.setattr(main, "_save_objects", Mock(side_effect=AgentError("the namespace is being deleted")))
+    main._save_replaced(Mock(), Mock(), "shop")
+
+
+def test_cancel_releases_the_claims_of_a_restore_whose_record_is_gone(monkeypatch):
+    monkeypatch.setattr(main.masters, "connect", lambda *_: nullcontext("api"))
+    monkeypatch.setattr(main.work, "held_claims", lambda *_: ["shop/db"])
+    monkeypatch.setattr(main, "namespace_restores", Mock(read=lambda _: {}))
+    monkeypatch.setattr(main, "downtime", Mock())
+    main.cancel(Mock(), plan.Options("shop", yes=True))
+    main.downtime.end.assert_called_once_with("api", ["shop/db"])
