@@ -9,7 +9,7 @@ import pytest
 
 from nodebake.agent.cli import restore_source
 from nodebake.agent.controller.inventory import title
-from nodebake.agent.restore.application import data, main, moments, plan, work
+from nodebake.agent.restore.application import data, main, moments, plan, pods, work
 from nodebake.agent.volumes.index import Moment
 from nodebake.agent.volumes.namespace_restores import Progress
 from nodebake.agent.volumes.objects import Objects
@@ -119,3 +119,26 @@ def test_cancel_releases_the_claims_of_a_restore_whose_record_is_gone(monkeypatc
     monkeypatch.setattr(main, "downtime", Mock())
     main.cancel(Mock(), plan.Options("shop", yes=True))
     main.downtime.end.assert_called_once_with("api", ["shop/db"])
+
+
+@pytest.mark.parametrize("hours", [47, 49])
+def test_only_the_operator_goes_back_more_than_two_days(monkeypatch, hours):
+    stored = {"whole": Objects([SECRET]), "damaged": Objects([])}
+    saved = [Moment(1, "shop", 0, objects="whole", is_whole=True)]
+    saved.append(Moment(2, "shop", hours * 3600, objects="damaged", is_whole=True))
+    monkeypatch.setattr(moments.catalog, "listed_copies", lambda *_: [])
+    monkeypatch.setattr(moments.objects, "load", lambda _, name: stored[name])
+    history = moments.History(Mock(index=Mock(moments=saved)), "shop")
+    with pytest.raises(AgentError, match="add: --copy 1") if hours > 48 else nullcontext():
+        assert history.newest_usable({title(SECRET)})[0].moment.run == 1
+
+
+@pytest.mark.parametrize(("owner", "ready", "count"), [("Cluster", "False", 1), ("Cluster", "True", 0), ("Job", "", 0)])
+def test_the_pod_of_an_operator_counts_if_it_has_a_restored_claim(owner, ready, count):
+    owners = [{"kind": owner, "name": "db", "controller": True}]
+    pod = {
+        "metadata": {"name": "db-1", "namespace": "shop", "ownerReferences": owners},
+        "spec": {"containers": [], "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]},
+        "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]},
+    }
+    assert len(pods.unready_with_data(Mock(items=lambda _: [pod]), "shop", [title(claim_of("a"))])) == count

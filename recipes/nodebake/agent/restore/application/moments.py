@@ -29,6 +29,7 @@ from . import kinds
 
 _SEE_LIST = "`kubectl nodebake backup list` shows the moments"
 _MAX_LINES = 10
+_MAX_REWIND_H = 48  # if an application has lacked something for longer, that may be on purpose
 
 
 @dataclass(frozen=True)
@@ -112,6 +113,11 @@ class History:
                 flaw = error.problem
             else:
                 flaw = self.flaw(saved, expected)
+            if not flaw and flawed and self.moments[0].time - moment.time > _MAX_REWIND_H * 3600:
+                problem = f"the moments of more than {_MAX_REWIND_H} hours lack a part, so only you can choose"
+                choice = f"For {describe(moment)}, which has the whole application, add: --copy {moment.run}"
+                lines = [choice, "Or add --copy with the number of a newer moment:", *_shortened(flawed)]
+                raise AgentError(problem, "\n  ".join(lines))
             if not flaw:
                 return saved, _shortened([f"passed over: {line}" for line in flawed])
             flawed.append(f"{describe(moment)}: {flaw}")

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from http import HTTPStatus
 
 from nodebake.protocol import workloads
+from nodebake.protocol.claims import is_active
 from nodebake.protocol.types import Json
 
 from ...controller.inventory import title
@@ -80,6 +81,12 @@ def unready(client: ServerSideApply, items: Iterable[Json]) -> list[str]:
             for pod in workloads.stuck_pods(workload, pods):
                 delete(client.api, pod)
     return lines
+
+
+def unready_with_data(api: Api, namespace: str, titles: Collection[str]) -> list[str]:
+    """Return a line for each pod of these claims that is not ready. No saved object names the pods of an operator."""
+    waiting = [pod for pod in _restartable(api, namespace, titles) if is_active(pod) and not workloads.is_serving(pod)]
+    return [f"{title(pod)}: it is not ready" for pod in waiting]
 
 
 def _restartable(api: Api, namespace: str, titles: Collection[str]) -> list[Json]:

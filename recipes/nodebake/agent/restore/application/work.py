@@ -108,7 +108,9 @@ class Work:
 
         def unready() -> list[str]:
             self._try_pending()  # an operator may need its resources to start a pod that another workload waits for
-            return pods.unready(ServerSideApply(self._api), items)
+            lines = pods.unready(ServerSideApply(self._api), items)
+            claims = [title(step.item) for step in self._plan.steps if step.name not in self._progress.without]
+            return lines or pods.unready_with_data(self._api, self._namespace, claims)
 
         problems = wait(unready, _READY_S)
         try:
