@@ -105,6 +105,12 @@ def container_statuses(pod: Json) -> list[Json]:
     return [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
 
 
+def controller_of(item: Json) -> Json:
+    """Return the reference to the owner that controls an object, or {}."""
+    owners = item.get("metadata", {}).get("ownerReferences") or ()
+    return next((owner for owner in owners if owner.get("controller")), {})
+
+
 def seconds(timestamp: str | None) -> float:
     """Return an RFC 3339 timestamp in seconds since 1970, or 0 if it is missing."""
     return datetime.fromisoformat(timestamp).timestamp() if timestamp else 0
@@ -208,8 +214,8 @@ def condition(item: Json, name: str, value: str = "True") -> Json:
 
 
 def _owner(pod: Json) -> tuple[str, str] | None:
-    owners = pod["metadata"].get("ownerReferences", ())
-    return next(((owner["kind"], owner["name"]) for owner in owners if owner.get("controller")), None)
+    owner = controller_of(pod)
+    return (owner["kind"], owner["name"]) if owner else None
 
 
 def _is_terminating(pod: Json) -> bool:

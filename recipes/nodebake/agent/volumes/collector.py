@@ -20,6 +20,7 @@ from urllib.parse import quote, urlencode
 from nodebake.protocol import claims, generated
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.types import Json
+from nodebake.protocol.workloads import controller_of
 
 from ..host.log import printable
 from ..kube.client import METADATA_LIST, Api, get_object
@@ -224,8 +225,7 @@ def _is_needed(item: Json) -> bool:
         return False
     if kind == ("v1", "Secret"):  # its controller would generate a new password, which the restored data lacks
         return True
-    is_controlled = any(owner.get("controller") for owner in owners)
-    return not (is_controlled or generated.is_made_by_cluster(item) or _has_finished(item))
+    return not (controller_of(item) or generated.is_made_by_cluster(item) or _has_finished(item))
 
 
 def _has_finished(item: Json) -> bool:

@@ -177,7 +177,7 @@ class DataRollback:
         if namespaces := sorted({name.partition("/")[0] for name in sources}):
             yield (
                 f"in {', '.join(namespaces)}: the update's pods and added workloads end before the data is used again,"
-                " and no rollback hook runs"
+                " and no rollback hook runs there, even if this plan names one"
             )
         elif not self._records and not self._returned:
             yield "no data returns, because the update has changed no namespace with a claim to copy"

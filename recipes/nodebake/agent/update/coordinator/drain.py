@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 
 from nodebake.protocol.types import Json
+from nodebake.protocol.workloads import controller_of
 
 from ...host.log import printable
 from ...kube.client import MERGE, METADATA_LIST, Api, ApiError, get_object
@@ -121,7 +122,7 @@ class NodeDrain:
         nodes = {
             other["spec"].get("nodeName", "")
             for other in pods
-            if _owner(other) == _owner(pod) and "deletionTimestamp" not in other["metadata"]
+            if controller_of(other) == controller_of(pod) and "deletionTimestamp" not in other["metadata"]
         }
         has_unscheduled_replica = "" in nodes
         return nodes <= {self._name, ""} and (has_unscheduled_replica or (_is_dns(pod) and not reboots))
@@ -145,7 +146,7 @@ def tenant_pods(api: Api, name: str, version: str) -> list[Json]:
 
 def has_controller(pod: Json) -> bool:
     """Return whether a workload replaces a pod after its eviction."""
-    return bool(_owner(pod))
+    return bool(controller_of(pod))
 
 
 def release(api: Api, name: str, outcome: str) -> None:
@@ -188,12 +189,7 @@ def _pods_query(name: str, version: str) -> dict[str, str]:
 
 
 def _is_evicted(pod: Json) -> bool:
-    return _owner(pod).get("kind") not in ("DaemonSet", "Node")
-
-
-def _owner(pod: Json) -> Json:
-    owners = pod["metadata"].get("ownerReferences", ())
-    return next((owner for owner in owners if owner.get("controller")), {})
+    return controller_of(pod).get("kind") not in ("DaemonSet", "Node")
 
 
 def _is_dns(pod: Json) -> bool:
@@ -207,7 +203,7 @@ def _is_nodebakes(pod: Json) -> bool:
 
 def _workload_key(pod: Json) -> str:
     """Return the key of a pod's workload in Rollout.workloads, or "" if the pod has no owner that reports replicas."""
-    owner = _owner(pod)
+    owner = controller_of(pod)
     resource = _WORKLOAD_RESOURCES.get((owner.get("apiVersion", ""), owner.get("kind", "")))
     # The API server does not check the name of an owner, and a tenant may write anything there.
     if resource is None or not _OBJECT_NAME.fullmatch(owner["name"]):

@@ -76,7 +76,7 @@ def _is_observed(workload: Json) -> bool:
 
 
 def _controller_of(item: Json) -> str:
-    return next((owner["uid"] for owner in item["metadata"].get("ownerReferences", ()) if owner.get("controller")), "")
+    return str(workloads.controller_of(item).get("uid", ""))
 
 
 def _newer_replica_sets(api: Api, namespace: str, owners: Sequence[Json]) -> Iterator[Json]:
