@@ -698,7 +698,7 @@ def test_the_sample_files_are_valid(name: str) -> None:
 
 
 def test_the_cluster_files_of_the_lab_are_valid(tmp_path: Path) -> None:
-    for name in ("busybox.tar", "objects.yaml", "values.yaml"):
+    for name in ("busybox.tar", "migrate.tar", "postgresql.tar", "objects.yaml", "values.yaml"):
         (tmp_path / name).touch()
     (tmp_path / "web").mkdir()
     (tmp_path / "web/Chart.yaml").write_text("{apiVersion: v2, name: web, version: 1.0.0}\n")
