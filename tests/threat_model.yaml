@@ -157,6 +157,11 @@ A tenant attacks the backup of volumes:
   - integration/test_volume_copies.py::test_a_slow_namespace_stops_neither_other_namespaces_nor_a_command
   - integration/test_volume_transport.py::test_a_large_claim_leaves_room_for_a_small_one
 
+A tenant attacks a restore:
+  - unit/agent/restore/test_application.py::test_only_the_operator_brings_back_access_that_may_have_been_revoked
+  - integration/test_restore_claim.py::test_a_restore_stops_and_starts_the_workloads_after_a_confirmation
+  - integration/test_restore_claim.py::test_an_interrupted_restore_can_be_given_up_or_finished
+
 A worker attacks the backup of volumes:
   - integration/test_volume_transport.py::test_a_node_can_only_add_to_its_own_repository
   - integration/test_volume_transport.py::test_a_node_cannot_name_a_copy_that_it_has_not_written
@@ -427,6 +432,11 @@ An etcd member has no data:
   - integration/test_etcd_healing.py::test_a_kubelet_prevents_an_empty_cluster_even_after_it_is_off
   - integration/test_etcd_member.py::test_answers_of_other_clusters_are_rejected
   - unit/agent/helpers/test_cluster_guard.py::test_a_worker_only_works_for_the_cluster_that_it_has_joined
+
+A reinstalled site starts without its data:
+  - integration/test_first_start.py::test_earlier_backups_keep_the_applications_back_until_the_operator_starts_over
+  - integration/test_first_start.py::test_a_workers_disk_keeps_the_applications_back_without_a_target
+  - integration/test_first_start.py::test_an_empty_target_lets_the_applications_start_and_a_running_cluster_never_waits
 
 An operator recovers etcd at the wrong moment:
   - integration/test_etcd_healing.py::test_a_majority_keeps_its_data_after_a_recovery_on_a_member_that_was_cut_off
