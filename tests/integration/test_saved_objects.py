@@ -148,7 +148,8 @@ def test_files_are_reused_repaired_and_readable_after_a_new_key(tmp_path, monkey
 
         write_atomic(system.path(paths.OBJECTS_KEY), f"{new_key}\n{old_key}\n")
         newer = objects.save(target, saved)
-        assert objects.load(target, name) == objects.load(target, newer) == saved
+        assert objects.load(target, newer) == saved
+        assert objects.load(target, name) == objects.Objects(saved.items, saved.gaps, has_retired_key=True)
         with pytest.raises(pyrage.DecryptError):
             pyrage.decrypt((folder / newer).read_bytes(), [old_key])
         objects.delete_except(target, [name, newer])

@@ -61,6 +61,9 @@ class FirstStart:
             self._looking_since = time.monotonic()
         nodes = {node["metadata"]["name"]: Findings.of(node) for node in api.items(NODES, accept=METADATA_LIST)}
         reports = {name: findings for name, findings in nodes.items() if findings}
+        planes = {name for name, kubelet in inventory.kubelets.items() if kubelet.role == "control-plane"}
+        for name in reports.keys() - planes:  # a worker cannot read the target
+            reports[name] = replace(reports[name], backups=Backups.UNKNOWN)
         if trace := _trace(reports):
             record = replace(record, earlier=trace)
             log.warning("%s", describe(record))

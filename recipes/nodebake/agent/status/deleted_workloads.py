@@ -1,4 +1,4 @@
-"""Find the workloads of `manifests` and of Helm releases that somebody has deleted. Nothing creates them again."""
+"""Find the workloads of `extraObjects` and of Helm releases that somebody has deleted. Nothing creates them again."""
 
 from __future__ import annotations
 

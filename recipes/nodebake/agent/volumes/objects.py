@@ -36,10 +36,12 @@ class Objects:
     Attributes:
         items: The objects, without the fields that the cluster has generated, but with their UIDs and owners.
         gaps: One text for each kind of object that is missing from `items`, with the reason.
+        has_retired_key: load() has opened them with an earlier key, which a thief may have too.
     """
 
     items: Sequence[Json]
     gaps: Sequence[str] = ()
+    has_retired_key: bool = False
 
 
 def save(target: Target, objects: Objects) -> str:
@@ -66,8 +68,10 @@ def load(target: Target, name: str) -> Objects:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, Path(name).name)
         target.download(f"{_FOLDER}/{file.name}", file)
-        document = json.loads(_open(target.system, file))
-    return Objects(document["items"], tuple(document["gaps"]))
+        content = _open(target.system, file)
+    document = json.loads(content)
+    has_retired_key = file.name != _name(_keys(target.system)[0], content)
+    return Objects(document["items"], tuple(document["gaps"]), has_retired_key)
 
 
 def delete_except(target: Target, names: Collection[str]) -> None:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
+
+import pytest
 
 from nodebake.agent.controller import first_start
 from nodebake.agent.controller.applier import Applier
 from nodebake.agent.controller.inventory import DesiredState
 from nodebake.agent.controller.inventory_configmap import InventoryRecord
 from nodebake.agent.controller.recorded_apply import ADDON_LABEL
+from nodebake.protocol import paths
+from nodebake.protocol.findings import Backups, Findings
 
 
 def test_only_the_operators_objects_outside_the_namespaces_of_addons_are_withheld() -> None:
@@ -29,3 +34,13 @@ def test_helm_waits_too() -> None:
     record = InventoryRecord(Mock(), deployed=Mock())
     assert Applier.deployment(applier, record)
     assert Applier.deployment(applier, replace(record, withholds=True)) is None
+
+
+@pytest.mark.parametrize("role", ["control-plane", "worker"])
+def test_only_a_control_plane_can_report_that_the_target_is_empty(tmp_path, role) -> None:
+    (tmp_path / Path(paths.BACKUP_TARGET).name).touch()
+    node = {"metadata": {"name": "one", **Findings(backups=Backups.NONE).patch()["metadata"]}}
+    inventory = Mock(kubelets={"one": Mock(role=role, has_disks=False)})
+    api = Mock(items=Mock(return_value=[node]))
+    record, _ = first_start.FirstStart(tmp_path).review(api, inventory, InventoryRecord(inventory, withholds=True))
+    assert record.withholds == (role == "worker")

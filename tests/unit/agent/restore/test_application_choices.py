@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from contextlib import nullcontext
 from unittest.mock import Mock
 
@@ -142,3 +143,11 @@ def test_the_pod_of_an_operator_counts_if_it_has_a_restored_claim(owner, ready, 
         "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]},
     }
     assert len(pods.unready_with_data(Mock(items=lambda _: [pod]), "shop", [title(claim_of("a"))])) == count
+
+
+@pytest.mark.parametrize("answer", ["y", ""])
+def test_a_moment_with_a_retired_key_needs_more_than_yes(monkeypatch, answer):
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    saved = moments.Saved(Moment(1, "shop", 0), {}, (), {}, has_retired_key=True)
+    with nullcontext() if answer else pytest.raises(AgentError, match="retired key"):
+        main._confirm(Mock(saved=saved, changes=Mock(doubtful=[])), yes=True)

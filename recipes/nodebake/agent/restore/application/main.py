@@ -20,6 +20,7 @@ from ...update.command.control import ask
 from ...volumes import downtime, listing, namespace_restores, schedule, session, survey
 from ...volumes.index import Contents
 from ...volumes.moment import Saver
+from .. import retired_keys
 from ..after_restore import after_restore
 from . import moments, plan, work
 from .plan import Options, Plan
@@ -95,6 +96,9 @@ def cancel(system: System, options: Options) -> None:
 
 
 def _confirm(planned: Plan, *, yes: bool) -> None:
+    if planned.saved.has_retired_key and not retired_keys.are_trusted(moments.describe(planned.saved.moment)):
+        remedy = "Nothing was changed. Answer y if no key was stolen, or choose another moment. --yes is not enough"
+        raise AgentError("the moment has a retired key", remedy)
     if planned.changes.doubtful:
         print("The objects marked BROUGHT BACK may give access that was taken away on purpose.")
         if ask("To continue, type `restore`: ") != "restore":
