@@ -6,7 +6,9 @@ Everybody at a console can read the text, so it contains no secret.
 from __future__ import annotations
 
 import json
+import os
 import re
+from contextlib import suppress
 from datetime import UTC, datetime
 
 from nodebake.protocol import netplan, os_image, paths
@@ -57,6 +59,16 @@ class Console:
         write_atomic(self._system.path(paths.CONSOLE_TEXT), f"{text}\n\n", mode=0o644)
         run(["agetty", "--reload"])
         self._shown = rows
+
+
+def announce(system: System, text: str) -> None:
+    """Print one line on the system console of a machine whose login prompt is not Nodebake's. This never blocks."""
+    with suppress(OSError):
+        console = os.open(system.path("/dev/console"), os.O_WRONLY | os.O_APPEND | os.O_NOCTTY | os.O_NONBLOCK)
+        try:
+            os.write(console, f"\r\nnodebake: {printable(text, 1000)}\r\n".encode())
+        finally:
+            os.close(console)
 
 
 def _describe_machine(system: System) -> list[tuple[str, str]]:

@@ -7,7 +7,7 @@ from nodebake.protocol import paths
 from ..host.system import System
 from ..volumes import expiry, watch
 from . import cluster_objects, health, rejected_token
-from .console import Console
+from .console import Console, announce
 
 # Seconds until the next check
 _HEALTHY_S = 60
@@ -29,6 +29,7 @@ class HealthMonitor:
     def __init__(self, system: System, console: Console | None) -> None:
         self._system = system
         self._console = console
+        self._announced = ""
         self.problems: list[str] | None = None
 
     def refresh(self) -> float:
@@ -41,6 +42,11 @@ class HealthMonitor:
         elif self._console:  # first boot's messages may be hours old when somebody looks at the console
             problem = rejected_token.explain(self._system) or self._system.text(paths.BEHIND)
             self._console.show([problem] if problem else [], is_installed=False)
+        elif is_installed:  # otherwise first boot's "is up and healthy" would be the console's last word
+            waiting = cluster_objects.waiting(self._system)
+            if waiting and waiting != self._announced:
+                announce(self._system, waiting)
+            self._announced = waiting
         if not is_installed:
             return _INSTALLING_S
         return _UNHEALTHY_S if self.problems else _HEALTHY_S
