@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from nodebake.builder.commands.result import ExitCode
 from nodebake.builder.lab import host
 from nodebake.builder.lab.host import wait
 from tests.lab.drill import Drill, drill
@@ -16,7 +17,7 @@ def test_a_worker_loses_its_disk_and_another_one_is_added(bake: Baker) -> None:
     bake.write(CLUSTER, "addons: {metricsServer: false, networkPolicy: false}")
     bake.run(CLUSTER)
     with drill(bake.project, CLUSTER) as lab:
-        assert "it is not running" in lab.doit("lab:lose", "--all", exit_code=1)
+        assert "it is not running" in lab.doit("lab:lose", "--all", exit_code=ExitCode.ERROR)
         lab.doit("lab")
         run_steps(lab, use_the_backup_disk, replace_a_disk, add_a_worker, restart_after_a_shutdown)
 
@@ -29,8 +30,8 @@ def use_the_backup_disk(lab: Drill) -> None:
 
 def replace_a_disk(lab: Drill) -> None:
     lab.login("worker-1", "touch /root/lost")
-    assert "use one of: control-1, worker-1" in lab.doit("lab:lose", "worker-1", "worker-9", exit_code=1)
-    assert "doit lab:lose worker-1" in lab.doit("lab:start", "worker-1", exit_code=1)
+    assert "use one of: control-1, worker-1" in lab.doit("lab:lose", "worker-1", "worker-9", exit_code=ExitCode.ERROR)
+    assert "doit lab:lose worker-1" in lab.doit("lab:start", "worker-1", exit_code=ExitCode.ERROR)
     lab.doit("lab:lose", "worker-1")
     assert "cannot find a running machine" in lab.login("worker-1", "true", exit_code=1)
     admit = lab.on_network("kubectl", "nodebake", "admit", "worker-1")
@@ -43,7 +44,7 @@ def replace_a_disk(lab: Drill) -> None:
 def add_a_worker(lab: Drill) -> None:
     last_worker = '"52:54:00:00:10:15"}\n'
     lab.file.write_text(lab.file.read_text().replace(last_worker, last_worker + NEW_WORKER))
-    assert "doit node:worker-2" in lab.doit("lab:start", exit_code=1)
+    assert "doit node:worker-2" in lab.doit("lab:start", exit_code=ExitCode.ERROR)
     lab.project.doit(f"cluster={lab.file}", "update")
     lab.workstation(f"kubectl nodebake update {last_bundle(lab.build)} --yes --canary=1")
     lab.doit("lab:start", "worker-2")
