@@ -404,7 +404,9 @@ def connected(kubectl: Kubectl, node: Any, words: Sequence[str]) -> Iterator[Cha
             raise PluginError(f"cannot finish the command: the connection has ended\n  -> {remedy}") from None
         finally:
             with suppress(subprocess.TimeoutExpired):
-                process.communicate(timeout=10)  # ends serve(), and lets the last error messages arrive
+                # This ends serve(), and lets the last error messages arrive. The byte renews kubectl's write deadline:
+                # a minute after its last write, it could no longer pass on the end of the input.
+                process.communicate(b"\0", timeout=10)
             process.kill()
 
 
