@@ -434,6 +434,7 @@ An etcd member has no data:
   - unit/agent/helpers/test_cluster_guard.py::test_a_worker_only_works_for_the_cluster_that_it_has_joined
 
 A reinstalled site starts without its data:
+  - lab/test_year.py::test_a_site_with_a_database_goes_through_a_year
   - integration/test_first_start.py::test_earlier_backups_keep_the_applications_back_until_the_operator_starts_over
   - integration/test_first_start.py::test_a_workers_disk_keeps_the_applications_back_without_a_target
   - integration/test_first_start.py::test_an_empty_target_lets_the_applications_start_and_a_running_cluster_never_waits
