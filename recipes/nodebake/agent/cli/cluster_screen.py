@@ -112,14 +112,10 @@ def _problem_lines(problems: Sequence[Problem]) -> list[str]:
 
 
 def _wrapped(label: str, text: str) -> str:
-    """Wrap a text beside its label. A command that fits a line stays on one line, so that it can be copied."""
-
-    def joined(command: re.Match[str]) -> str:
-        fits = len(label) + len(command[0]) + len("`.") < WIDTH
-        return command[0].replace(" ", "\0") if fits else command[0]
-
-    words = _COMMAND.sub(joined, printable(" ".join(text.split()), _MAX_TEXT))
-    wrapper = textwrap.TextWrapper(WIDTH, label, " " * len(label), break_on_hyphens=False)
+    """Wrap a text beside its label. A command stays on one line, however long, so that it can be copied."""
+    line = printable(" ".join(text.split()), _MAX_TEXT)
+    words = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), line)
+    wrapper = textwrap.TextWrapper(WIDTH, label, " " * len(label), break_long_words=False, break_on_hyphens=False)
     return wrapper.fill(words).replace("\0", " ")
 
 

@@ -218,3 +218,10 @@ def test_the_deadlines_of_certificates_are_shown(
     assert "Certificates: rotate the CAs before 2037-01-01." in capsys.readouterr().out
     cluster_status.show(as_json=True)
     assert json.loads(capsys.readouterr().out)["deadlines"] == [{"action": "rotate the CAs", "date": "2037-01-01"}]
+
+
+def test_a_remedy_that_is_wider_than_the_screen_stays_on_one_line(cluster: Mock, capsys) -> None:
+    command = "kubectl nodebake restore shop/data-notes-database-0 --copy replaced-20270105T203356Z"
+    cluster.overview = Overview([Problem(Kind.RESTORE, [], f"pods wait. To finish it: {command}")])
+    cluster_status.show(as_json=False)
+    assert command in map(str.strip, capsys.readouterr().out.splitlines())
