@@ -1,4 +1,7 @@
-"""Find the workloads of `extraObjects` and of Helm releases that somebody has deleted. Nothing creates them again."""
+"""Find the workloads of `extraObjects`, and the workloads and Secrets of Helm releases, that somebody has deleted.
+
+Nothing creates them again. Pods keep running without their Secret, and fail only when they next start.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,13 @@ from ..controller.charts.stored_release import named_objects
 from ..controller.inventory import title
 from ..controller.inventory_configmap import unpack
 from ..controller.object_record import ObjectRecord
-from ..kube.client import Api
+from ..kube.client import METADATA, Api, get_object
 from ..volumes import namespace_restores
 from .overview import Kind, Problem
 from .running import KINDS
 
 _TITLES = tuple(f"{kind}.apps " for kind in KINDS)
-_KIND = re.compile(rf"^kind: *[\"']?({'|'.join(KINDS)})\b", re.MULTILINE)
+_KIND = re.compile(rf"^kind: *[\"']?({'|'.join(KINDS)}|Secret)\b", re.MULTILINE)
 
 
 def of_manifests(record: ObjectRecord, present: Collection[str], namespaces: Collection[str]) -> Iterator[Problem]:
@@ -38,7 +41,7 @@ def of_manifests(record: ObjectRecord, present: Collection[str], namespaces: Col
 def of_releases(
     api: Api, releases: Collection[str], present: Collection[str], *, has_target: bool
 ) -> Iterator[Problem]:
-    """Yield a problem for each missing workload of the releases NAMESPACE/NAME. Raise ApiError or OSError."""
+    """Yield a problem for each missing workload or Secret of the releases NAMESPACE/NAME. Raise ApiError or OSError."""
     if not releases:
         return
     for secret in api.items("/api/v1/secrets", labelSelector=f"owner=helm,status=deployed,name,{REVISION_LABEL}"):
@@ -47,24 +50,32 @@ def of_releases(
         if release not in releases:
             continue
         remedy = f"To create it again, change a value of the release {release}, and update the cluster"
+        content_remedy = "Create it again with its earlier content. An update may generate new passwords"
         if has_target:
-            remedy = f"To bring it back: {namespace_restores.command(namespace)} --keep-data"
+            remedy = content_remedy = f"To bring it back: {namespace_restores.command(namespace)} --keep-data"
         try:
-            names = [title(item) for item in _workloads_in(secret)]
+            names = [title(item) for item in _objects_in(secret)]
         except (kubeyaml.Malformed, ValueError, LookupError, TypeError, AttributeError, zlib.error):
             text = f"cannot parse the record {secret['metadata']['name']} of the Helm release {release}"
             yield Problem(Kind.RELEASE, [release], text)  # the parser's message may quote a secret value
             continue
         yield from (_problem(name, remedy) for name in names if name.startswith(_TITLES) and name not in present)
+        yield from (_problem(name, content_remedy) for name in names if _is_deleted_secret(api, name))
 
 
-def _workloads_in(secret: Json) -> Iterator[Json]:
-    """Parse only the documents that look like workloads, because a chart's definitions can take many seconds."""
+def _is_deleted_secret(api: Api, name: str) -> bool:
+    kind, _, path = name.partition(" ")
+    namespace, _, secret = path.partition("/")
+    return kind == "Secret" and not get_object(api, f"/api/v1/namespaces/{namespace}/secrets/{secret}", METADATA)
+
+
+def _objects_in(secret: Json) -> Iterator[Json]:
+    """Parse only what looks like a workload or a Secret, because a chart's definitions can take many seconds."""
     manifest = json.loads(unpack(base64.b64decode(secret["data"]["release"]).decode())).get("manifest", "")
     for document in filter(_KIND.search, manifest.split("\n---\n")):
         yield from named_objects(document, secret["metadata"]["namespace"])
 
 
 def _problem(name: str, remedy: str) -> Problem:
-    kind, _, path = name.partition(".apps ")
-    return Problem(Kind.WORKLOAD, [path], f"{kind} {path} was deleted. {remedy}")
+    kind, _, path = name.partition(" ")
+    return Problem(Kind.WORKLOAD, [path], f"{kind.removesuffix('.apps')} {path} was deleted. {remedy}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
@@ -10,10 +12,11 @@ import pytest
 
 from nodebake.agent.controller import inventory_configmap, object_record
 from nodebake.agent.controller.charts import state
-from nodebake.agent.controller.inventory_configmap import InventoryRecord
+from nodebake.agent.controller.inventory_configmap import InventoryRecord, pack
 from nodebake.agent.controller.object_record import AppliedObject, ObjectRecord
 from nodebake.agent.host.system import System
-from nodebake.agent.status import applications
+from nodebake.agent.kube.client import ApiError
+from nodebake.agent.status import applications, deleted_workloads
 from nodebake.agent.status.overview import Overview
 from nodebake.agent.volumes import namespace_restores
 
@@ -49,3 +52,24 @@ def test_a_deleted_namespace_needs_a_bundle_after_a_rollback(read) -> None:
     applied = AppliedObject("/api/v1/namespaces/shop/configmaps/web", "1", "applied")
     [problem] = read(InventoryRecord(SECOND, deployed=Mock(generation=1)), web=applied).problems
     assert problem.text.endswith("update BUNDLE --reinstall shop")
+
+
+@pytest.mark.parametrize(
+    ("has_target", "remedy"), [(True, "restore namespace shop --keep-data"), (False, "with its earlier content")]
+)
+def test_a_deleted_secret_of_a_release_is_a_problem(has_target: bool, remedy: str) -> None:
+    def call(method: str, path: str, **_) -> dict:
+        if path == "/api/v1/namespaces/shop/secrets/kept":
+            return {"metadata": {}}
+        raise ApiError(404, "not found")
+
+    documents = [f"apiVersion: v1\nkind: Secret\nmetadata:\n  name: {name}" for name in ("kept", "password")]
+    content = pack(json.dumps({"manifest": "\n---\n".join(documents)}).encode())
+    record = {
+        "metadata": {"name": "web.v1", "namespace": "shop", "labels": {"name": "web"}},
+        "data": {"release": base64.b64encode(content.encode()).decode()},
+    }
+    api = Mock(items=lambda *_, **__: [record], call=call)
+    [problem] = deleted_workloads.of_releases(api, {"shop/web"}, (), has_target=has_target)
+    assert problem.names == ["shop/password"]
+    assert problem.text.startswith("Secret shop/password was deleted.") and remedy in problem.text
