@@ -163,11 +163,11 @@ def wait_for_pod_with_dns(lab: Lab) -> str:
 
 
 def wait_for_row(lab: Lab, *texts: str) -> None:
-    """Wait until `nodebake status --cluster` prints these words. Assert that each output fits 80 columns."""
+    """Wait until `nodebake status --cluster` prints these words. Only a command may be wider than 80 columns."""
 
     def is_shown() -> bool:
         output = lab.machine("control-1").run("sleep 2; nodebake status --cluster", check=False).stdout
-        assert all(len(line) <= 80 for line in output.splitlines()), output
+        assert all(len(line) <= 80 or "nodebake " in line for line in output.splitlines()), output
         return all(text in " ".join(output.split()) for text in texts)
 
     lab.wait(is_shown, 150, f"the status of the cluster has: {texts}")
