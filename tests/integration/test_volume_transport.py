@@ -207,11 +207,14 @@ def test_only_the_complete_archive_of_a_command_becomes_a_copy(volume: Volume, n
 
 
 def test_a_large_claim_leaves_room_for_a_small_one(
-    volume: Volume, target: Target, monkeypatch: pytest.MonkeyPatch
+    volume: Volume, target: Target, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(allowance, "_SHARE", 2)  # restic's files are large for a disk of 100 MB
+    # restic writes two files of about 20 MB at once, so the room for others must be several times as large.
+    subprocess.run(["mount", "-o", "remount,size=400m", tmp_path / "disk"], check=True)
+    monkeypatch.setattr(allowance, "_SHARE", 2)
     large = Volume.create(target, f"{volume.name}-large")
-    (large.path / "data").write_bytes(os.urandom(120 * MB))
+    with (large.path / "data").open("wb") as file:
+        file.writelines(os.urandom(MB) for _ in range(420))
     with pytest.raises(AgentError, match="larger than 50 MiB"):
         large.take(limit=50 * MB)
     for _ in range(2):
@@ -219,7 +222,7 @@ def test_a_large_claim_leaves_room_for_a_small_one(
             large.take()
     (volume.path / "data").write_bytes(os.urandom(10 * MB))
     volume.take()
-    monkeypatch.setattr(allowance, "RESERVE", 100 * MB)
+    monkeypatch.setattr(allowance, "RESERVE", 400 * MB)
     with pytest.raises(RepositoryError, match="the backup target is full"):
         volume.take()
 
