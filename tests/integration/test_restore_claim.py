@@ -34,6 +34,7 @@ from nodebake.agent.kube.client import MERGE, Api, ApiError
 from nodebake.agent.kube.client_certificates import Identity, issue
 from nodebake.agent.restore import after_restore, interim, site_claims
 from nodebake.agent.restore.site_claims import Fate
+from nodebake.agent.status import recreated_claims
 from nodebake.agent.volumes import (
     catalog,
     claim_pods,
@@ -410,6 +411,35 @@ def test_a_copy_goes_to_a_new_claim_in_a_restricted_namespace_or_to_a_file(site:
     run("shop/original", f"--output={tmp_path}/copy.tar")
     assert subprocess.check_output(["tar", "-xOf", tmp_path / "copy.tar", "file"]) == b"saved"
     assert (tmp_path / "copy.tar").stat().st_mode & 0o077 == 0
+
+
+def recreation(site: Site, name: str) -> str:
+    """Return what status says about a claim that was created again."""
+    claims = [claim for claim in survey.read(site.stand.admin, True) if claim.name == f"shop/{name}"]
+    return "".join(problem.text for problem in recreated_claims.problems(site.stand.admin, claims))
+
+
+def test_status_names_the_data_of_an_earlier_claim_until_the_operator_keeps_the_new_data(site: Site) -> None:
+    site.deleted_claim("again", "orders")
+    blank = site.claim("again")
+    problem = recreation(site, "again")
+    assert f"{NODE} has the data of the earlier claim" in problem
+    before = site.text("again")
+    run(*problem.rpartition("kubectl nodebake restore ")[2].split(), "--yes")
+    assert recreation(site, "again") == "" and site.text("again") == before
+    newest = site.last_good("again")
+    assert newest.uid == blank.uid and site.copies().objection(newest, {}) is None
+
+
+def test_status_names_the_copy_of_an_earlier_claim_until_it_is_restored(site: Site) -> None:
+    site.directory("lost").mkdir(parents=True)
+    (site.directory("lost") / "file").write_text("orders")
+    site.save_directory("successor", "predecessor", site.directory("lost"))
+    earlier = site.last_good("successor")
+    site.claim("successor")
+    assert "the backup target has the data of the earlier claim" in recreation(site, "successor")
+    run("shop/successor", "--yes", f"--copy={earlier.id}")
+    assert recreation(site, "successor") == ""
 
 
 def test_the_operator_chooses_once_between_the_claims_of_one_name(site: Site) -> None:

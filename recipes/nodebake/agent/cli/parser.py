@@ -371,6 +371,7 @@ def _add_restore_command(commands: _Commands) -> None:
         default="",
         metavar="ID",
         help="a copy, or set-aside data. Default: the data of the deleted claim, or the newest copy that is not empty."
+        " To keep the present data: existing."
         " With namespace: the number of a moment. With site: the name of a backup of etcd",
     )
     source("--empty", action="store_true", help="continue with an empty volume")

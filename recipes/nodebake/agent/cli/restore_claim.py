@@ -53,6 +53,13 @@ def restore(
     with masters.connect(system, "nodebake:restore") as api, ExitStack() as stack:
         claim = get_object(api, volumes.claim_path(name))
         is_trial = not claim and name != subject
+        if copy_id == EXISTING and volumes.is_in_service(api, claim):
+            plan = ["data: stays as it is, and later restores choose its copies", "pods: keep running"]
+            if _is_confirmed(name, plan, dry_run=dry_run, yes=yes):
+                volumes.keep(api, claim)
+                print(f"The claim {name} keeps its data.")
+                after_restore(system, [name])
+            return
         state = volumes.inspect(api, claim) if volumes.is_bound(claim) else None
         source: Source = None if empty else restore_source.on_nodes(system, api, subject, copy_id, state)
         if source is None and not empty:

@@ -23,7 +23,7 @@ from ..host.log import abbreviate, printable
 from ..host.system import System
 from ..kube.client import Api
 from ..volumes import collector, downtime, namespace_restores, survey
-from . import copies, deleted_objects, deleted_workloads, last_backups, running
+from . import copies, deleted_objects, deleted_workloads, last_backups, recreated_claims, running
 from .overview import Application, Kind, Overview, Problem, Release
 from .running import Running
 
@@ -135,6 +135,7 @@ class _Reader:
         pods = self._running.pods_with_claims if self._running else None
         claims = survey.read(self._api, self._overview.has_target, pods)
         self._names |= {claim.namespace for claim in claims}
+        self._problems += recreated_claims.problems(self._api, claims)
         if not self._overview.has_target:
             self._problems += copies.faults(self._system, self._record, claims)
             return

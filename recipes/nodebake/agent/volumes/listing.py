@@ -81,6 +81,14 @@ def of_node(node: Json) -> Listing:
     return _checked(_LISTING.parse(claims.annotations_of(node).get(ANNOTATION, "{}")))
 
 
+def readable_entries(node: Json) -> list[Entry]:
+    """Return the entries on a Node. An unreadable listing has none, and `nodebake status --cluster` reports it."""
+    try:
+        return of_node(node).entries
+    except UnreadableRecord:
+        return []
+
+
 def of_machine(system: System) -> Listing:
     """Return the listing that this machine has published."""
     try:

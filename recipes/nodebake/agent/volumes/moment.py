@@ -189,7 +189,7 @@ class Saver:
 
     def _succeeded(self, claim: Claim) -> Outcome:
         copies = self._copies(claim)
-        result = result_for(copies)
+        result = result_for(claim, catalog.listed_copies(self._contents, claim.namespace))
         last_good = result.last_good
         if not last_good or (copies[-1].is_empty and claim.result.last_good):  # version 0.4.0 may have written it
             last_good = claim.result.last_good

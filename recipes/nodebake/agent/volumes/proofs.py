@@ -27,7 +27,6 @@ from ..kube.client import MERGE, Api, ApiError
 from ..kube.resources import NODES
 from . import listing, repository, tree
 from .repository import Copy, RepositoryError
-from .set_aside import Entry
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +80,7 @@ def renew(api: Api, copies: Sequence[Copy], damaged: Container[str]) -> None:
     last_copies = {copy.uid: copy for copy in intact}
     for node in list(api.items(NODES)):
         earlier = _of_node(node)
-        entries = _entries(node)
+        entries = listing.readable_entries(node)
         deleted = sorted({entry.uid for entry in entries if entry.is_deleted} & last_copies.keys())
         proofs = {uid: proof for uid in deleted if (proof := _prove(last_copies[uid], earlier.get(uid)))}
         cloned = {entry.copy for entry in entries}
@@ -126,13 +125,6 @@ def _prove(copy: Copy, earlier: _Proof | None) -> _Proof | None:
         log.warning("%s", error)
         return None
     return _Proof(copy.id, copy.fingerprint, time.time(), time.time())
-
-
-def _entries(node: Json) -> list[Entry]:
-    try:
-        return listing.of_node(node).entries
-    except UnreadableRecord:  # `nodebake status --cluster` reports it
-        return []
 
 
 def _of_node(node: Json) -> dict[str, _Proof]:

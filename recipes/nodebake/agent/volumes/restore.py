@@ -120,6 +120,22 @@ def replace(api: Api, claim: Json, source: Source) -> list[str]:
     return lines
 
 
+def is_in_service(api: Api, claim: Json) -> bool:
+    """Return whether a claim has a volume that its pods can use as it is."""
+    if not is_bound(claim):
+        return False
+    manifest = get_object(api, f"{VOLUMES}/{claim['spec']['volumeName']}")
+    if finishing_command(manifest):
+        return False
+    return LocalVolume.of(manifest) is None or not inspect(api, claim).is_lost
+
+
+def keep(api: Api, claim: Json) -> None:
+    """Record that the operator has chosen the present data of a bound claim, and not that of an earlier claim."""
+    manifest = get_object(api, f"{VOLUMES}/{claim['spec']['volumeName']}")
+    series.record(api, claim, _series_of(EXISTING, claim, manifest))
+
+
 def is_bound(claim: Json) -> bool:
     """Return whether a claim has a volume."""
     return bool(claim.get("status", {}).get("phase") == "Bound")

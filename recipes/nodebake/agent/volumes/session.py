@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -28,7 +28,7 @@ from ..kube.resources import NAMESPACE
 from . import catalog, proofs, survey, turn
 from .index import Contents, Index, Moment
 from .repository import REMEDY, Copy, digest_in, last_good
-from .survey import Record, Result, note
+from .survey import Claim, Record, Result, note
 
 log = logging.getLogger(__name__)
 
@@ -108,8 +108,9 @@ def last_moments(contents: Contents) -> dict[str, float]:
     return {moment.namespace: moment.time for moment in contents.index.moments if moment.is_whole}
 
 
-def result_for(copies: list[Copy]) -> Result:
-    """Return the result that the copies of one claim stand for. `copies` begin with the oldest."""
+def result_for(claim: Claim, listed: Sequence[Copy]) -> Result:
+    """Return the result that the target's copies stand for. `listed` begin with the oldest."""
+    copies = [copy for copy in listed if copy.uid == claim.uid]
     if not copies:
         return Result()
     last = copies[-1]
@@ -120,6 +121,7 @@ def result_for(copies: list[Copy]) -> Result:
         is_consistent=last.is_consistent,
         last_good=good.describe() if good else "",
         doubt=last.doubt,
+        has_predecessor=any(copy.name == claim.name and copy.uid != claim.uid and not copy.is_empty for copy in listed),
     )
 
 
@@ -165,8 +167,7 @@ def _publish(api: Api, contents: Contents, record: Record) -> None:
         note(api, untended={}, etcd_backup=0)
         copies = catalog.listed_copies(contents)
         for claim in survey.read(api, True):
-            result = result_for([copy for copy in copies if copy.uid == claim.uid])
-            survey.record(api, claim, replace(result, interval_s=claim.result.interval_s))
+            survey.record(api, claim, replace(result_for(claim, copies), interval_s=claim.result.interval_s))
         begun_again = 0 if index.moments or index.earlier else index.begun
     if record.unsaved:
         names = {namespace["metadata"]["name"] for namespace in api.items("/api/v1/namespaces")}

@@ -87,6 +87,7 @@ class Result:
         doubt: Why the last copy is not consistent, with the remedies, or "".
         unfinished_since: The beginning of the attempts whose data the next attempt can use, or 0.
         interval_s: The seconds between the copies of the claim's namespace, or 0 if they are unknown.
+        has_predecessor: The target's index, which lacks the copies of 0.4.0, has data of another claim of this name.
     """
 
     attempted: float = 0
@@ -98,6 +99,7 @@ class Result:
     doubt: str = ""
     unfinished_since: float = 0
     interval_s: float = 0
+    has_predecessor: bool = False
 
 
 _RECORD = Reader(
