@@ -11,16 +11,20 @@ from tests.bench import (
     boot,
     build,
     bundles,
+    commands,
     compare_scale,
     first_build,
     flood,
+    lab_commands,
     loop,
     models,
+    plugin,
     pulls,
     restore,
     rollout,
     scale,
     sites,
+    stopwatch,
     updates,
     volumes,
 )
@@ -44,17 +48,24 @@ BENCHMARKS = {
     "restore": (restore, "scale"),
     "volumes": (volumes, None),
 }
+# These time what users type. Their main() takes the names of commands, and sizes.
+TYPED_COMMANDS = {"commands": commands, "lab-commands": lab_commands, "plugin": plugin}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    commands = parser.add_subparsers(dest="benchmark", required=True)
+    subparsers = parser.add_subparsers(dest="benchmark", required=True)
     for name, (module, number) in BENCHMARKS.items():
-        command = commands.add_parser(name, help=(module.__doc__ or "").partition("\n")[0])
+        command = subparsers.add_parser(name, help=(module.__doc__ or "").partition("\n")[0])
         if number:
             command.add_argument(number, type=int, nargs="?")
+    for name, module in TYPED_COMMANDS.items():
+        command = subparsers.add_parser(name, help=module.__doc__)
+        command.add_argument("names", nargs="*", metavar="COMMAND", help="such as info, or 'backup list'. Default: all")
+        command.add_argument("--size", dest="sizes", type=int, choices=stopwatch.SIZES, action="append")
     options = {name: value for name, value in vars(parser.parse_args()).items() if value is not None}
-    module, _ = BENCHMARKS[options.pop("benchmark")]
+    name = options.pop("benchmark")
+    module = TYPED_COMMANDS.get(name) or BENCHMARKS[name][0]
     module.main(build_host(), **options)
 
 

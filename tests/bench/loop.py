@@ -181,20 +181,25 @@ def _install(site: BuildHost) -> None:
 
 def _add_charts(site: BuildHost) -> None:
     """Add the charts, in a generation that the cluster has finished."""
+    edit(site.file, write_charts(site, CHARTS))
+    _doit(site, "update")
+    _doit(site, "update", f"since={site.json('info')[1]['generation']['number']}")
+
+
+def write_charts(site: BuildHost, count: int) -> str:
+    """Write charts and their values beside the cluster file, and return the line that installs them."""
     templates = [
         f'apiVersion: {version}\nkind: {kind}\nmetadata: {{{{ include "metadata" . }}}}\n{rest}\n'
         for kind, (version, rest) in _TEMPLATES.items()
     ]
     files = {"values.yaml": _VALUES, "templates/_helpers.tpl": _HELPERS}
     entries = []
-    for number in range(1, CHARTS + 1):
+    for number in range(1, count + 1):
         name = f"app-{number}"
         charts.package(site.file.with_name(f"{name}.tgz"), *templates, version=f"1.{number}.0", files=files)
         site.file.with_name(f"{name}.values.yaml").write_text("greeting: welcome\n")
         entries.append(f"{{name: {name}, namespace: {name}, chart: {name}.tgz, valuesFile: {name}.values.yaml}}")
-    edit(site.file, f"helmCharts: [{', '.join(entries)}]")
-    _doit(site, "update")
-    _doit(site, "update", f"since={site.json('info')[1]['generation']['number']}")
+    return f"helmCharts: [{', '.join(entries)}]"
 
 
 def _edit_setting(site: BuildHost, number: int) -> None:
