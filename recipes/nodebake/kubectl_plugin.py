@@ -2,7 +2,8 @@
 """kubectl nodebake: run a machine's `nodebake` command through the Kubernetes API, with only a kubeconfig.
 
 The build copies this file to kubectl-nodebake, so it may use only kubectl and the standard library of Python 3.9.
-The plug-in starts a privileged pod, and sends its own source through `kubectl exec`. On the machine, serve() runs in a
+`grant` also needs openssl. With a kubeconfig from `grant`, the plug-in only prints what the cluster has published.
+Otherwise it starts a privileged pod, and sends its own source through `kubectl exec`. On the machine, serve() runs in a
 systemd unit. Machines therefore need no support for the plug-in.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import base64
+import gzip
 import json
 import os
 import re
@@ -62,6 +64,12 @@ PENDING_PHASES = ("preparing", "ready", "activating", "stale")
 PYTHON = "/opt/nodebake/current/bin/python3.13"
 ON_HOST = ("/usr/bin/nsenter", "--target=1", "--mount", "--root", "--wd", "--")
 ROLLOUT = "configmap/nodebake-update"
+PUBLISHED = "nodebake-status"  # the ConfigMap that agent/status/published.py writes
+READER = "nodebake:reader"  # the Role. Its bindings are READER:NAME, and their users READER:NAME:ID
+READER_LABEL = "nodebake.local/reader"
+READER_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,29}[a-z0-9])?")  # a certificate's common name has 64 characters
+RBAC = "rbac.authorization.k8s.io"
+SIGNING_S = 60
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
 BUNDLE_STORED = b"\nthe update bundle is stored\n"
 NO_ACCESS = re.compile("x509|Forbidden|logged in")
@@ -218,28 +226,35 @@ class Kubectl:
     def __init__(self, options: Sequence[str]) -> None:
         self._options = options
         self._contexts: list[str] = []  # the first is in use
+        self.certificate = b""  # the client's, in DER
 
     @property
     def command(self) -> list[str]:
         context = [f"--context={name}" for name in self._contexts[:1]]
         return ["kubectl", "--namespace=kube-system", *self._options, *context]
 
+    @property
+    def is_reader(self) -> bool:
+        """True if the kubeconfig comes from `grant`. This only selects the commands: the API server decides."""
+        return f"{READER}:".encode() in self.certificate
+
     def load_contexts(self) -> None:
         """Read the kubeconfig, and begin with its current context."""
         self._contexts = []
-        if not any(option.startswith("--context=") for option in self._options):
-            config = self.run("read the kubeconfig", "config", "view", "--raw", "--output=json")
-            self._contexts = cluster_contexts(json.loads(config))
+        config = json.loads(self.run("read the kubeconfig", "config", "view", "--raw", "--output=json"))
+        named = [option.partition("=")[2] for option in self._options if option.startswith("--context=")]
+        self.certificate = client_certificate(config, named[-1] if named else config.get("current-context"))
+        if not named:
+            self._contexts = cluster_contexts(config)
 
-    def expiry(self) -> str:
-        """Return the day when the kubeconfig's client certificate expires, or "" if it contains none."""
-        field = "{.users[0].user.client-certificate-data}"
-        data = self.run("read the kubeconfig", "config", "view", "--raw", "--minify", f"--output=jsonpath={field}")
-        with suppress(ValueError, IndexError):
-            pem = base64.b64decode(data)
-            if match := NOT_AFTER.search(base64.b64decode(pem.split(b"-----")[2])):
-                return "20" + b"-".join(match.groups()).decode()
-        return ""
+    def clusters(self) -> Iterator[tuple[str, dict[str, str]]]:
+        """Yield the name of each context in use, and what a client needs to find and verify its API server."""
+        for options in [[f"--context={name}"] for name in self._contexts] or [[]]:
+            words = ("config", "view", "--minify", "--flatten", "--output=json", *options)
+            config = json.loads(self.run("read the kubeconfig", *words))
+            cluster = config["clusters"][0]["cluster"]
+            keys = cluster.keys() & {"server", "certificate-authority-data", "tls-server-name"}
+            yield config["contexts"][0]["name"], {key: cluster[key] for key in sorted(keys)}
 
     def avoid(self, machines: Collection[str]) -> None:
         """Use the API servers of these machines last. A control plane's context is named CLUSTER-MACHINE."""
@@ -252,7 +267,11 @@ class Kubectl:
         if result.returncode:
             reason = result.stderr.strip().rpartition("\n")[2]
             remedy = f"check your kubeconfig, or wait if an update is restarting the API server. Or {USE_A_LOGIN}"
-            if NO_ACCESS.search(reason):
+            if self.is_reader:
+                remedy = "ask an administrator. Your access may have been revoked, or may have expired"
+                if not NO_ACCESS.search(reason):
+                    remedy = "wait if an update is restarting the API server. Otherwise tell an administrator"
+            elif NO_ACCESS.search(reason):
                 remedy += f".\n     {WHICH_KUBECONFIG}"
             raise PluginError(f"cannot {action}: {reason}\n  -> {remedy}")
         return result.stdout
@@ -286,6 +305,27 @@ def cluster_contexts(config: Any) -> list[str]:
     current = config.get("current-context")
     names = [name for name, identity in identities.items() if identity == identities.get(current)]
     return sorted(names, key=lambda name: name != current)
+
+
+def client_certificate(config: Any, context: str) -> bytes:
+    """Return the certificate that a kubeconfig embeds for a context in DER, or b""."""
+    names = [item["context"]["user"] for item in config.get("contexts") or () if item["name"] == context]
+    users = [item["user"] for item in config.get("users") or () if item["name"] in names]
+    return to_der(users[0].get("client-certificate-data", "")) if users else b""
+
+
+def to_der(data: str) -> bytes:
+    """Return the first certificate of PEM in base64, or b""."""
+    try:
+        return base64.b64decode(base64.b64decode(data).split(b"-----")[2])
+    except (ValueError, IndexError):
+        return b""
+
+
+def expiry(certificate: bytes) -> str:
+    """Return the day when a certificate in DER expires, or ""."""
+    match = NOT_AFTER.search(certificate)
+    return "20" + b"-".join(match.groups()).decode() if match else ""
 
 
 def last_rollout(kubectl: Kubectl) -> Any:
@@ -661,18 +701,164 @@ def try_to_pause(kubectl: Kubectl, node_name: str | None) -> bool:
         return False
 
 
+# ---- read-only access
+
+
+def grant(kubectl: Kubectl, arguments: argparse.Namespace) -> int:
+    """Write a kubeconfig that can read only the published status, and return the exit code."""
+    if "--help" in arguments.options:
+        print("usage: kubectl nodebake grant NAME [--output FILE]\n\nWrite a kubeconfig with read-only access.")
+        return 0
+    if len(arguments.operands) != 1 or arguments.options or arguments.node:
+        raise PluginError("cannot grant access: unexpected arguments. Run: kubectl nodebake grant NAME [--output FILE]")
+    name = arguments.operands[0]
+    if not READER_NAME.fullmatch(name):
+        raise PluginError(f"cannot grant access to {name!r}: use up to 31 lowercase letters, digits, dots and hyphens")
+    binding = f"{READER}:{name}"
+    revoke = f"kubectl -n kube-system delete rolebinding {binding}"
+    if kubectl.get(f"rolebinding/{binding}", "--ignore-not-found"):
+        raise PluginError(f"cannot grant access: {name} already has a kubeconfig\n  -> to revoke it first: {revoke}")
+    user = f"{binding}:{os.urandom(8).hex()}"  # a later grant of the same name must not revive this certificate
+    path = arguments.output or Path(f"{name}.reader.conf")
+    with new_private_file(path) as file:
+        key = openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
+        certificate = sign(kubectl, openssl("req", "-new", "-key", "/dev/stdin", "-subj", f"/CN={user}", stdin=key))
+        json.dump(reader_kubeconfig(dict(kubectl.clusters()), binding, certificate, key), file, indent=1)
+        file.flush()
+        bind_reader(kubectl, binding, user)
+    print(f"Wrote {path}, which expires on {expiry(to_der(certificate))}. Give it and kubectl-nodebake to {name}.")
+    print(f"Within a minute, this works with that file: kubectl nodebake status --cluster\nTo revoke it: {revoke}")
+    return 0
+
+
+@contextmanager
+def new_private_file(path: Path) -> Iterator[IO[str]]:
+    """Create a file with the mode 0600, and delete it if the block fails."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except OSError as error:
+        raise PluginError(f"cannot create {path}: {error.strerror}. Use --output with a new file") from None
+    try:
+        with os.fdopen(descriptor, "w") as file:
+            yield file
+    except BaseException:
+        path.unlink()
+        raise
+
+
+def openssl(*words: str, stdin: bytes = b"") -> bytes:
+    """Return the output of openssl. Python's standard library cannot generate a key."""
+    if not shutil.which("openssl"):
+        raise PluginError("cannot generate a key: this computer has no openssl. Install the package openssl")
+    result = subprocess.run(["openssl", *words], input=stdin, capture_output=True)
+    if result.returncode:
+        raise PluginError(f"cannot run openssl {words[0]}: {result.stderr.decode(errors='replace').strip()}")
+    return result.stdout
+
+
+def sign(kubectl: Kubectl, request: bytes) -> str:
+    """Have the cluster sign a request for a client certificate. Return the certificate as PEM in base64."""
+    name = f"nodebake-reader-{os.urandom(5).hex()}"
+    spec = {
+        "request": base64.b64encode(request).decode(),
+        "signerName": "kubernetes.io/kube-apiserver-client",
+        "usages": ["digital signature", "client auth"],
+    }
+    kind = {"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest"}
+    manifest = json.dumps({**kind, "metadata": {"name": name}, "spec": spec})
+    kubectl.run("request a certificate", "create", "--validate=false", "-f-", stdin=manifest)
+    try:
+        kubectl.run("approve the certificate", "certificate", "approve", name)
+        deadline = time.monotonic() + SIGNING_S
+        while not (certificate := kubectl.get(f"csr/{name}")["status"].get("certificate")):
+            if time.monotonic() > deadline:
+                remedy = "check kube-controller-manager with `sudo nodebake status` on the control planes"
+                raise PluginError(f"cannot get a certificate within {SIGNING_S} s\n  -> {remedy}")
+            time.sleep(0.2)
+        return str(certificate)
+    finally:
+        with suppress(PluginError):  # Kubernetes deletes old requests too
+            kubectl.run("delete the request", "delete", f"csr/{name}", "--wait=false")
+
+
+def reader_kubeconfig(clusters: dict[str, Any], user: str, certificate: str, key: bytes) -> dict[str, Any]:
+    credential = {"client-certificate-data": certificate, "client-key-data": base64.b64encode(key).decode()}
+    return {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "current-context": next(iter(clusters)),
+        "clusters": [{"name": name, "cluster": cluster} for name, cluster in clusters.items()],
+        "contexts": [{"name": name, "context": {"cluster": name, "user": user}} for name in clusters],
+        "users": [{"name": user, "user": credential}],
+    }
+
+
+def bind_reader(kubectl: Kubectl, name: str, user: str) -> None:
+    """Let a user read one ConfigMap. The role `view` would also show other ConfigMaps, logs and pods' variables."""
+    rule = {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [PUBLISHED], "verbs": ["get"]}
+    role = {"apiVersion": f"{RBAC}/v1", "kind": "Role", "metadata": {"name": READER}, "rules": [rule]}
+    binding = {
+        "apiVersion": f"{RBAC}/v1",
+        "kind": "RoleBinding",
+        "metadata": {"name": name, "labels": {READER_LABEL: "true"}},
+        "roleRef": {"apiGroup": RBAC, "kind": "Role", "name": READER},
+        "subjects": [{"apiGroup": RBAC, "kind": "User", "name": user}],
+    }
+    apply = ("apply", "--server-side", "--force-conflicts", "--validate=false", "-f-")
+    kubectl.run("create the Role", *apply, stdin=json.dumps(role))
+    kubectl.run("create the RoleBinding", "create", "--validate=false", "-f-", stdin=json.dumps(binding))
+
+
+def show_published(kubectl: Kubectl, arguments: argparse.Namespace) -> int:
+    """Print the answer that a control plane has published for a command, and return its exit code."""
+    words = [arguments.command, *arguments.operands, *sorted(set(arguments.options))]
+    is_published = words == ["backup", "list"] or words[:2] == ["status", "--cluster"]
+    refusal = PluginError(
+        "cannot run this command: it needs an administrator, and your kubeconfig is read-only\n"
+        "  -> you can run `kubectl nodebake status --cluster [--json] [--strict]` and `kubectl nodebake backup list`"
+    )
+    if not is_published or arguments.node or arguments.output:
+        raise refusal
+    published = read_published(kubectl)
+    answer = published["answers"].get(" ".join(words))
+    if answer is None:
+        raise refusal
+    print(answer["output"], flush=True)
+    log(f"checked on {utc(published['checked'])}. Only administrators see the reasons of problems")
+    log(f"this kubeconfig expires on {expiry(kubectl.certificate)}")
+    return int(answer["exit_code"])
+
+
+def read_published(kubectl: Kubectl) -> Any:
+    """Return the published document. An old one is an error, because the cluster may have failed since."""
+    config_map = kubectl.get(f"configmap/{PUBLISHED}", "--ignore-not-found")
+    remedy = "try again in a minute. Then ask an administrator to run: kubectl nodebake status --cluster"
+    if not config_map:
+        raise PluginError(f"cannot show the status: no control plane has published it yet\n  -> {remedy}")
+    published = json.loads(gzip.decompress(base64.b64decode(config_map["binaryData"]["status.json.gz"])))
+    if abs(time.time() - published["checked"]) > published["valid_s"]:
+        times = f"the last check was on {utc(published['checked'])}, and this computer's clock says {utc(time.time())}"
+        raise PluginError(f"cannot show a current status: {times}\n  -> {remedy}")
+    return published
+
+
+def utc(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d at %H:%M:%S UTC", time.gmtime(seconds))
+
+
+# ---- the command line
+
+
 def parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse a command line. Unknown options are refused, because the audit log would get a --token."""
     description = "Run `nodebake` on a machine, with this computer's files. For details, add --help to a command."
     parser = argparse.ArgumentParser("kubectl nodebake", description=description, add_help=False, allow_abbrev=False)
     parser.set_defaults(options=[], kubectl=[])
     add = parser.add_argument
-    add("command", choices=COMMANDS, help="other commands need a login")
+    add("command", choices=(*COMMANDS, "grant"), help="other commands need a login")
     add("operands", nargs="*", default=[], metavar="ARGUMENT")
     add("--node", metavar="NAME", help="the machine (default: a control plane)")
-    add(
-        "--output", metavar="FILE", type=Path, help="with diagnose, backup, restore: the file to write on this computer"
-    )
+    add("--output", metavar="FILE", type=Path, help="with diagnose, backup, restore, grant: the file to write here")
     for name in ("--kubeconfig", "--context"):
         add(name, dest="kubectl", action="append", type=f"{name}={{}}".format, metavar="NAME", help="as in kubectl")
     for name in OPTIONS:
@@ -693,9 +879,13 @@ def main() -> int:
     arguments = parse(sys.argv[1:])
     kubectl = Kubectl(arguments.kubectl)
     try:
-        request = Request(arguments)
         kubectl.load_contexts()
-        if arguments.command == "status" and (day := kubectl.expiry()):  # the machines cannot know which copy is in use
+        if kubectl.is_reader:
+            return show_published(kubectl, arguments)
+        if arguments.command == "grant":
+            return grant(kubectl, arguments)
+        request = Request(arguments)
+        if arguments.command == "status" and (day := expiry(kubectl.certificate)):  # machines cannot know the copy
             log(f"this kubeconfig expires on {day}. After an update, take the newest one from the build host")
         if request.control == "rollback" and not {"--dry-run", "--help"} & set(request.words):
             halt(kubectl, arguments.node)

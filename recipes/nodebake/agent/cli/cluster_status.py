@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 
 from nodebake.protocol import deadlines
@@ -26,42 +26,76 @@ from . import cluster_screen, machine_rows
 from .machine_rows import MachineRow
 
 
-def show(*, as_json: bool, is_strict: bool = False) -> ExitCode:
-    """Print the state of the cluster. Return FAILURE if a machine needs attention, or with `is_strict` for any problem.
+@dataclass(frozen=True)
+class ClusterStatus:
+    """The findings of one check.
 
-    The restart of a site waits for the first exit code while all Nodes are cordoned, so applications must not count.
+    Attributes:
+        rows: The machines.
+        overview: The applications, and all problems.
+        since: The generation to carry back to the build host, or None.
+        dates: The renewals that a person must begin, the earliest first.
+    """
+
+    rows: list[MachineRow]
+    overview: Overview
+    since: int | None
+    dates: list[deadlines.Deadline]
+
+    @property
+    def is_healthy(self) -> bool:
+        """True if no machine needs attention."""
+        return not any(row.needs_attention for row in self.rows)
+
+    def exit_code(self, *, is_strict: bool) -> ExitCode:
+        """Return FAILURE if a machine needs attention, or with `is_strict` for any problem.
+
+        A site's restart waits for the first exit code while all Nodes are cordoned, so applications must not count.
+        """
+        return ExitCode.OK if self.is_healthy and not (is_strict and self.overview.problems) else ExitCode.FAILURE
+
+    def json(self) -> str:
+        """Return the output of --json."""
+        overview = self.overview
+        warnings = [problem.text for problem in overview.problems if problem.kind in (Kind.CLUSTER, Kind.BACKUP)]
+        document = {
+            "ok": not overview.problems,
+            "healthy": self.is_healthy,
+            "problems": list(map(asdict, overview.problems)),
+            "machines": list(map(asdict, self.rows)),
+            "applications": list(map(asdict, overview.applications)),
+            "etcd_backup": overview.etcd_backup,
+            "warnings": warnings + overview.notes,
+            "since": self.since,
+            "deadlines": [{"action": action, "date": f"{time:%Y-%m-%d}"} for time, action in self.dates],
+        }
+        return json.dumps(document, indent=1, default="{:%Y-%m-%dT%H:%M:%SZ}".format)
+
+    def text(self, *, colour: bool) -> str:
+        """Return the output for a terminal."""
+        screen = cluster_screen.text(self.rows, self.overview, colour=colour)
+        renewals = [f"Certificates: {deadline}." for deadline in self.dates]
+        return "\n".join([screen, *renewals, *next_bundle_advice(self.since)])
+
+
+def show(*, as_json: bool, is_strict: bool = False) -> ExitCode:
+    """Print the state of the cluster, and return its exit code."""
+    status = read()
+    print(status.json() if as_json else status.text(colour=terminal.supports_colour()))
+    return status.exit_code(is_strict=is_strict)
+
+
+def read() -> ClusterStatus:
+    """Check the cluster.
 
     Raises:
         AgentError: This is not root on a control plane, or the content service does not answer.
     """
     rows = machine_rows.read()
     overview = read_overview(rows)
-    is_healthy = not any(row.needs_attention for row in rows)
     since = finished_generation(generations.record(System()).target)
     head = generations.of_node_files(System())
-    dates = sorted(deadlines.in_facts(head.facts if head else {}))
-    if as_json:
-        warnings = [problem.text for problem in overview.problems if problem.kind in (Kind.CLUSTER, Kind.BACKUP)]
-        document = {
-            "ok": not overview.problems,
-            "healthy": is_healthy,
-            "problems": list(map(asdict, overview.problems)),
-            "machines": list(map(asdict, rows)),
-            "applications": list(map(asdict, overview.applications)),
-            "etcd_backup": overview.etcd_backup,
-            "warnings": warnings + overview.notes,
-            "since": since,
-            "deadlines": [{"action": action, "date": f"{time:%Y-%m-%d}"} for time, action in dates],
-        }
-        print(json.dumps(document, indent=1, default="{:%Y-%m-%dT%H:%M:%SZ}".format))
-    else:
-        print(
-            cluster_screen.text(rows, overview, colour=terminal.supports_colour()),
-            *(f"Certificates: {deadline}." for deadline in dates),
-            *next_bundle_advice(since),
-            sep="\n",
-        )
-    return ExitCode.OK if is_healthy and not (is_strict and overview.problems) else ExitCode.FAILURE
+    return ClusterStatus(rows, overview, since, sorted(deadlines.in_facts(head.facts if head else {})))
 
 
 def read_overview(rows: Sequence[MachineRow]) -> Overview:

@@ -143,6 +143,7 @@ def _add_status_commands(commands: _Commands) -> None:
         "--output", metavar="FILE", type=Path, help="default: nodebake-<name>-<time>.tar.gz in /root, or here"
     )
     commands.add_program("warn", "cli.status:warn", "report this machine's warnings")
+    commands.add_program("publish-status", "cli.publish_status:publish", "publish the cluster's status")
 
 
 def _add_apply_commands(commands: _Commands) -> None:

@@ -21,6 +21,7 @@ from ..host import firmware, identity, slots
 from ..host.system import System
 from ..kube.backoff import RetryLoop
 from ..metrics.snapshot import Snapshot
+from ..status import published
 from ..status.console import Console
 from ..status.earlier_installation import Reporter
 from ..status.monitor import HealthMonitor
@@ -63,6 +64,7 @@ def main() -> None:
     if machine.role == "control-plane":
         rollout_loops["coordinate cluster updates"] = _LazyCoordinator(system, machine.node).reconcile
         loops["start the backups after an update"] = AfterPlan(system).reconcile
+        loops["publish the status for read-only users"] = partial(published.refresh, system)
     elif machine.role == "etcd":
         loops["compare this machine with the cluster's generation"] = partial(check_etcd_machine, system)
     threads = [Thread(target=_repeat, args=loop, daemon=True) for loop in loops.items()]
