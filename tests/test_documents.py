@@ -159,7 +159,7 @@ def test_documents_name_commands_that_exist() -> None:
         if plugin and command == "grant":  # the machines have no such command
             continue
         assert command in (kubectl_plugin.COMMANDS if plugin else commands)
-        usage = command_reference.whole_usage(commands[command]) + ("--node --output" if plugin else "")
+        usage = command_reference.whole_usage(commands[command]) + ("--node --output --kubeconfig" if plugin else "")
         for option in re.findall(r"(?<= )--[a-z-]+", arguments):
             assert option in usage, f"nodebake {command} {option}"
 

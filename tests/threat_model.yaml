@@ -150,6 +150,13 @@ A user abuses the kubectl plug-in:
   - integration/test_kubectl_plugin.py::test_an_editor_of_a_namespace_gets_nothing
   - integration/test_kubectl_plugin.py::test_root_on_a_control_plane_needs_no_kubeconfig
 
+A read-only kubeconfig is abused:
+  - integration/test_read_only_access.py::test_a_colleague_reads_the_status_and_nothing_else
+  - integration/test_read_only_access.py::test_a_revoked_kubeconfig_stays_revoked_if_the_name_is_granted_again
+  - integration/test_read_only_access.py::test_problems_have_their_exit_codes_but_no_reasons
+  - integration/test_read_only_access.py::test_an_old_or_forged_status_is_never_shown
+  - integration/test_read_only_access.py::test_a_jump_of_the_revision_revokes_but_ordinary_writes_do_not
+
 A tenant attacks the backup of volumes:
   - integration/test_volume_copies.py::test_a_hostile_tenant_stops_only_its_own_copies
   - unit/agent/volumes/test_archive.py::test_anything_else_is_refused
