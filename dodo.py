@@ -161,7 +161,7 @@ def task_update() -> Task:
     """write the update bundle for a running cluster: build/updates/CLUSTER-update-N.tar and its blobs
 
     Preview the changes with `doit diff`. Carry the directory build/updates to the site, and run
-    `kubectl nodebake update BUNDLE` there. Once generation N has rolled out, `since=N` keeps later bundles small.
+    `kubectl nodebake update BUNDLE` there. Copy the site's receipt back into build/updates: it keeps bundles small.
     """
     step = UpdateBundle(build, is_complete=argument("include") is not None)
     return {**task(step, after=["admin", "report"]), "calc_dep": ["_isos"]}

@@ -61,6 +61,13 @@ class Host:
         history.recorded(build)
         return build
 
+    def update(self, file: Path, **arguments: Any) -> Build:
+        """Like record(), but as `doit update`, which reads the site's receipt."""
+        build = self.create_build(file, **arguments)
+        prepare_build(build, is_update=True)
+        history.recorded(build)
+        return build
+
     def build(self, file: Path, secrets: Path | None = None, **arguments: Any) -> int:
         """Like record(), but return the number of the build's generation."""
         return history.generation(self.record(file, secrets, **arguments)).number

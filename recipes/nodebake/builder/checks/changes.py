@@ -211,7 +211,7 @@ class _Comparison:
         """Yield name, last value and new value. Removed names count, because the cluster may still have them."""
         first, last = self._history.first_and_last(topic)
         for name, value in self._now[topic].items():
-            if name in last and value not in (first[name], last[name]):
+            if name in last and value not in (first.get(name), last[name]):
                 yield name, last[name], value
 
     def versions(self) -> Iterator[Refusal]:
@@ -275,18 +275,19 @@ class _Comparison:
             yield "operatingSystem.disks", BakeError(problem, where=self._place(name, "name"), remedy=remedy)
         old_members = _etcd_members(self._history.facts)
         members = _etcd_members(self._now)
-        if set(old_members).isdisjoint(members) and members != _etcd_members(self._history.base.facts):
+        bases = (self._history.base, self._history.without_receipt.base)
+        if set(old_members).isdisjoint(members) and any(members != _etcd_members(base.facts) for base in bases):
             problem = f"cannot replace all etcd members at once: the cluster's data is on {', '.join(old_members)}"
             remedy = f"keep at least one until the others have joined: {PROCEDURES}"
             yield "nodes", BakeError(problem, where=self._place(members[0], "name"), remedy=remedy)
 
     def removals(self) -> Iterator[Refusal]:
         file = self._cluster.file
-        releases, _ = self._history.first_and_last(Restricted.RELEASES)
+        _, releases = self._history.first_and_last(Restricted.RELEASES)
         removed = self._history.facts.get(Restricted.KEYS, {}).keys() - self._now[Restricted.KEYS].keys()
         if releases and "helmCharts" in removed:
             problem = f"cannot remove the key helmCharts: Helm must first uninstall {', '.join(releases)}"
-            remedy = "write helmCharts: [], and update the cluster. Then remove the key, and add that update's since=N"
+            remedy = "write helmCharts: [], and update the cluster. Then remove the key, and add accept=helmCharts"
             yield "helmCharts", BakeError(problem, where=file, remedy=remedy)
         if "access.machineUsers" in removed:
             problem = "cannot remove the last account: after the update, only a console password could let you in"

@@ -65,13 +65,17 @@ class Selection:
             ordered = [identity for _, identity in sorted(identities[other] for other in self._surroundings[name])]
             looks_up = isinstance(part, Release) and part.looked_up_kinds
             self._keys[name] = digest(name, ordered, namespaces if looks_up else [])
-            needed_notes = [self._keys[name], *(self._upgrade_key(old) for old in self.earlier[name].values())]
+            needed_notes = [self._keys[name], *(self._upgrade_key(old) for old in self.upgrades(name).values())]
             if not all(key in notes.earlier for key in needed_notes):
                 selected |= self._surroundings[name]
         self.manifests = [manifest for manifest in manifests if title(manifest) in selected]
         for release in releases:
             release.key = self._keys[title(release)]
             release.is_reused = title(release) not in selected
+
+    def upgrades(self, name: str) -> dict[int, Part]:
+        """Return the entries of `earlier` for a title from which the cluster may have to upgrade."""
+        return {generation: old for generation, old in self.earlier[name].items() if generation > 0}
 
     def recall_upgrade(self, old: Part, attempt: Callable[[], Result]) -> Result:
         """Return the noted result of the upgrade from an earlier form, or attempt the upgrade."""

@@ -34,7 +34,7 @@ def warnings(
     for name, part in selection.parts.items():
         manifests = [*outcome.upgraded[part], *outcome.rendered[part]] if isinstance(part, Release) else [part]
         objects = {title(manifest): manifest for manifest in manifests if not manifest.is_hook}
-        for generation, old in selection.earlier[name].items():
+        for generation, old in selection.upgrades(name).items():
             reasons = selection.recall_upgrade(old, partial(_upgrade, server, old, part, [*objects.values()], redactor))
             if reasons is None:
                 problem = f"cannot check the upgrade of {name} from generation {generation}"

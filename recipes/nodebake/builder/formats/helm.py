@@ -24,7 +24,9 @@ class ChartInputs(NamedTuple):
     values: str
 
 
-Forms = dict[str, dict[int, ChartInputs | Object]]  # title of a release or of an object -> generation -> its form then
+# Title of a release or of an object -> generation -> its form then. The number is negated if a receipt says that the
+# cluster has passed the generation. Such a form counts in the search for losses, but no upgrade from it is tried.
+Forms = dict[str, dict[int, ChartInputs | Object]]
 
 
 def values(chart: HelmChart) -> str:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from nodebake.protocol.facts import REVOKED, Facts, Topic, reissued, revoked_after
 from nodebake.protocol.generation import Generation, Lineage
+from nodebake.protocol.receipt import Receipt
 
 Difference = Mapping[str, Mapping[str, str | None]]  # like Facts; None removes a name
 ID_DIGITS = 12  # few enough to type. Only the holder of the signing key could search for a collision
@@ -39,17 +40,24 @@ class Record(NamedTuple):
 class History:
     """All that the build host knows about earlier builds. Any generation from the base on may be the installed one.
 
+    The base comes from `since=` or from a receipt, which may be forged. Code that deletes, revokes or permits something
+    because of the base must therefore use `without_receipt` or first_and_last().
+
     Attributes:
         records: The oldest comes first.
         since: The number from the last `since=`, or 0.
         store_revision: The revision of the secret store that the last build or `doit rekey` has left.
         rekeyed: The arguments of `doit rekey` since the last generation.
+        receipt: The last receipt that `doit update` has taken.
+        receipt_base: The number that follows from that receipt. None if `since=` has overruled the receipt.
     """
 
     records: tuple[Record, ...] = ()
     since: int = 0
     store_revision: str = ""
     rekeyed: tuple[str, ...] = ()
+    receipt: Receipt | None = None
+    receipt_base: int | None = None
 
     @property
     def newest(self) -> Generation:
@@ -67,10 +75,23 @@ class History:
         """The history without its last generation."""
         return replace(self, records=self.records[:-1])
 
+    @property
+    def _base_number(self) -> int:
+        return self.since if self.receipt_base is None else self.receipt_base
+
+    def with_since(self, number: int) -> History:
+        """Return the history with a base that the operator has named."""
+        return replace(self, since=number, receipt_base=None)
+
+    @cached_property
+    def without_receipt(self) -> History:
+        """The history with the last base that the operator has named."""
+        return self if self.receipt_base is None else self.with_since(self.since)
+
     @cached_property
     def base(self) -> History:
         """The history up to the generation that the cluster is known to have reached."""
-        older = [record for record in self.records[1:] if record.generation.number <= self.since]
+        older = [record for record in self.records[1:] if record.generation.number <= self._base_number]
         return replace(self, records=self.records[: len(older) + 1])
 
     @property
@@ -80,7 +101,7 @@ class History:
     @property
     def is_base_known(self) -> bool:
         """False while the cluster may still run a generation of a lost history."""
-        return not any(record.second_parent and record.generation.number > self.since for record in self.records)
+        return all(record.generation.number <= self._base_number for record in self.records if record.second_parent)
 
     @property
     def lineage(self) -> Lineage:
@@ -115,7 +136,18 @@ class History:
         return self.lineage
 
     def first_and_last(self, topic: str) -> tuple[dict[str, str], dict[str, str]]:
-        """Return the first and the last value of each name that a generation from the base on has had in a topic."""
+        """Return the first and the last value of each name that a generation from the base on has had in a topic.
+
+        A receipt can only make a guard stricter. So the last values cover the bases with and without the receipt, and
+        a name has a first value only if both bases agree on that value.
+        """
+        first, last = self._first_and_last(topic)
+        if self.receipt_base is None:
+            return first, last
+        named_first, named_last = self.without_receipt.first_and_last(topic)
+        return {name: value for name, value in first.items() if named_first.get(name) == value}, named_last | last
+
+    def _first_and_last(self, topic: str) -> tuple[dict[str, str], dict[str, str]]:
         first: dict[str, str] = {}
         last: dict[str, str] = {}
         for values in self._values_from_base(topic):

@@ -58,6 +58,7 @@ class Build:
         round: Build with the keys of this round of the last key rotation; 0 for the keys from before it.
         after: The installed generation of a lost history, which becomes a second parent.
         since: The number of a generation that the cluster has finished.
+        receipts: The directory with the site's receipt, if that is not the directory of the bundles.
         debian: The value of `os=`: "current" with Debian's updates, "locked" without them.
         scratch: The folder for the artifacts, ID and history of a throwaway cluster.
         shared: None unless the command builds a directory of sites.
@@ -73,6 +74,7 @@ class Build:
     round: int | None = None
     after: Generation | None = None
     since: int | None = None
+    receipts: Path | None = None
     debian: str | None = None
     scratch: Path | None = None
     shared: SharedWork | None = field(default=None, repr=False)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster
-from nodebake.builder.site import git_log, history_file
+from nodebake.builder.site import git_log, history_file, receipts
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 
@@ -61,13 +60,13 @@ def _require_repository(folder: Path) -> None:
 
 def _base_generation(site: Build) -> Origin | None:
     path = site.ownership.history_path
-    history = site.ownership.history()
+    history = receipts.find(site).history
     if site.since and site.since not in {record.generation.number for record in history.records}:
         raise BakeError(f"cannot use since={site.since}: the history has no such generation", where=path, remedy=REMEDY)
     if not history.records:
         return None
     _require_repository(path.parent)
-    base = replace(history, since=site.since or history.since).base.newest
+    base = (history.with_since(site.since) if site.since else history).base.newest
     for commit, version in git_log.versions([path], "HEAD").items():
         text = git_log.content(version, path.parent)
         if base.digest.encode() in text and history_file.parse(path, text).history.newest == base:

@@ -20,7 +20,7 @@ from nodebake.builder.util.warnings import BakeWarning
 
 
 def extended(kept: Object, build: Build) -> Object:
-    """Add the newest generation to an earlier result or to {}, and drop what is older than the base.
+    """Add the newest generation to an earlier result or to {}, and drop what is older than the last `since=`.
 
     Returns:
         "generations": The numbers of the generations that were added.
@@ -28,7 +28,7 @@ def extended(kept: Object, build: Build) -> Object:
             or None after a removal.
         "archives": SHA-256 (hex) -> the chart in base64.
     """
-    history = build.ownership.history()
+    history = build.ownership.history().without_receipt
     number = history.newest.number
     manifests, _ = operator_objects.read(build.cluster.extra_objects)
     current: Object = {kinds.title(manifest.content): manifest.content for manifest in manifests}
@@ -55,7 +55,20 @@ def extended(kept: Object, build: Build) -> Object:
 
 
 def first_and_last(kept: Object, history: History) -> helm.Forms:
-    """Return the first form of everything from the base on, and the last form, each with a generation that had it."""
+    """Return the first form of everything from the base on, and the last form, each with a generation that had it.
+
+    A forged receipt must not hide a loss of data. So the forms that only the receipt rules out follow, as helm.Forms
+    describes.
+    """
+    forms = _first_and_last(kept, history)
+    if history.without_receipt.base.newest < history.base.newest:
+        for title, older in _first_and_last(kept, history.without_receipt).items():
+            known = forms.setdefault(title, {})
+            known |= {-number: form for number, form in older.items() if form not in known.values()}
+    return forms
+
+
+def _first_and_last(kept: Object, history: History) -> helm.Forms:
     forms: helm.Forms = {}
     for title, changes in kept.get("changes", {}).items():
         entries = [entry for entry in _from_base(changes, history) if entry[1]]
@@ -72,7 +85,7 @@ def warnings(kept: Object, history: History) -> list[BakeWarning]:
     numbers = {history.base.newest.number, history.newest.number} - {0, *kept.get("generations", ())}
     text = (
         "cannot check the upgrade of extraObjects and helmCharts from generation {}: the secret store has no copy of "
-        "them. Use the store of the host that has built the generation, or pass a later since=N when the cluster has it"
+        "them. Use the store of the host that has built the generation, or bring a receipt of a later generation"
     )
     return [BakeWarning(Kind.UNCHECKED_UPGRADE, text.format(number), str(number)) for number in sorted(numbers)]
 

@@ -76,7 +76,7 @@ def with_base(build: Build, history: History) -> History:
             where=build.ownership.history_path,
             remedy="use the number that nodebake update printed. If another clone has built it, run git pull",
         )
-    return replace(history, since=build.since)
+    return history.with_since(build.since)
 
 
 def generation(build: Build) -> Generation:
@@ -114,7 +114,7 @@ def bundle_scope(history: History, *, is_complete: bool) -> BundleScope:
     if not history.is_base_known:
         return BundleScope(1)
     if is_complete:
-        return BundleScope(_oldest_updatable(replace(history, since=0)), on_the_way=_on_the_way(history))
+        return BundleScope(_oldest_updatable(history.with_since(0)), on_the_way=_on_the_way(history))
     omitted = frozenset(history.held_since_base(facts.BLOBS))
     finished_rounds = int(history.base.facts[_STATE][_ROUNDS])
     return BundleScope(_oldest_updatable(history), omitted, finished_rounds, _on_the_way(history))
@@ -209,12 +209,15 @@ def check_returning(build: Build) -> set[str]:
 
 
 def _returning(build: Build, history: History) -> set[str]:
-    """Return the machines that were removed after the base, and are back with their last credentials."""
+    """Return the machines that were removed after the base, and are back with their last credentials.
+
+    A receipt has no say, because this decides whether credentials are replaced without a question, or valid again.
+    """
     added = {node.name for node in build.cluster.nodes} - {*history.facts.get(Topic.MACHINES, ()), *history.rekeyed}
     return {
         name
         for topic, values in fingerprints.of(build.cluster, build.newest_secrets).items()
-        for name, _ in values.items() & history.first_and_last(topic)[1].items()
+        for name, _ in values.items() & history.without_receipt.first_and_last(topic)[1].items()
         if name in added
     }
 

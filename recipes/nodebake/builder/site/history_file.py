@@ -7,6 +7,8 @@
     {"since": 0, "store": "REVISION", "rekeyed": [], "signingKey": "PEM"}
     SIGNATURE                               of all lines above: ECDSA with SHA-256, DER, base64
 
+After the first receipt, the line before the signature also has "receipt" and "receiptBase".
+
 Each change replaces the last line. So git cannot merge two branches that have both changed the history.
 """
 
@@ -26,6 +28,7 @@ from nodebake.builder.util.errors import BakeError, Location, record_errors
 from nodebake.protocol.facts import natural_order
 from nodebake.protocol.generation import Generation
 from nodebake.protocol.manifest import fingerprint_of
+from nodebake.protocol.receipt import Receipt
 from nodebake.protocol.typed_json import Key, Reader
 
 _FORMAT = b"Nodebake history 1"  # signed too, so that no other signed document is a history
@@ -65,6 +68,8 @@ class _Trailer(NamedTuple):
     store: str
     rekeyed: tuple[str, ...]
     signing_key: Annotated[str, Key("signingKey")]
+    receipt: Receipt | None = None
+    receipt_base: Annotated[int | None, Key("receiptBase")] = None
 
 
 _RESTORE = f"restore the file from version control. After a merge, {_MERGE}"
@@ -103,7 +108,10 @@ def parse(path: Path, data: bytes) -> SignedHistory:
         key = trailer.signing_key.encode()
         if lines[0] == _FORMAT and pki.is_valid_signature(key, base64.b64decode(lines[-1]), _joined(lines[:-1])):
             with record_errors(path):
-                history = History(_parse_records(lines[1:-2]), trailer.since, trailer.store, trailer.rekeyed)
+                records = _parse_records(lines[1:-2])
+            history = History(
+                records, trailer.since, trailer.store, trailer.rekeyed, trailer.receipt, trailer.receipt_base
+            )
             return SignedHistory(history, fingerprint_of(key))
     except (ValueError, LookupError, TypeError, AttributeError):
         pass
@@ -132,9 +140,10 @@ def write(path: Path, history: History, secrets: store.Secrets) -> None:
     """Sign a history, and replace the file atomically. The same history gives the same bytes."""
     entries = [entry for record in history.records for entry in _entries(record)]
     key = secrets.signing.public_pem.decode()
-    entries.append(
-        {"since": history.since, "store": history.store_revision, "rekeyed": history.rekeyed, "signingKey": key}
-    )
+    trailer = {"since": history.since, "store": history.store_revision, "rekeyed": history.rekeyed, "signingKey": key}
+    if history.receipt:
+        trailer |= {"receipt": json.loads(history.receipt.to_json()), "receiptBase": history.receipt_base}
+    entries.append(trailer)
     text = _joined([_FORMAT, *(json.dumps(entry).encode() for entry in entries)])
     atomic.write(path, text + base64.b64encode(store.sign(secrets, text)) + b"\n", mode=0o644)
 

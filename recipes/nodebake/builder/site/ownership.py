@@ -173,12 +173,12 @@ class Ownership:
         )
 
     def _reverted_version(self, history: History) -> str | None:
-        """Return git's ID of the history before a revert. A corrected `since=` also restores an earlier version."""
+        """Return git's ID of the history before a revert. A corrected base also restores an earlier version."""
         path = self.history_path
         if version := git_log.reverted_version(path):
             with suppress(BakeError):  # a version that cannot be read may have had a build
                 newer = history_file.parse(path, git_log.content(version, path.parent)).history
-                if replace(newer, since=history.since) == history:
+                if replace(newer.with_since(0), receipt=None) == replace(history.with_since(0), receipt=None):
                     return None
         return version
 

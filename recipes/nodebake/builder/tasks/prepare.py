@@ -7,7 +7,7 @@ from datetime import datetime
 from pathlib import Path
 
 from nodebake.builder.checks import advisories, endorsements
-from nodebake.builder.site import history, secret_files
+from nodebake.builder.site import history, receipts, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
 from nodebake.builder.util.progress import abbreviate
@@ -18,7 +18,7 @@ from nodebake.builder.util.warnings import BakeWarning
 def prepare_build(build: Build, is_update: bool = False) -> None:
     """Generate missing secrets, print warnings, and remove temporary files of builds that were killed.
 
-    Only an update renews certificates, so that other builds of a commit give the same bytes on any day.
+    Only an update renews certificates and reads a receipt, so that other builds of a commit always give the same bytes.
     No other build may run in this folder.
 
     Raises:
@@ -30,6 +30,8 @@ def prepare_build(build: Build, is_update: bool = False) -> None:
         build.renew_certificates()
     history.replace_revoked(build)
     build.ownership.claim(build.secrets)
+    if is_update:
+        receipts.take(build)
     build.follow_lock()
     _remove_temporary_files(build)
     history.check_changes(build)

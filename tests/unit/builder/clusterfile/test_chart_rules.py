@@ -89,7 +89,7 @@ def test_values_start_a_generation_and_helm_stays_until_the_last_release_is_unin
         host.build(host.file("ha.yaml"))
     assert "must first uninstall default/a" in str(caught.value)
     uninstalling = host.build(host.file("ha.yaml", f"{FILE}helmCharts: []\n"))
-    with pytest.raises(BakeErrors, match="since=N"):  # that bundle may have been skipped
+    with pytest.raises(BakeErrors, match="add accept=helmCharts"):  # that bundle may have been skipped
         host.build(host.file("ha.yaml"))
     host.build(host.file("ha.yaml"), since=uninstalling)
 

@@ -42,8 +42,8 @@ class Charts(ClusterStep):
         return [None] if self.build.cluster.helm_charts else []
 
     def inputs(self, key: None) -> Mapping[str, object]:
-        base = history.with_base(self.build, self.build.ownership.history()).since
-        return {**_inputs_of_checks(self.build), "base": base}
+        generations = history.with_base(self.build, self.build.ownership.history())
+        return {**_inputs_of_checks(self.build), "base": [generations.since, generations.receipt_base]}
 
     def outputs(self, key: None) -> Sequence[Path]:
         return [self.build.paths.record(*_RECORD), self.build.paths.record("charts", "crds")]
