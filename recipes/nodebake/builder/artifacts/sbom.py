@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Any
 from urllib.parse import quote
@@ -327,7 +327,15 @@ def _document_json(
     if unknown_refs := sorted(unknown):
         document["compositions"] = [{"aggregate": "unknown", "assemblies": unknown_refs}]
     document["serialNumber"] = f"urn:uuid:{uuid5(_NAMESPACE, json.dumps(document, sort_keys=True))}"
-    return json.dumps(document, indent=1, sort_keys=True).encode() + b"\n"
+    compact = json.dumps(document["components"], sort_keys=True)
+    text = json.dumps({**document, "components": []}, indent=1, sort_keys=True)
+    return text.replace('\n "components": []', f'\n "components": {_indented(compact)}', 1).encode() + b"\n"
+
+
+@lru_cache(maxsize=64)  # all sites have the same components, and indenting runs in Python
+def _indented(compact: str) -> str:
+    """Return JSON as the value of a document's key."""
+    return json.dumps(json.loads(compact), indent=1).replace("\n", "\n ")
 
 
 def _licenses(names: Sequence[str]) -> Entry:

@@ -106,7 +106,7 @@ def requirements_of(file: File, cluster: Cluster) -> Iterator[Requirement]:
     yield from _cached_requirements(file, tuple(f"{host}/" for host in cluster.pulled_registries))
 
 
-@lru_cache(maxsize=128)  # most node files are the same on thousands of machines
+@lru_cache(maxsize=8192)  # sites share the thousands of files in a payload, and machines most node files
 def _cached_requirements(file: File, pullable: tuple[str, ...]) -> tuple[Requirement, ...]:
     return tuple(_requirements(file, pullable))
 

@@ -13,7 +13,7 @@ import base64
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 
 from nodebake.builder.artifacts import charts, node
 from nodebake.builder.checks.secretscan import SecretIndex
@@ -211,6 +211,7 @@ class Audit:
         self.kinds = [kind for kind in TABLE if kind in kinds]
         # Most node files are the same on thousands of machines.
         self._search = lru_cache(maxsize=128)(index.search)
+        self._search_shared = cache(index.search_shared)
         self._joining = frozenset(node.name for node in cluster.kubelets if not node.denied)
         is_mounted = cluster.backup_target and cluster.backup_target.path  # rclone then needs no login
         self._paths = _PATHS - {BACKUP_TARGET} if is_mounted else _PATHS
@@ -224,7 +225,7 @@ class Audit:
             files: All files of the payload.
             name: The payload's name in error messages.
         """
-        _raise([error for file in files for error in self._violations(file, {}, None)], name)
+        _raise([error for file in files for error in self._violations(file, {}, None, is_shared=True)], name)
 
     def node_files(self, files: Iterable[File], machine: Node) -> None:
         """Check that a machine's node files contain only the secrets that the table allows on this machine."""
@@ -243,10 +244,15 @@ class Audit:
         """
         # Every payload also contains the first-boot program, and is checked with it.
         files = [File(f"/{name}", data=data) for name, data in documents.items() if name != "first-boot"]
-        self.payload(files, f"{machine.name}'s seed")
+        _raise([error for file in files for error in self._violations(file, {}, None)], f"{machine.name}'s seed")
 
     def _violations(
-        self, file: File, allowed: Mapping[str, Sequence[tuple[Kind, SecretLocation]]], machine: Node | None
+        self,
+        file: File,
+        allowed: Mapping[str, Sequence[tuple[Kind, SecretLocation]]],
+        machine: Node | None,
+        *,
+        is_shared: bool = False,
     ) -> Iterator[tuple[str, str]]:
         """Yield (path, error message) for each rule that a file breaks."""
         locations = allowed.get(file.path, ())
@@ -257,7 +263,7 @@ class Audit:
                 yield file.path, f"this file contains a secret: set its owner to {location.owner} and its mode to 0600"
         if not file.data:
             return
-        findings = self._search(file.data)
+        findings = self._search_shared(file.data) if is_shared else self._search(file.data)
         forbidden = sorted(str(item) for item in findings.secrets if not self._is_allowed(item, locations, machine))
         if forbidden:
             more = f", and {len(forbidden) - 1} more secrets" if len(forbidden) > 1 else ""

@@ -12,9 +12,9 @@ import re
 import string
 import struct
 import zlib
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -71,9 +71,16 @@ class SecretIndex(Generic[T]):
     blobs: Mapping[bytes, T] = field(default_factory=dict)  # decoded bodies of PEM private keys
 
     def search(self, data: bytes) -> Findings[T]:
+        return self._search(_parts(data, _DEPTH))
+
+    def search_shared(self, data: bytes) -> Findings[T]:
+        """Search data that the indexes of other sites will search too. The data is decoded only once."""
+        return self._search(_kept_parts(data))
+
+    def _search(self, parts: Iterable[tuple[bytes, list[bytes] | None]]) -> Findings[T]:
         secrets: set[T] = set()
         unknown: set[str] = set()
-        for part, runs in _parts(data, _DEPTH):
+        for part, runs in parts:
             if runs is None:
                 keys = self._keys(part)
                 secrets |= keys
@@ -117,6 +124,11 @@ class SecretIndex(Generic[T]):
             yield "a bootstrap token"
         if b"Config" in text and _KUBECONFIG.search(text) and _CREDENTIAL.search(text):
             yield "a kubeconfig with a credential"
+
+
+@lru_cache(maxsize=2048)  # more than the files of a payload
+def _kept_parts(data: bytes) -> tuple[tuple[bytes, list[bytes] | None], ...]:
+    return tuple(_parts(data, _DEPTH))
 
 
 def _parts(data: bytes, depth: int) -> Iterator[tuple[bytes, list[bytes] | None]]:

@@ -14,12 +14,14 @@ from pathlib import Path
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.util import atomic, filecopy
 from nodebake.builder.util.errors import BakeError
-from nodebake.builder.util.hashing import known_sha256, remember, sha256_of
+from nodebake.builder.util.hashing import remember, sha256_of
 from nodebake.builder.util.progress import Advance, amount
 from nodebake.protocol.archive import BadPartError, read_manifest
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.pieces import MAX_PIECES
 from nodebake.protocol.update_round import BLOBS
+
+_intact: dict[tuple[int, ...], str] = {}  # _identity() -> SHA-256 (hex) of the blobs that this run has written or read
 
 
 def write_blobs(folder: Path, blobs: Sequence[Blob], max_bytes: int | None, advance: Advance) -> dict[str, list[Part]]:
@@ -42,14 +44,21 @@ def write_blobs(folder: Path, blobs: Sequence[Blob], max_bytes: int | None, adva
         for piece in _pieces(blob, max_bytes):
             part = piece.part._replace(name=f"{BLOBS}/{piece.part.digest}")
             path = folder / part.name
-            if not path.exists() or sha256_of(path) != part.digest:
+            if not path.exists() or (_intact.get(_identity(path)) or sha256_of(path)) != part.digest:
                 with atomic.atomic_write(path, mode=0o644) as out:
                     piece.copy_to(out)
-                remember(path.stat(), part.digest)  # SHA256SUMS lists this digest, so a damaged copy fails its check
+            remember(path.stat(), part.digest)  # SHA256SUMS lists this digest, so a damaged copy fails its check
+            _intact[_identity(path)] = part.digest
             files.setdefault(blob.part.digest, []).append(part)
             done_bytes += part.size
             advance(done_bytes)
     return files
+
+
+def _identity(path: Path) -> tuple[int, ...]:
+    """Identify a file without its change time, which keep() sets for each site, also in other processes."""
+    stat = path.stat()
+    return stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
 
 
 def _pieces(blob: Blob, max_bytes: int | None) -> Iterator[Blob]:
@@ -90,14 +99,11 @@ def keep(bundle: Path, folder: Path) -> Path:
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    stat = source.stat()
     try:
         target.hardlink_to(source)
     except OSError:  # not every file system has hard links
         with source.open("rb") as file, atomic.atomic_write(target, mode=0o644) as out:
-            filecopy.copy_range(file, out, stat.st_size)
-    if digest := known_sha256(stat):  # a link sets the change time, so each further site would read the blob again
-        remember(source.stat(), digest)
+            filecopy.copy_range(file, out, source.stat().st_size)
 
 
 def prune(folder: Path) -> None:

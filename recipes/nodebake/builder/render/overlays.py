@@ -180,10 +180,16 @@ def payload(cluster: Cluster, role: Role) -> list[File]:
         BakeError: A tree is missing.
     """
     files = [_file(tree, path) for tree, path in _sources(cluster, role) if not _is_template(path)]
-    for path in agent_modules():
+    return sorted([*files, *_agent_files(*agent_modules())], key=lambda file: file.path)
+
+
+@cache  # for each role and site
+def _agent_files(*modules: Path) -> tuple[File, ...]:
+    files = []
+    for path in modules:
         name = f"{CURRENT}/nodebake/{path.relative_to(PACKAGE).as_posix()}"
         files.append(File(name, data=path.read_bytes(), mode=0o755 if path.stat().st_mode & 0o100 else 0o644))
-    return sorted(files, key=lambda file: file.path)
+    return tuple(files)
 
 
 def settings(cluster: Cluster, role: Role, image: Mapping[str, str]) -> list[File]:
@@ -296,6 +302,7 @@ def _is_template(path: Path) -> bool:
     return path.suffix == ".j2"
 
 
+@cache  # pathlib is slow, and each site asks many times
 def _target(tree: Path, path: Path) -> str:
     name = f"/{path.relative_to(tree).as_posix()}"
     return name.removesuffix(IDENTITY).removesuffix(".j2" if _is_template(path) else SYMLINK)

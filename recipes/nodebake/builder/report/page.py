@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
@@ -45,6 +46,44 @@ def render(
         acknowledged: The acknowledged warnings that would let a build pass anyway. `warnings` has the open ones.
         stops: The acknowledged warnings that would otherwise stop a build.
     """
+    return (
+        _environment()
+        .get_template("page.html.j2")
+        .render(
+            cluster=cluster,
+            generation=generation,
+            kubernetes=components_of(cluster)["kubernetes"].version,
+            role_names=machines.ROLES,
+            roles=machines.by_role(cluster.nodes),
+            drawing=machines.drawing(cluster),
+            inventory=machines.inventory(cluster),
+            redundancy=machines.redundancy(cluster),
+            outages=machines.outages(cluster),
+            lifetimes=expiry.lifetimes(cluster, secrets),
+            deadline=expiry.deadlines(cluster, secrets)[0],
+            axis=expiry.Axis(secrets.generated, secrets.authorities_end),
+            rules={
+                "Inside the cluster": list(firewall.inside(cluster)),
+                "Into the cluster": list(firewall.inbound(cluster)),
+                "Out of the cluster": list(firewall.outbound(cluster)),
+            },
+            address_groups=firewall.address_groups(cluster),
+            holders=holders.matrix(cluster, secret_kinds),
+            components=components.tables(contents),
+            chart_images=chart_images,
+            security=security,
+            warnings=list(map(printable, warnings)),
+            acknowledged=list(map(printable, acknowledged)),
+            stops=list(map(printable, stops)),
+            parent=history.parent.newest,
+            record=history.records[-1],
+            changes=facts.between(history.parent.facts, history.facts),
+        )
+    )
+
+
+@cache  # keeps the compiled templates for further sites
+def _environment() -> Environment:
     environment = Environment(
         loader=FileSystemLoader(TEMPLATES),
         autoescape=True,
@@ -62,36 +101,7 @@ def render(
         "ranges": facts.ranges,
         "zone": machines.zone_of,
     }
-    return environment.get_template("page.html.j2").render(
-        cluster=cluster,
-        generation=generation,
-        kubernetes=components_of(cluster)["kubernetes"].version,
-        role_names=machines.ROLES,
-        roles=machines.by_role(cluster.nodes),
-        drawing=machines.drawing(cluster),
-        inventory=machines.inventory(cluster),
-        redundancy=machines.redundancy(cluster),
-        outages=machines.outages(cluster),
-        lifetimes=expiry.lifetimes(cluster, secrets),
-        deadline=expiry.deadlines(cluster, secrets)[0],
-        axis=expiry.Axis(secrets.generated, secrets.authorities_end),
-        rules={
-            "Inside the cluster": list(firewall.inside(cluster)),
-            "Into the cluster": list(firewall.inbound(cluster)),
-            "Out of the cluster": list(firewall.outbound(cluster)),
-        },
-        address_groups=firewall.address_groups(cluster),
-        holders=holders.matrix(cluster, secret_kinds),
-        components=components.tables(contents),
-        chart_images=chart_images,
-        security=security,
-        warnings=list(map(printable, warnings)),
-        acknowledged=list(map(printable, acknowledged)),
-        stops=list(map(printable, stops)),
-        parent=history.parent.newest,
-        record=history.records[-1],
-        changes=facts.between(history.parent.facts, history.facts),
-    )
+    return environment
 
 
 def _counted(count: int, noun: str) -> str:

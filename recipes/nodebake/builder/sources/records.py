@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -35,6 +36,11 @@ def write(path: Path, entries: Sequence[Fetched | Image], digests: StateFile) ->
 
 def encode(entries: Sequence[Fetched | Image]) -> bytes:
     """Return the content of a record."""
+    return _encode(tuple(entries))
+
+
+@lru_cache(maxsize=32)  # most records are the same for all sites
+def _encode(entries: tuple[Fetched | Image, ...]) -> bytes:
     return json.dumps([asdict(entry) for entry in entries], indent=1, default=str, sort_keys=True).encode() + b"\n"
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -133,6 +133,7 @@ def _compress(blob: Fetched, cache: Cache) -> Path:
         return cache.add(temporary, hash_file(temporary))
 
 
+@lru_cache(maxsize=1024)  # for each site
 def _is_compressible(blob: Fetched) -> bool:
     starts = range(0, blob.size - _SAMPLE_BYTES, max(blob.size // _SAMPLES, _SAMPLE_BYTES))
     with blob.path.open("rb") as file:

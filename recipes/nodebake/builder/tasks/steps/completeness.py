@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 
 from nodebake.builder.artifacts import layers
 from nodebake.builder.checks import named_images, system_image
@@ -50,7 +51,7 @@ class SystemCheck(ArchitectureStep):
         build = self.build
         programs = []
         for file in records.read_fetched(build.record("binaries", key)):
-            if not (needed := system_image.needed_libraries(file.path)):
+            if not (needed := _needed_libraries(file)):
                 continue
             if load_components()[file.origin.component].install == "image":
                 raise system_image.unusable(file, needed, "its container image", build.cluster)
@@ -74,3 +75,8 @@ class SystemCheck(ArchitectureStep):
             advance(1)
             system_image.check(build.cluster, arch, programs, root)
             advance(2)
+
+
+@cache  # for each site
+def _needed_libraries(program: Fetched) -> dict[str, set[str]]:
+    return system_image.needed_libraries(program.path)
