@@ -40,13 +40,20 @@ class CommandLine:
         tasks: The requested tasks, patterns or targets. dodo.py creates subtasks for these only: creating those of
             5,000 machines takes longer than building one machine.
         build: The build for dodo.py in place of the site's: during a rehearsal, or for one of several sites.
-        sites: The build of each site if `cluster=` names a directory, after dodo.py has run.
+        directory: The sites if `cluster=` names a directory, after dodo.py has run.
+        allows_broken_sites: Whether the command reports a site that cannot be read, and continues with the others.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
     tasks: Sequence[str] = ("*",)
     build: Build | None = None
-    sites: Sequence[Build] = ()
+    directory: sites.Directory | None = None
+    allows_broken_sites: bool = False
+
+    @property
+    def sites(self) -> Sequence[Build]:
+        """The builds of the directory, if there is one."""
+        return self.directory.builds if self.directory else ()
 
 
 command_line = CommandLine()
@@ -71,14 +78,16 @@ def read_build(*, default: Path) -> Build:
     path = Path(argument("cluster") or default)
     if not os.path.isdir(path):  # noqa: PTH112 - never raises
         return _read_site(path)
-    command_line.sites = sites.read(path, _read_site, command_line.options)
-    return command_line.sites[0]
+    allows_broken = command_line.allows_broken_sites
+    command_line.directory = sites.read(path, _read_site, command_line.options, allows_broken=allows_broken)
+    return command_line.directory.builds[0]
 
 
 def _read_site(file: Path) -> Build:
     now = datetime.now(UTC)
     key = argument("key")
     number = argument("round")
+    receipts = argument("receipts")
     since = argument("since")
     if since and not since.isdecimal():
         raise BakeError(f"cannot use since={since}: it is not a number", remedy="use the number of a generation")
@@ -110,6 +119,7 @@ def _read_site(file: Path) -> Build:
         round=int(number) if number else None,
         after=_second_parent(),
         since=int(since) if since else None,
+        receipts=Path(receipts) if receipts else None,
         debian=argument("os"),
     )
 

@@ -11,17 +11,16 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from nodebake.builder.commands import report, sites
-from nodebake.builder.commands.arguments import argument, command_line, is_update
-from nodebake.builder.commands.main import finish
+from nodebake.builder.commands import one_build, sites
+from nodebake.builder.commands.arguments import argument, command_line
 from nodebake.builder.commands.parser import suggest
-from nodebake.builder.commands.result import ExitCode, Result
+from nodebake.builder.commands.result import Result
+from nodebake.builder.commands.site_builds import SiteBuilds
 from nodebake.builder.formats import update_directory
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import BUILD
 from nodebake.builder.sources import replaced_layers
 from nodebake.builder.tasks.doit_plugin import runner
-from nodebake.builder.tasks.doit_plugin.tasks import error_message
 from nodebake.builder.util.atomic import disk_errors
 from nodebake.builder.util.errors import BakeError, BakeErrors
 from nodebake.builder.util.interrupts import safe_interrupts
@@ -68,9 +67,20 @@ def with_lock(implementation: Implementation, *, takes_sites: bool = False) -> I
     return with_build(command, takes_sites=takes_sites)
 
 
+def with_each_site(implementation: Implementation, *, takes_lock: bool = False) -> Implementation:
+    """Return a command whose implementation passes a directory to sites.run_each(), which reports broken sites."""
+    loading = (with_lock if takes_lock else with_build)(implementation, takes_sites=True)
+
+    def command(*operands: object) -> Result | None:
+        command_line.allows_broken_sites = True
+        return loading(*operands)
+
+    return command
+
+
 def _load_site(*, takes_sites: bool) -> dict[str, Any]:
     dodo = load(enter_site())
-    if command_line.sites and not takes_sites:
+    if command_line.directory and not takes_sites:
         raise sites.only_for_one("run this command", dodo["build"])
     return dodo
 
@@ -92,71 +102,22 @@ def run(names: Sequence[str], commands: Collection[str]) -> int:
         dodo = load(file)
         names = names or dodo["DOIT_CONFIG"]["default_tasks"]
         command_line.tasks = names
-        return _build_sites(file, names, commands) if command_line.sites else _build(dodo, names, commands)
+        if not command_line.directory:
+            return one_build.complete(dodo["build"], _plan(dodo, names, commands))
+        if any(fnmatch(task, name) for task in ("lab", "lab:down") for name in names):
+            raise sites.only_for_one("run a lab", dodo["build"])
 
-
-def _build_sites(file: Path, names: Sequence[str], commands: Collection[str]) -> int:
-    """Run the tasks for one site after the other, and print a table. Return the highest exit code."""
-    builds = command_line.sites
-    if any(fnmatch(task, name) for task in ("lab", "lab:down") for name in names):
-        raise sites.only_for_one("run a lab", builds[0])
-    exit_codes: dict[Build, int] = {}
-    agreeing = []
-    try:
-        for build in builds:
-            print(f"\n{sites.heading(build, builds)}", flush=True)
+        def plan_site(build: Build) -> runner.Run:
             command_line.build = build
-            exit_codes[build] = ExitCode.INTERRUPTED  # unless the next statement finishes
-            exit_codes[build] = _build_site(file, names, commands)
-            if exit_codes[build] and "continue" not in command_line.options:
-                break
-            if not exit_codes[build] and build.agrees_with_lock():
-                agreeing.append(build)
-    finally:
-        print(sites.summary(builds, exit_codes, _bundle), flush=True)
-    for build in agreeing:
-        build.remember_lock()  # later sites have only added entries, so the next build need not repeat any step
-    return max(exit_codes.values())
+            return _plan(load(file), names, commands)
+
+        return SiteBuilds(command_line.directory.builds, plan_site).run()
 
 
-def _build_site(file: Path, names: Sequence[str], commands: Collection[str]) -> int:
-    try:
-        return _build(load(file), names, commands)
-    except BakeError as error:  # such as the name of a machine that only other sites have
-        print(f"ERROR: {error_message(error)}", file=sys.stderr)
-        return ExitCode.ERROR
-
-
-def _bundle(build: Build) -> Path | None:
-    number = build.ownership.history().newest.number
-    return build.paths.update(number, is_complete=argument("include") is not None) if is_update() else None
-
-
-def _build(dodo: dict[str, Any], names: Sequence[str], commands: Collection[str]) -> int:
-    """Run the tasks. Print warnings and errors last, where they do not scroll away."""
-    build = dodo["build"]
+def _plan(dodo: dict[str, Any], names: Sequence[str], commands: Collection[str]) -> runner.Run:
     tasks = runner.create_tasks(dodo)
     _check_names(tasks, names, commands)
-    flags = command_line.options
-    build.host.progress.warning_log.is_deferred = True
-    is_idle = False
-    try:
-        outcome = runner.run(
-            tasks, names, build.paths.folder, always="always_execute" in flags, keep_going="continue" in flags
-        )
-        if outcome.exit_code == ExitCode.SUCCESS:
-            # The report depends on all machines and on the warnings, so no warning is new if the report is up to date.
-            is_idle = {"node", "report"} <= set(outcome.selected) and not outcome.has_worked
-            finish(build, outcome.selected, outcome.receipts, is_idle=is_idle)
-    except BakeError as error:
-        outcome = runner.Outcome(ExitCode.BUILD_ERROR, errors=[error_message(error)])
-    finally:
-        sys.stdout.flush()
-        for line in report.warnings(build, names_only=is_idle):
-            print(line, file=sys.stderr)
-    for message in outcome.errors:
-        print(f"ERROR: {message}", file=sys.stderr)
-    return outcome.exit_code
+    return one_build.plan(dodo["build"], tasks, names)
 
 
 def list_tasks(names: Sequence[str]) -> None:

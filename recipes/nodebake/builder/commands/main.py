@@ -9,7 +9,7 @@ from pathlib import Path
 
 from nodebake.builder.checks import prerequisites
 from nodebake.builder.clusterfile import validation
-from nodebake.builder.commands import report, sites
+from nodebake.builder.commands import installed, report, sites
 from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.diff import describe, preview_of
 from nodebake.builder.commands.result import Result
@@ -31,16 +31,34 @@ from nodebake.protocol.rotation import CA, KINDS
 
 
 def info(build: Build, names: Sequence[str]) -> Result:
-    """Describe the cluster, or the named machines."""
+    """Describe the cluster, or the named machines, or all sites of a directory."""
+    if command_line.directory:
+        if names:
+            raise sites.only_for_one("describe a machine", build)
+        return installed.overview(command_line.directory)
     build = replace(build, generates=False)
     build.ownership.require_store()
     nodes = [build.cluster.node(name.removeprefix("node:")) for name in names]
     text = "\n".join(report.machine(build, node) for node in nodes) or report.cluster(build)
-    return Result(text, report.document(build, nodes or build.cluster.nodes))
+    state = installed.State.of(build)
+    if not nodes and state.history.records:
+        text += f"\n\n{state.details()}"
+    return Result(text, report.document(build, nodes or build.cluster.nodes) | state.document())
 
 
 def diff(build: Build, file: str | None) -> Result:
     """Describe what would change on the machines, since the last build or since another cluster file."""
+    if not command_line.directory:
+        return _diff(build, file)
+    if file:
+        raise sites.only_for_one("compare with another cluster file", build)
+    results = sites.run_each(command_line.directory, lambda site: _diff(site, None))
+    combined = sites.combine(results)
+    is_changed = any(result.document.get("changed") for result in results.values())
+    return replace(combined, document={"changed": is_changed, **combined.document})
+
+
+def _diff(build: Build, file: str | None) -> Result:
     build = replace(build, generates=False)
     old_cluster = with_sources(validation.load(Path(file), now=build.now), build.host) if file else None
     result = describe(build, old_cluster)
@@ -59,7 +77,8 @@ def diff(build: Build, file: str | None) -> Result:
 
 def validate(build: Build) -> Result:
     """Check the cluster file and the files that it names, without secrets. Only --fetch uses the network."""
-    return sites.combine(command_line.sites, _validate) if command_line.sites else _validate(build)
+    directory = command_line.directory
+    return sites.combine(sites.run_each(directory, _validate)) if directory else _validate(build)
 
 
 def _validate(build: Build) -> Result:

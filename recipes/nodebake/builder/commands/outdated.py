@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar, cast
 from urllib.parse import urlsplit
 
 from nodebake.builder.checks import advisories
+from nodebake.builder.commands import sites
+from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.result import Result
 from nodebake.builder.model.versions import setting
 from nodebake.builder.site.context import Build
-from nodebake.builder.sources import patch_releases
+from nodebake.builder.sources import binaries, patch_releases
 from nodebake.builder.sources.components import used_components
 from nodebake.builder.sources.debian import pending
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.progress import warning_line
 from nodebake.protocol.tables import table
+
+_T = TypeVar("_T")
 
 
 class _Status(NamedTuple):
@@ -29,17 +34,42 @@ class _Status(NamedTuple):
     advisories: dict[str, str]  # ID -> the release with the fix
 
 
+class _Answers:
+    """Asks each question once, also for many sites. An error is repeated too."""
+
+    def __init__(self) -> None:
+        self._answers: dict[str, Any] = {}
+
+    def get(self, inputs: Sequence[object], ask: Callable[[], _T]) -> _T:
+        """Return the result of ask(), which depends only on the inputs and on the command line."""
+        key = repr(inputs)
+        if key not in self._answers:
+            try:
+                self._answers[key] = ask()
+            except BakeError as error:
+                self._answers[key] = error
+        if isinstance(self._answers[key], BakeError):
+            raise self._answers[key]
+        return cast(_T, self._answers[key])
+
+
 def outdated(build: Build) -> Result:
     """Ask all sources, also after one has failed. Neither the lock file nor the secret store is changed."""
+    describe = partial(_describe, answers=_Answers())
+    directory = command_line.directory
+    return sites.combine(sites.run_each(directory, describe)) if directory else describe(build)
+
+
+def _describe(build: Build, answers: _Answers) -> Result:
     if build.host.imported:
         problem = "cannot look for newer versions: this site builds from an import, and contacts no server"
         raise BakeError(problem, where=build.host.choices.path, remedy="run doit outdated on the connected host")
-    statuses, errors = _components(build)
+    statuses, errors = _components(build, answers)
     lines = [table([("COMPONENT", "VERSION", "NEWEST PATCH", "SETTING"), *map(_row, statuses)])]
     lines += [warning_line(warning) for warning in advisories.warnings(build.cluster)]
     packages = None
     try:
-        updates = list(pending.updates(build.cluster, build.host))
+        updates = _updates(build, answers)
     except BakeError as error:
         errors.append(error)
     else:
@@ -49,7 +79,15 @@ def outdated(build: Build) -> Result:
     return Result("\n".join(lines), document, errors)
 
 
-def _components(build: Build) -> tuple[list[_Status], list[BakeError]]:
+def _updates(build: Build, answers: _Answers) -> list[pending.Update]:
+    cluster = build.cluster
+    mirrors = cluster.debian_mirror, cluster.debian_security_mirror, cluster.has_os_image, cluster.download_hosts
+    architectures = sorted({arch for _, arch in cluster.payloads})
+    locked = debian_versions(build.host.choices, build.host.site)
+    return answers.get([mirrors, architectures, locked], lambda: list(pending.updates(cluster, build.host)))
+
+
+def _components(build: Build, answers: _Answers) -> tuple[list[_Status], list[BakeError]]:
     components = used_components(build.cluster)
     arch = build.cluster.control_planes[0].arch
     statuses = []
@@ -57,7 +95,9 @@ def _components(build: Build) -> tuple[list[_Status], list[BakeError]]:
     with build.host.progress.step("look for patch releases", len(components), "files") as advance:
         for name, component in components.items():
             try:
-                newest = patch_releases.newest(component, arch, build.host)
+                source = binaries.source_of(component, arch, build.host)
+                inputs = [name, component.version, arch, source, build.host.hosts, sorted(build.host.named_hosts)]
+                newest = answers.get(inputs, partial(patch_releases.newest, component, arch, build.host))
             except BakeError as error:
                 newest = None
                 errors.setdefault(urlsplit(str(error.where)).netloc, error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from nodebake.builder.checks import advisories, endorsements
 from nodebake.builder.site import history, receipts, secret_files
 from nodebake.builder.site.context import Build
 from nodebake.builder.tasks.steps.admin import admin_files
+from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
@@ -41,16 +43,20 @@ def prepare_build(build: Build, is_update: bool = False) -> None:
 
 
 def _remove_temporary_files(build: Build) -> None:
-    # Path.glob() would be slow in folders with files of thousands of machines.
-    folders = [folder for folder in build.paths.folder.iterdir() if folder.is_dir()]
-    in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
     paths = build.paths
-    site_files = (build.host.choices.path, build.ownership.id_path, build.ownership.history_path)
-    for_admins = (*admin_files(build), *paths.rotation_kubeconfigs.values())
-    files = (*for_admins, *paths.checksums, paths.report, paths.schema, *site_files)
-    others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
-    for path in {*in_folders, *others}:
-        path.unlink()
+    with ExitStack() as stack:
+        # Earlier sites of this command may still be writing the lock file or their bundles.
+        for shared in filter(Path.is_dir, (paths.shared_updates, build.host.choices.path.parent)):
+            stack.enter_context(locked(shared))
+        # Path.glob() would be slow in folders with files of thousands of machines.
+        folders = [folder for folder in paths.folder.iterdir() if folder.is_dir()]
+        in_folders = [Path(entry) for folder in folders for entry in os.scandir(folder) if entry.name.startswith(".")]
+        site_files = (build.host.choices.path, build.ownership.id_path, build.ownership.history_path)
+        for_admins = (*admin_files(build), *paths.rotation_kubeconfigs.values())
+        files = (*for_admins, *paths.checksums, paths.report, paths.schema, *site_files)
+        others = [path for file in files for path in file.parent.glob(f".{file.name}.*")]
+        for path in {*in_folders, *others}:
+            path.unlink()
 
 
 def _warnings(build: Build) -> list[BakeWarning]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ class StateFile:
     """A small JSON file: section -> key -> value. Keys are sorted, so the same values give the same bytes.
 
     Two builds can use the file at the same time. It is read again for each access, and written atomically under a lock.
+    Never change a value that a method has returned: all readers of the same content share it.
 
     Args:
         path: The file. It is created when the first value is stored.
@@ -34,6 +36,26 @@ class StateFile:
     def __init__(self, path: Path, *, mode: int = 0o600) -> None:
         self.path = path
         self._mode = mode
+        self._snapshot: bytes | None = None
+
+    def snapshot(self) -> bytes:
+        """Return the present content, for keep_reading(). The errors are those of get()."""
+        if self._snapshot is not None:
+            return self._snapshot
+        try:
+            return self.path.read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            return b"{}"
+        except OSError as error:
+            raise BakeError(
+                f"cannot read the choices of earlier builds: {error.strerror}",
+                where=self.path,
+                remedy="correct the owner or the permissions of the file",
+            ) from error
+
+    def keep_reading(self, snapshot: bytes) -> None:
+        """Ignore what other processes have written since a snapshot, until this object changes the file itself."""
+        self._snapshot = snapshot
 
     def get(self, section: str, key: str) -> Any | None:
         """Return a stored JSON value, or None.
@@ -41,11 +63,11 @@ class StateFile:
         Raises:
             BakeError: The file is damaged or cannot be read.
         """
-        return self.section(section).get(key)
+        return self._sections().get(section, {}).get(key)
 
     def section(self, name: str) -> dict[str, Any]:
         """Return all values of a section by key. The errors are those of get()."""
-        return self.read().get(name, {})
+        return dict(self._sections().get(name, {}))
 
     def remember(self, section: str, key: str, value: Any) -> None:
         if self.get(section, key) != value:
@@ -68,6 +90,7 @@ class StateFile:
     def _editing(self) -> Iterator[dict[str, dict[str, Any]]]:
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with locked(self.path.parent):  # a file for this lock would appear in the operator's repository
+            self._snapshot = None
             sections = self.read()
             yield sections
             text = json.dumps(sections, indent=1, sort_keys=True)
@@ -75,16 +98,16 @@ class StateFile:
 
     def read(self) -> dict[str, dict[str, Any]]:
         """Return all sections by name. The errors are those of get()."""
+        return {name: dict(entries) for name, entries in self._sections().items()}
+
+    def _sections(self) -> Mapping[str, Mapping[str, Any]]:
         try:
-            return _SECTIONS.parse(self.path.read_bytes())
+            return _parse(self.snapshot())
         except UnreadableRecord as error:
             problem = f"{error.problem}. The file is damaged, or has a merge conflict"
             raise BakeError(problem, where=self.path, remedy=error.remedy) from error
-        except (FileNotFoundError, NotADirectoryError):
-            return {}
-        except OSError as error:
-            raise BakeError(
-                f"cannot read the choices of earlier builds: {error.strerror}",
-                where=self.path,
-                remedy="correct the owner or the permissions of the file",
-            ) from error
+
+
+@lru_cache(maxsize=8)  # a build reads the lock file hundreds of times
+def _parse(content: bytes) -> Mapping[str, Mapping[str, Any]]:
+    return _SECTIONS.parse(content)

@@ -78,13 +78,17 @@ class WorkerPool(Generic[T]):
             ) from None
 
 
-def _begin(parent: int, work: Callable[[str], object]) -> None:
-    global _work
-    _work = work
-    # If only the parent were killed, its children would keep running and hold its locks.
+def end_with_parent(parent: int) -> None:
+    """Let the kernel kill this new process when its parent ends. Otherwise it would keep the parent's locks."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
+
+
+def _begin(parent: int, work: Callable[[str], object]) -> None:
+    global _work
+    _work = work
+    end_with_parent(parent)
     for number in (signal.SIGINT, signal.SIGTERM):  # the parent handles them, and waits for calls that are running
         signal.signal(number, signal.SIG_IGN)
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from nodebake.builder.commands.arguments import command_line
 from nodebake.builder.commands.outdated import outdated
+from nodebake.builder.commands.sites import Directory
 from nodebake.builder.model.versions import SERIES
 from nodebake.builder.site.context import Build
 from nodebake.builder.sources import binaries, checksums, images, patch_releases, records
@@ -103,6 +106,23 @@ def test_outdated_lists_the_newest_patch_releases(hosts: ReleaseHosts, tmp_path:
     [error] = result.errors
     assert "dl.k8s.io" in str(error)
     assert not build.host.choices.path.exists() and not build.store_dir.exists()
+
+
+@pytest.mark.slow
+def test_outdated_asks_once_for_all_sites(hosts: ReleaseHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    builds = [create_build(tmp_path, {"runc": version}) for version in ("v1.5.0", "v1.5.0", "v1.5.1")]
+    for build, name in zip(builds, ("ams1", "fra1", "lon1"), strict=True):
+        build.cluster = replace(build.cluster, name=name)
+    for name, version in (*versions_of(builds[0].cluster).items(), ("runc", "v1.5.1")):
+        publish(hosts, name, version)
+    outdated(builds[0])
+    for_one_site = len(hosts.requests)
+    hosts.requests.clear()
+    monkeypatch.setattr(command_line, "directory", Directory(builds[:2], {}))
+    assert not outdated(builds[0]).errors and len(hosts.requests) == for_one_site
+    monkeypatch.setattr(command_line, "directory", Directory(builds, {}))
+    first, second = outdated(builds[0]).text.split("\n\nSite lon1:\n")
+    assert first.startswith("Sites ams1, fra1:\n") and "versions.runc" in first and "versions.runc" not in second
 
 
 @pytest.mark.slow

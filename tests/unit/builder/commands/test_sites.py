@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import json
 import os
+import pty
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pyrage
 import pytest
 
 from nodebake.builder.commands.new import create_site
+from nodebake.builder.commands.site_builds import OWN_TASKS, SHARED_TASKS
+from nodebake.builder.util.workers import CORES
+from tests.conftest import ROOT
 from tests.support import many_sites
 
 Doit = Callable[..., subprocess.CompletedProcess[str]]
@@ -63,7 +69,9 @@ def test_a_key_in_a_pipe_opens_all_stores(doit: Doit, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("line", ["update since=1", "accept=history", "rekey ca", "clean", "lab:down"])
+@pytest.mark.parametrize(
+    "line", ["update since=1", "accept=history", "rekey ca", "clean", "lab:down", "info a", "diff a"]
+)
 def test_what_concerns_one_cluster_needs_its_file(doit: Doit, line: str) -> None:
     done = doit(*line.split())
     assert done.returncode == 3 and "-> name one site, as in cluster=sites/ams1.yaml" in done.stderr
@@ -115,7 +123,7 @@ def test_validate_checks_each_site(doit: Doit, tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", [many_sites.BASE, "replicas: 2\nimage: a"])
 def test_a_file_that_is_not_a_site_gets_one_error(doit: Doit, tmp_path: Path, text: str) -> None:
     (tmp_path / "sites/shared.yaml").write_text(text)
-    problem, remedy = doit("validate").stderr.splitlines()
+    problem, remedy = doit("admin").stderr.splitlines()
     assert problem.startswith("ERROR: sites/shared.yaml:1:1: cannot use this file as a site")
     assert "out of this directory" in remedy
 
@@ -144,3 +152,89 @@ def test_an_interrupted_command_ends_with_the_table(doit: Doit, tmp_path: Path) 
     done = doit("admin", "--continue")
     assert done.returncode == 130
     assert results(done.stdout) == ["SITE RESULT", "ams1 built", "fra1 interrupted", "lon1 not"]
+
+
+def before_admin_files(root: Path, statement: str) -> None:
+    """Run a statement whenever the task admin starts for a site, whose name is in `name`."""
+    with (root / "dodo.py").open("a") as dodo:
+        dodo.write(f"""
+import os, signal, time
+from nodebake.builder.tasks.steps.admin import AdminFiles
+AdminFiles.original = getattr(AdminFiles, "original", AdminFiles.run)
+def run(step, key):
+    name = step.build.cluster.name
+    {statement}
+    step.original(key)
+AdminFiles.run = run
+""")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(CORES == 1, reason="needs two cores")
+def test_sites_run_at_the_same_time_and_their_output_stays_together(doit: Doit, tmp_path: Path) -> None:
+    wait = 'while name == "fra1" and not os.path.exists("build/lon1/SHA256SUMS"): time.sleep(0.01)'
+    before_admin_files(tmp_path, wait)
+    done = doit("admin")
+    assert done.returncode == 0 and results(done.stdout)[1:] == ["ams1 built", "fra1 built", "lon1 built"]
+    blocks = re.findall(r"Site (\w+) .*, continued\n.*admin\n.* in build/(\w+)/SHA256SUMS", done.stdout)
+    assert sorted(blocks) == [("fra1", "fra1"), ("lon1", "lon1")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "message"),
+    [("os.kill(os.getpid(), signal.SIGKILL)", "built lon1 was killed"), ('os.mkdir("/dev/full/x")', "NotADirectory")],
+)
+def test_a_site_that_fails_in_its_own_process_fails_the_command(
+    doit: Doit, tmp_path: Path, statement: str, message: str
+) -> None:
+    before_admin_files(tmp_path, f'if name == "lon1": {statement}')
+    command = [sys.executable, "-m", "doit", "admin", "source=modules"]
+    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode and message in done.stderr
+    assert results(done.stdout)[1:] == ["ams1 built", "fra1 built", "lon1 failed"]
+
+
+@pytest.mark.slow
+def test_an_interruption_reaches_the_process_of_a_site(doit: Doit, tmp_path: Path) -> None:
+    before_admin_files(tmp_path, 'if name == "lon1": os.kill(os.getppid(), signal.SIGTERM); time.sleep(3600)')
+    done = doit("admin")
+    assert done.returncode == 130 and results(done.stdout)[-1] == "lon1 interrupted"
+
+
+@pytest.mark.slow
+def test_a_task_of_the_operator_runs_in_the_main_process(doit: Doit, tmp_path: Path) -> None:
+    with (tmp_path / "dodo.py").open("a") as dodo:
+        dodo.write('def task_ask():\n    return {"actions": [lambda: print("got", input())], "task_dep": ["admin"]}\n')
+    assert re.findall("got (.)", doit("ask", stdin="a\nb\nc\n").stdout) == ["a", "b", "c"]
+
+
+def test_each_task_is_shared_or_a_sites_own() -> None:
+    names = set(re.findall(r"^def task_(\w+)", (ROOT / "dodo.py").read_text(), re.MULTILINE))
+    assert names - {"lab", "lab_down"} == SHARED_TASKS ^ OWN_TASKS
+
+
+@pytest.mark.slow
+def test_a_later_site_asks_for_its_passphrase_on_the_terminal(doit: Doit, tmp_path: Path) -> None:
+    assert doit("encrypt", "cluster=sites/fra1.yaml", "key=/dev/stdin", stdin="a long passphrase\n").returncode == 0
+    pid, terminal = pty.fork()
+    if pid == 0:
+        os.chdir(tmp_path)
+        os.execv(sys.executable, [sys.executable, "-m", "doit", "admin", "source=modules"])  # noqa: S606
+    output = b""
+    with os.fdopen(terminal, "r+b", buffering=0) as screen, suppress(OSError):
+        while data := screen.read(4096):
+            output += data
+            if output.endswith(b".age: "):
+                screen.write(b"a long passphrase\n")
+    assert os.waitpid(pid, 0)[1] == 0 and output.count(b"Passphrase for") == 1, output.decode()
+
+
+@pytest.mark.parametrize("command", ["info", "diff", "validate"])
+def test_a_broken_site_does_not_hide_the_others(doit: Doit, tmp_path: Path, command: str) -> None:
+    (tmp_path / "sites/fra1.yaml").write_text("base: ../base.yaml\nname: [")
+    done = doit(command, "--json")
+    sites = json.loads(done.stdout)["sites"]
+    assert done.returncode == 3 and list(sites) == ["ams1", "fra1.yaml", "lon1"]
+    assert "invalid YAML" in sites["fra1.yaml"]["errors"][0]["problem"]

@@ -444,7 +444,7 @@ def connect(
     stamp = root / "state/loaded-by"  # another run may have used the directory since the last call
     identity = hashlib.sha256(f"{build_host.run_id} {settings} {components}".encode()).hexdigest()
     with locked(root / "lock"):
-        if not stamp.exists() or stamp.read_text() != identity:
+        if root not in _archives or not stamp.exists() or stamp.read_text() != identity:
             for name in ("cache", "etc", "state"):  # apt would use an earlier index and settings without checking them
                 shutil.rmtree(root / name, ignore_errors=True)
             _archives[root] = Archive(root, arch, build_host, components, chain(uris, *security_uris.values()))

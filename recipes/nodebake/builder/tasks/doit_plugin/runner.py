@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from doit.control import TaskControl
+from doit.control import TaskControl, TaskDispatcher
 from doit.dependency import DatabaseException, Dependency
 from doit.exceptions import InvalidTask, TaskFailed, UnmetDependency
 from doit.loader import load_tasks
@@ -53,35 +53,97 @@ def create_tasks(dodo: Mapping[str, Any]) -> list[Any]:
 
 
 def run(tasks: Sequence[Any], names: Sequence[str], folder: Path, *, always: bool, keep_going: bool) -> Outcome:
-    """Run the named tasks and their dependencies.
+    """Run the named tasks and their dependencies. The arguments are those of Run."""
+    return Run(tasks, names, folder, always=always, keep_going=keep_going).complete()
+
+
+class Run:
+    """A run of the named tasks and their dependencies. Between start_with() and complete(), the process may fork.
 
     Args:
         folder: The cluster's build folder, which has the state database.
         always: Also run the tasks that are up to date.
         keep_going: Do not stop at the first failure.
     """
-    control = TaskControl(tasks)
-    control.process(list(names))
-    selected = list(control.selected_tasks)
-    try:
-        state = Dependency(State, str(folder / _STATE), checker_cls=Checker)
-        reporter = Reporter(state.backend)
-        runner = Runner(state, reporter, keep_going, always, Stream(verbosity=2))
-        exit_code = runner.run_all(control.task_dispatcher())
-    except (sqlite3.DatabaseError, DatabaseException) as error:
-        check_space(folder)  # SQLite reports a full disk as an I/O error, and doit as a corrupt file
-        reason = error.__context__ if isinstance(error, DatabaseException) else error
-        remedy = f"free some disk space, repair the file system, or delete a damaged {_STATE}. Then run doit again"
-        raise BakeError(f"cannot write the build state: {reason}", where=folder, remedy=remedy) from error
-    receipts = [task.values for task in tasks if task.values]
-    return Outcome(exit_code, selected, receipts, reporter.has_worked, reporter.errors)
+
+    def __init__(
+        self, tasks: Sequence[Any], names: Sequence[str], folder: Path, *, always: bool, keep_going: bool
+    ) -> None:
+        self._control = TaskControl(tasks)
+        self._control.process(list(names))
+        self._folder = folder
+        self._always = always
+        self._keep_going = keep_going
+        self._statuses: dict[str, str] = {}
+        self._outcome = Outcome(0, list(self._control.selected_tasks))
+
+    def needed(self) -> list[str]:
+        """Return the names of the requested tasks and their known dependencies, each after those that it needs."""
+        names: list[str] = []
+        visited = set()
+
+        def visit(name: str) -> None:
+            if name not in visited:
+                visited.add(name)
+                task = self._control.tasks[name]
+                for dependency in (*sorted(task.calc_dep), *task.task_dep):
+                    visit(dependency)
+                names.append(name)
+
+        for name in self._outcome.selected:
+            visit(name)
+        return names
+
+    def start_with(self, names: Sequence[str]) -> bool:
+        """Run some of the needed tasks. Return whether they have succeeded."""
+        self._run(names)
+        return not self._outcome.exit_code
+
+    def complete(self) -> Outcome:
+        """Run the remaining tasks, and return the result of the whole run."""
+        if self._keep_going or not self._outcome.exit_code:
+            self._run(self._outcome.selected)
+        return self._outcome
+
+    def _run(self, names: Sequence[str]) -> None:
+        dispatcher = TaskDispatcher(self._control.tasks, self._control.targets, list(names))
+        try:
+            state = Dependency(State, str(self._folder / _STATE), checker_cls=Checker)
+            reporter = Reporter(state.backend)
+            runner = Runner(state, reporter, self._keep_going, self._always, Stream(verbosity=2))
+            runner.earlier_statuses = self._statuses
+            exit_code = runner.run_all(dispatcher)
+        except (sqlite3.DatabaseError, DatabaseException) as error:
+            check_space(self._folder)  # SQLite reports a full disk as an I/O error, and doit as a corrupt file
+            reason = error.__context__ if isinstance(error, DatabaseException) else error
+            remedy = f"free some disk space, repair the file system, or delete a damaged {_STATE}. Then run doit again"
+            raise BakeError(f"cannot write the build state: {reason}", where=self._folder, remedy=remedy) from error
+        self._statuses |= {name: node.run_status for name, node in dispatcher.nodes.items()}
+        self._outcome = Outcome(
+            max(exit_code, self._outcome.exit_code),
+            self._outcome.selected,
+            [task.values for task in self._control.tasks.values() if task.values],
+            self._outcome.has_worked or reporter.has_worked,
+            [*self._outcome.errors, *reporter.errors],
+        )
 
 
 class Runner(DoitRunner):  # type: ignore[misc]
     """Run tasks in order, and those whose `meta` is PARALLEL in several processes.
 
     doit's own parallel runner would run every task in a process, and leaves processes behind when it is killed.
+
+    Attributes:
+        earlier_statuses: doit's status of each task that an earlier part of the run has dealt with.
     """
+
+    earlier_statuses: Mapping[str, str]
+
+    def select_task(self, node: Any, tasks_dict: Any) -> bool:
+        if status := self.earlier_statuses.get(node.task.name):
+            node.run_status = status
+            return False
+        return bool(super().select_task(node, tasks_dict))
 
     def run_tasks(self, task_dispatcher: Any) -> None:
         self._tasks = task_dispatcher.tasks

@@ -21,6 +21,7 @@ from nodebake.builder.tasks.steps.operating_system import OperatingSystems, buil
 from nodebake.builder.tasks.steps.step import ClusterStep
 from nodebake.builder.util import atomic
 from nodebake.builder.util.errors import BakeError
+from nodebake.builder.util.locks import locked
 
 
 class UpdateBundle(ClusterStep):
@@ -93,17 +94,18 @@ def replacing_bundles(build: Build, bundle: Path, on_the_way: Sequence[int]) -> 
     needed = {paths.update(number, is_complete=is_complete) for number in on_the_way for is_complete in (False, True)}
     _create_directory(paths)
     earlier = [path for path in paths.updates if path == bundle or path not in needed]
-    kept = {path: update_directory.keep(path, paths.replaced) for path in earlier}
-    try:
-        yield
-        for path in earlier:
-            if path != bundle:
-                path.unlink()
-            build.host.progress.note(f"Moved the earlier {path.name} to {kept[path]}.")
-        for path in sorted(needed.intersection(paths.updates)):
-            build.host.progress.note(f"Kept {path.name}: the site needs its minor version of Kubernetes first.")
-    finally:
-        update_directory.prune(paths.shared_updates)
+    with locked(paths.shared_updates):  # another site's build would prune the blobs before the bundle names them
+        kept = {path: update_directory.keep(path, paths.replaced) for path in earlier}
+        try:
+            yield
+            for path in earlier:
+                if path != bundle:
+                    path.unlink()
+                build.host.progress.note(f"Moved the earlier {path.name} to {kept[path]}.")
+            for path in sorted(needed.intersection(paths.updates)):
+                build.host.progress.note(f"Kept {path.name}: the site needs its minor version of Kubernetes first.")
+        finally:
+            update_directory.prune(paths.shared_updates)
 
 
 def _create_directory(paths: Paths) -> None:
