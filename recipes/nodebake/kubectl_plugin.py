@@ -416,11 +416,11 @@ def running_pod(kubectl: Kubectl, name: str, node: Any, *, is_restore: bool) -> 
             if time.monotonic() > deadline:
                 remedy = f"see `kubectl -n kube-system events | grep {name}`. Or {USE_A_LOGIN}"
                 raise PodError(f"cannot start a pod within {START_S} s\n  -> {remedy}")
-            time.sleep(0.5)
+            time.sleep(0.1)
         yield pods[0]["metadata"]["name"]
     finally:
-        with suppress(PluginError):
-            kubectl.run("delete the Job", "delete", "jobs,pods", selector, "--timeout=20s")
+        with suppress(PluginError):  # the kubelet needs seconds to confirm the deletion
+            kubectl.run("delete the Job", "delete", "jobs,pods", selector, "--wait=false")
 
 
 @contextmanager

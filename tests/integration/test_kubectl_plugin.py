@@ -30,7 +30,7 @@ from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
 
 KUBECTL = """#!/bin/bash
-set -- "${{@/--timeout=20s/--force}}" # no kubelet confirms a deletion
+set -- "${{@/--wait=false/--force}}" # no kubelet confirms a deletion
 if [[ " $* " != *" exec "* ]]; then exec {kubectl} "${{@/status.phase=Running/status.phase=Pending}}"; fi
 echo "$*" >~/last-exec
 while [ "$1" != -BIc ]; do shift; done
