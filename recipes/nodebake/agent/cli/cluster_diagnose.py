@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 _BATCH_SIZE = 64  # machines; bounds the content service's memory
 _MAX_BYTES = 512 << 20  # no batch begins above this size, because the archive may share its disk with etcd
-_POLL_S = 3
+_POLL_S = 1
 
 
 def add_machines(archive: DiagnosticArchive) -> None:

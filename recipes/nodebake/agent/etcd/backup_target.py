@@ -84,6 +84,12 @@ class Target:
         """Fetch a file, which the caller must verify."""
         self.rclone("download from", "copyto", "--ignore-times", self.path(name), str(file))
 
+    def download_if_present(self, name: str, folder: Path) -> Path | None:
+        """Fetch a file into an empty directory, with one run of rclone. Return its path, or None if it is missing."""
+        path = f"{identity(self.system).cluster}/{name}"
+        self.rclone("download from", "copy", f"--include=/{path}", "target:", str(folder))
+        return folder / path if (folder / path).exists() else None
+
     def read(self, name: str) -> str:
         """Return the text of a small file without its surrounding white space, or "" if the file is missing."""
         selection = f"--include=/{identity(self.system).cluster}/{name}"  # a missing file is then no error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import selectors
 import subprocess
 import threading
 import time
@@ -80,14 +81,17 @@ def run(command: Sequence[str]) -> str:
 def _watch(process: subprocess.Popen[bytes], files: Sequence[IO[bytes]]) -> None:
     """Return when the process has ended."""
     activity = Activity(process.pid)
-    while True:
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(0.5)
-        if any(file.tell() > _MAX_OUTPUT for file in files):
-            raise OSError(f"the answer has more than {_MAX_OUTPUT >> 20} MiB")
-        if process.returncode is not None:
-            return
-        activity.check()
+    # Popen.wait() with a timeout polls, and would notice the end up to 50 ms late.
+    with os.fdopen(os.pidfd_open(process.pid)) as descriptor, selectors.DefaultSelector() as ended:
+        ended.register(descriptor, selectors.EVENT_READ)
+        while True:
+            ended.select(0.5)
+            has_ended = process.poll() is not None
+            if any(file.tell() > _MAX_OUTPUT for file in files):
+                raise OSError(f"the answer has more than {_MAX_OUTPUT >> 20} MiB")
+            if has_ended:
+                return
+            activity.check()
 
 
 def _moved_bytes(pid: int) -> int | None:

@@ -51,13 +51,12 @@ def save(target: Target, objects: Objects) -> str:
     content = json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
     name = _name(key, content)
     with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder, name)
-        if target.find(f"{_FOLDER}/{name}"):
-            target.download(f"{_FOLDER}/{name}", file)
+        if stored := target.download_if_present(f"{_FOLDER}/{name}", Path(folder)):
             with suppress(AgentError):
-                _open(target.system, file)
+                _open(target.system, stored)
                 return name
             log.warning("replacing the damaged file %s/%s. Check the backup target's disk", _FOLDER, name)
+        file = Path(folder, name)
         file.write_bytes(sealed.seal(target.system, key, content))
         target.upload(file, f"{_FOLDER}/{name}")
     return name
