@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import gc
 import json
 import signal
 import sys
@@ -26,10 +24,6 @@ from nodebake.protocol.versions import NODEBAKE_VERSION
 
 def main(words: Sequence[str]) -> int:
     """Run a command line, given without the program's name. Return the exit code."""
-    # Machines and tasks live until the process ends, so garbage collection would scan thousands of them and free
-    # nothing. gc.freeze() also keeps them out of the last collection, which Python runs at exit.
-    gc.set_threshold(100_000)
-    atexit.register(gc.freeze)
     try:
         with full_disk_errors():
             result = _execute(words)

@@ -6,6 +6,8 @@ this module through new.py, so importing it must not import the rest of Nodebake
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from importlib import import_module
@@ -22,6 +24,10 @@ def main() -> NoReturn:
     A folder's configuration names this function as doit's task loader. doit has no plugin for its main program, and
     the loader is the only plugin that doit calls before it answers --help and --version.
     """
+    # Modules, machines and tasks live until the process ends, so garbage collection would scan thousands of them and
+    # free nothing. gc.freeze() also keeps them out of the last collection, which Python runs at exit.
+    gc.set_threshold(100_000)
+    atexit.register(gc.freeze)
     sys.exit(import_module(_PROGRAM).main(sys.argv[1:]))
 
 
