@@ -40,9 +40,10 @@ _OBJECT = "---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: text-{0}, n
 _NEW = "subnet=192.168.10.0/24 interface=eno1 workers=$WORKERS"
 _EDIT = "sed -i 's/maxPods: 100/maxPods: 90/' $CLUSTER"
 _EMPTY_CACHE = "mv build/downloads exported-cache; mkdir build/downloads"
+_APT = Reference("apt", "apt-get -o Dir::State::lists=$PWD/lists -o Dir::Cache=$PWD/lists update")
 _VARIABLES = """
 EXPORT=build/site-export.tar
-SHA256=$(if [ -d build/site.exports ]; then ls build/site.exports; fi)
+SHA256=$(if [ -d build/site.exports ]; then ls -t build/site.exports | head -1; fi)
 """
 
 
@@ -79,14 +80,14 @@ CASES = (
     Case("doit info"),
     Case("doit reveal worker-1"),
     Case("doit verify build/site/seeds/*.iso", _hash("build/site/seeds/*.iso")),
-    Case("doit outdated", Reference("apt", "apt-get -o Dir::State::lists=$PWD/lists update"), before="mkdir lists"),
+    Case("doit outdated source=modules", _APT, before="mkdir -p lists/partial"),
     Case("doit diff", note="an edited setting", before=_EDIT),
     Case("doit update os=locked", note="that setting", before=_EDIT),
     Case("doit rekey worker-1"),
     Case("doit decrypt"),
     Case("doit encrypt $RECIPIENT"),
     Case("doit clean"),
-    Case("doit export os=locked", _copy("$EXPORT"), is_required=True),
+    Case("doit export os=locked", _copy("$EXPORT"), "again", before="doit export os=locked", is_required=True),
     Case("doit import $EXPORT $SHA256", _copy("$EXPORT"), before=_EMPTY_CACHE),
 )
 
@@ -114,6 +115,8 @@ def _site(folder: Path, size: int) -> Shell:
         "WORKERS": workers,
         "RECIPIENT": x25519.Identity.generate().to_public(),
         "GOPROXY": _module_lists(folder / "modules").as_uri(),
+        "GOSUMDB": "off",
+        "GOMODCACHE": folder / "module-cache",  # the real cache must not get the stand-ins
     }
     shell = Shell.of(project, site.name, variables)
     shell.run("doit validate --fetch mirror=$PWD/mirror")

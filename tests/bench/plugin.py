@@ -25,17 +25,21 @@ ARCHIVE=recipes/clusters/app-$SIZE.tar
 nodebake() { shell only nodebake "$@"; }
 RESTIC="env RESTIC_PASSWORD=password /opt/nodebake/current/bin/restic --repo=/mnt/backups/reference"
 restic() { shell only $RESTIC "$@"; }
-until_healthy() { timeout 300 shell only sh -c 'until nodebake status --cluster; do sleep 1; done'; }
+until_healthy() { timeout 120 shell only sh -c 'until nodebake status --cluster; do sleep 1; done'; }
 until_ready() { kubectl wait deployments --all-namespaces --selector=app=app --for=condition=Available --timeout=5m; }
 """
-# A scheduled run would do the work of the command that is timed.
+# A scheduled run would do the work of the command that is timed. Without its timer, a machine is not healthy.
 _START = """
 doit lab
 until_healthy
-shell only systemctl mask --runtime --now nodebake-copies.timer nodebake-upload.timer
+for folder in /etc/systemd/system/nodebake-{copies,upload}.service.d; do
+  shell only mkdir -p $folder
+  printf '%s\\n' '[Unit]' ConditionPathExists=/nonexistent | shell only tee $folder/skip.conf
+done
+shell only systemctl daemon-reload
 restic init
 """
-_GROW = "kubectl apply --server-side -f applications-$SIZE.json; until_ready; until_healthy"
+_GROW = "kubectl apply --server-side -f applications-$SIZE.json; until_ready"
 _NAME_BACKUP = (
     r"nodebake backup; nodebake backup upload; nodebake backup list | grep -o '\S*\.age' | tail -1 >backup-name"
 )
@@ -66,6 +70,7 @@ CASES = (
     Case("kubectl nodebake health", _EXEC),
     Case("kubectl nodebake status", _EXEC),
     Case("kubectl nodebake status --cluster", _GET),
+    Case("kubectl nodebake grant reader-$SIZE", _GET),
     Case("kubectl nodebake diagnose --cluster", _EXEC),
     Case("kubectl nodebake images add $ARCHIVE", Reference("hash", "openssl dgst -sha256 $ARCHIVE")),
     Case("kubectl nodebake images", _EXEC),
