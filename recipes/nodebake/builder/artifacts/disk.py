@@ -75,7 +75,7 @@ def write(installation: Installation, out: IO[bytes], tools: Tools, advance: Adv
         _write_root(installation, raw, tools)
         _write_esp(installation, raw, tools)
         with raw.open("rb") as source:
-            targz.compress_range(source, disk_size, out, advance)
+            targz.compress_range(source, disk_size, out, advance, targz.compress_or_store)  # layers are compressed
 
 
 def _root_size(tarball: Path) -> int:

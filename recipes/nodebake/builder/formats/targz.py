@@ -10,7 +10,7 @@ import os
 import re
 import tarfile
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache, lru_cache
 from pathlib import Path
@@ -30,6 +30,8 @@ from nodebake.protocol.image_files import Span
 
 BLOCK = 4 << 20  # bytes of tar in each gzip member; another value would change the bytes of every artifact
 LEVEL = 1
+_SAMPLE = 1 << 10  # bytes
+_SAMPLE_DISTANCE = 64 << 10  # bytes
 _ZEROS = bytes(BLOCK)
 _FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x1f\x7f\\]")
 
@@ -101,8 +103,18 @@ def compress(block: bytes, level: int = LEVEL) -> bytearray:
     return deflate.gzip_compress(block, level)
 
 
+def compress_or_store(block: bytes) -> bytearray:
+    """Return the block as one gzip member. If samples of the block do not shrink, only store it, which is faster."""
+    samples = b"".join(block[start : start + _SAMPLE] for start in range(0, len(block), _SAMPLE_DISTANCE))
+    return compress(block, LEVEL if len(compress(samples)) < len(samples) else 0)
+
+
 def compress_range(
-    source: IO[bytes], length: int, out: IO[bytes], advance: Advance = lambda _: None, level: int = LEVEL
+    source: IO[bytes],
+    length: int,
+    out: IO[bytes],
+    advance: Advance = lambda _: None,
+    method: Callable[[bytes], bytearray] = compress,
 ) -> None:
     """Write `length` bytes from the position of a buffered file as gzip (RFC 1952), compressed on several cores.
 
@@ -113,7 +125,7 @@ def compress_range(
     size = 0
     with ThreadPoolExecutor(cores) as pool:
         while block := source.read(min(BLOCK, length - size)):
-            waiting.append(pool.submit(compress, block, level))
+            waiting.append(pool.submit(method, block))
             if len(waiting) > cores + 1:
                 out.write(waiting.popleft().result())
             size += len(block)

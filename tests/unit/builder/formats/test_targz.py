@@ -127,6 +127,16 @@ def test_compression_gives_the_same_bytes_on_all_build_hosts() -> None:
     assert hashlib.sha256(packed).hexdigest() == "85e8886022ca5778bf9ddb5b3e454453774d5be5ca469c0d0c8df476623d4f15"
 
 
+def test_only_blocks_that_look_compressed_are_stored() -> None:
+    noise = hashlib.shake_128(b"noise").digest(targz.BLOCK)
+    small_gap = noise[:2_000] + bytes(9_000) + noise[11_000:]
+    large_gap = noise[:2_000] + bytes(90_000) + noise[92_000:]
+    for block, is_stored in ((small_gap, True), (large_gap, False), (bytes(targz.BLOCK), False)):
+        packed = targz.compress_or_store(block)
+        assert gzip.decompress(packed) == block
+        assert (len(packed) > len(block)) == is_stored
+
+
 def test_a_changed_source_is_an_error_and_leaves_no_file(tmp_path: Path) -> None:
     target = tmp_path / "out" / "p.tar.gz"
     changed = [*files(tmp_path)[1:], File("/opt/ours/big", source=tmp_path / "big", sha256="0" * 64)]

@@ -129,7 +129,7 @@ def _compressed(blobs: Sequence[Fetched], cache: Cache) -> Iterator[Fetched]:
 def _compress(blob: Fetched, cache: Cache) -> Path:
     with cache.temporary() as temporary:
         with blob.path.open("rb") as file, temporary.open("wb") as out:
-            targz.compress_range(file, blob.size, out, level=_LEVEL)
+            targz.compress_range(file, blob.size, out, method=partial(targz.compress, level=_LEVEL))
         return cache.add(temporary, hash_file(temporary))
 
 
