@@ -37,7 +37,7 @@ from nodebake.agent.host.system import System
 from nodebake.agent.kube.client import MERGE, ApiError
 from nodebake.agent.kube.resources import CONFIG_MAPS
 from nodebake.agent.status.cluster_objects import Release, read_report
-from nodebake.agent.update.command import control, removal_plan
+from nodebake.agent.update.command import chart_plan, control, removal_plan
 from nodebake.agent.update.command.removal_plan import RemovalPlan
 from nodebake.agent.update.coordinator import commit, removals, scheduler, transitions
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
@@ -685,6 +685,33 @@ def release_plan(stand: Stand, namespace: str, *, is_upgrade: bool = False) -> s
     plan = RemovalPlan(stand.admin)
     plan.add_releases(json.dumps({"charts": [[title, "new"]] if is_upgrade else []}).encode())
     return "\n".join(plan.lines)
+
+
+def test_the_plan_names_the_chart_versions_and_the_hooks_that_helm_runs(stand: Stand, helm: Helm) -> None:
+    events = {"first": "post-install", "later": "Pre-Upgrade, pre-rollback", "never": "test"}
+    metadata = [{"name": name, "annotations": {"helm.sh/hook": event}} for name, event in events.items()]
+    hooks = [json.dumps({"apiVersion": "v1", "kind": "ConfigMap", "metadata": entry}) for entry in metadata]
+
+    def plan_and_install(version: str, *, is_upgrade: bool) -> list[str]:
+        release = HelmRelease("named/app", "", package(helm.runtime / "named.tgz", SECRET, *hooks, version=version), "")
+        objects = helm.render(release, is_upgrade=is_upgrade)
+        lines = list(chart_plan.describe(stand.admin, release.title, release.archive.read_bytes(), lambda _: objects))
+        helm.install(release)
+        return lines
+
+    def created() -> list[str]:
+        return [name for name in events if stand.found(f"/api/v1/namespaces/named/configmaps/{name}")]
+
+    assert plan_and_install("1.0.0", is_upgrade=False) == [
+        "chart of the Helm release named/app: not installed -> app 1.0.0",
+        "runs: ConfigMap named/first, a post-install hook of the Helm release named/app",
+    ]
+    assert created() == ["first"]
+    assert plan_and_install("1.1.0", is_upgrade=True) == [
+        "chart of the Helm release named/app: app 1.0.0 -> app 1.1.0",
+        "runs: ConfigMap named/later, a pre-upgrade hook of the Helm release named/app",
+    ]
+    assert created() == ["first", "later"]
 
 
 def test_an_upgrade_keeps_a_claim_that_was_recreated_by_hand(stand: Stand, helm: Helm) -> None:

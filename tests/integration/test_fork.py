@@ -44,15 +44,18 @@ from nodebake.agent.host import generations
 from nodebake.agent.host.system import System
 from nodebake.agent.install import cluster_record, descent_check
 from nodebake.agent.update.machine import behind
-from nodebake.agent.update.command import main as command
+from nodebake.agent.update.command import commit, main as command, review
 sys.excepthook = lambda kind, error, traceback: print(kind.__name__, error)
 """
 # No followers run here. The command's own checks, its questions and its writes to etcd are real.
 UPDATE = """
 names = "preflight removal_plan plan progress stored_bundles node_files readiness wait_until_prepared backups"
 for name in [*names.split(), "volume_plan"]:
-    setattr(command, name, MagicMock())
+    replacement = MagicMock()
+    for module in (command, review, commit):
+        setattr(module, name, replacement)
 command.removal_plan.create.return_value = MagicMock(returning=[], announced=dict(), revision=0)
+review.volume_plan.VolumePlan.return_value = MagicMock(describe=list, risks=list)
 command.progress.follow = lambda system, rollout: print("started the", rollout.title)
 command.start(System(), Path({file!r}), None, command.Options({dry_run}, True, 10, 60, 0))
 """
@@ -233,7 +236,7 @@ def test_an_adoption_needs_new_credentials_and_the_typed_id(site: Site) -> None:
     adoption = build(ADOPTION, rekey(site.plane), "alice mallory", site.fork)
     plan = adoption.update(machine, dry_run=True)
     assert "added users: mallory\nreplaced credentials: admin.conf, worker-1" in plan
-    assert "nobody has typed that ID" in adoption.update(machine, "y")
+    assert "--yes is not enough" in adoption.update(machine, "y")
     assert synchronize(machine) == str(NEWEST.generation)
     assert adoption.update(machine, typed_id).endswith("started the update to generation 10\n")
     adoption.write(machine)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from tests.lab import checks
@@ -16,6 +17,7 @@ CLUSTER = "single"
 MACHINE = "only"
 WEB = Release("web", "web")
 CHANGED_CHART = "changed Helm charts: default/web"
+CHART_VERSIONS = re.compile(r"chart of the Helm release default/web: \S+ \d\S+ -> \S+ \d\S+")
 
 
 @dataclass(frozen=True)
@@ -64,13 +66,13 @@ def install_the_machine(lab: Lab) -> None:
 
 def update(lab: Lab) -> None:
     output = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --yes --timeout=180")
-    assert "finished" in output, output
+    assert "finished" in output and CHART_VERSIONS.search(output), output
     check_running(lab, NEW)
 
 
 def roll_back(lab: Lab) -> None:
     output = on_workstation(lab, "kubectl nodebake update rollback --yes --timeout=180")
-    assert "finished rolling back" in output and CHANGED_CHART in output, output
+    assert "finished rolling back" in output and CHANGED_CHART in output and CHART_VERSIONS.search(output), output
     check_running(lab, OLD)
     plan = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --dry-run")
     assert CHANGED_CHART in plan and "compared with the withdrawn" not in plan, plan

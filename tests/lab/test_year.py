@@ -183,7 +183,7 @@ def ship_a_bad_migration(site: Site) -> None:
 
 def undo_it_with_its_data(site: Site) -> None:
     started = time.time()
-    output = site.lab.workstation("kubectl nodebake update rollback --canary=5", answer="data")
+    output = site.lab.workstation("kubectl nodebake update rollback --with-data --canary=5", answer="y")
     site.accident_at = time.time()
     report(f"the rollback with data: {site.accident_at - started:.0f} s")
     assert CLAIM in output and "finished rolling back" in output

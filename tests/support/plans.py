@@ -82,7 +82,7 @@ class Site:
     def target(self) -> ClusterTarget:
         """The target that the next command would find."""
         with control.connect(self.cluster.system) as config_map:
-            return command._current_target(self.cluster.system, config_map)
+            return control.current_target(self.cluster.system, config_map)
 
     def write(self, path: str, text: str) -> None:
         write_atomic(self.cluster.system.path(path), text)
@@ -123,8 +123,8 @@ class Site:
             "update.command.data_rollback.masters": MagicMock(),
             "update.command.data_rollback.Checkpoint": self._checkpoint,
             "update.command.machine_list.read": lambda system: MANIFEST,
-            "update.command.main.backups": self.backups,
-            "update.command.main.readiness": self.readiness,
+            "update.command.commit.backups": self.backups,
+            "update.command.commit.readiness": self.readiness,
             "update.command.way_back.readiness": self.readiness,
             "update.command.node_files.find": lambda system, content, build: self._files(build.number),
             "update.command.node_files.save": self.save_build,

@@ -19,6 +19,7 @@ from nodebake.protocol.media import TARBALL
 from ..host import generations
 from ..host.files import write_atomic
 from ..host.identity import identity
+from ..host.question import ask
 from ..host.system import System
 from ..install import generation_store, transient_unit, version_check
 from ..status import cluster_objects
@@ -80,9 +81,8 @@ def _install(check: Sequence[str], change: Callable[[], ExitCode], *, dry_run: b
     subprocess.run(["systemctl", "start", "--no-block", FIRST_BOOT_UNIT])
     if check_code:
         return _exit_code(check_code)
-    print(descent.PROMPT, end="", flush=True)
     try:
-        write_atomic(Path(paths.TYPED_ID), sys.stdin.readline().strip())
+        write_atomic(Path(paths.TYPED_ID), ask(descent.PROMPT))
         return change()
     finally:
         Path(paths.TYPED_ID).unlink(missing_ok=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 
 from nodebake.protocol.errors import AgentError, UsageError
@@ -10,6 +9,7 @@ from nodebake.protocol.tables import table
 
 from ..host.identity import identity
 from ..host.log import printable
+from ..host.question import confirm
 from ..host.system import System
 from ..volumes import expiry, set_aside
 from ..volumes.listing import describe_size
@@ -37,16 +37,11 @@ def free(names: Sequence[str], *, dry_run: bool, yes: bool) -> None:
     if dry_run:
         return
     print("This data may be the only copy. To delete only a part, add its claim or its name.")
-    if not yes and not _is_confirmed():
+    if not confirm("Delete all of the above for good?", yes=yes):
         raise AgentError("the deletion was not confirmed", "Nothing was deleted. Answer y, or add: --yes")
     for entry in chosen:
         set_aside.free(system, entry)
         print(f"Deleted {entry.name} of {entry.claim or entry.volume}")
-
-
-def _is_confirmed() -> bool:
-    print("Delete all of the above for good? [y/N] ", end="", flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def _names_of(entry: Entry) -> set[str]:

@@ -14,9 +14,9 @@ from nodebake.protocol.types import Json
 
 from ..host import files
 from ..host.log import printable
+from ..host.question import confirm
 from ..host.system import System
 from ..kube.client import Api, get_object
-from ..update.command.control import ask
 from ..volumes import delivery, downtime, node, recall, tree
 from ..volumes import restore as volumes
 from ..volumes.directory import EXISTING
@@ -124,7 +124,7 @@ def _require_valid_names(subject: str, other_name: str) -> None:
 def _is_confirmed(name: str, plan: list[str], *, dry_run: bool, yes: bool) -> bool:
     """Print the plan, and ask. Return False for a dry run, and raise AgentError if the operator declines."""
     print(f"Plan for the claim {name}", *(f"  {line}" for line in plan), sep="\n")
-    if not dry_run and not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
+    if not dry_run and not confirm("Continue?", yes=yes):
         raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
     return not dry_run
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import sys
 
 from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
@@ -14,6 +13,7 @@ from ..etcd.member import observe, peers
 from ..etcd.member.state import answering
 from ..host import slots
 from ..host.identity import identity
+from ..host.question import confirm
 from ..host.system import System, run
 from ..retire import disks, folders
 from .requirements import require_root
@@ -28,8 +28,7 @@ def retire(*, ignore_etcd: bool) -> None:
     name = identity(system).node
     erasure = _plan(system, name, ignore_etcd=ignore_etcd)
     print("\n".join(erasure.lines))
-    print(f"To DESTROY the keys and data of {name}, type its name: ", end="", flush=True)
-    if not name or sys.stdin.readline().strip() != name:
+    if not name or not confirm(f"DESTROY the keys and data of {name}?", [name]):
         raise AgentError("that is not the machine's name", _UNCHANGED)
     if _plan(system, name, ignore_etcd=ignore_etcd) != erasure:
         raise AgentError("its disks changed after the confirmation prompt", _UNCHANGED)

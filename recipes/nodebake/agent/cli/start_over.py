@@ -7,6 +7,7 @@ from nodebake.protocol.errors import AgentError, UsageError
 
 from ..etcd import backup_target, backups, target_owner, uploads
 from ..host import identity
+from ..host.question import confirm
 from ..host.system import System
 from ..restore import bundles
 from .requirements import require_root
@@ -31,7 +32,6 @@ def start_over(*, keep_backups: bool = False, yes: bool) -> None:
         raise UsageError("this machine is not a control plane", "Run this command on a control plane")
     from ..controller import first_start, inventory_configmap  # only control planes have `cryptography`
     from ..kube import masters
-    from ..update.command.control import ask
     from ..volumes import session
 
     with masters.connect(system, _USER) as api:
@@ -48,7 +48,7 @@ def start_over(*, keep_backups: bool = False, yes: bool) -> None:
         print(_STARTS)
     if has_target:
         print(_RENAMES if renames else _KEEPS)
-    if not yes and ask("Start over? [y/N] ") not in ("y", "yes"):
+    if not confirm("Start over?", yes=yes):
         raise AgentError("cannot start over without confirmation", "Nothing was changed. Answer y, or add: --yes")
     if renames:
         print(f"The earlier backups, if there were any, are now in {session.start_over(system)} at the target.")

@@ -56,10 +56,11 @@ def update(
     content = local_content_service()
     from ..update.command import control  # needs the package cryptography, which only control planes have
     from ..update.command import main as command
+    from ..update.command.proposal import Options
 
     exit_on_signals()
     system = System()
-    options = command.Options(
+    options = Options(
         dry_run,
         yes,
         batch_percent,
@@ -98,9 +99,10 @@ def reboot(
     """Restart all machines of the cluster."""
     content = local_content_service()
     from ..update.command import main as command  # needs the package cryptography, which only control planes have
+    from ..update.command.proposal import Options
 
     exit_on_signals()
-    options = command.Options(dry_run, yes, batch_percent, timeout, canary_time, absent)
+    options = Options(dry_run, yes, batch_percent, timeout, canary_time, absent)
     return ExitCode.OK if command.reboot(System(), content, options) else ExitCode.FAILURE
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from ..host.log import printable
-from ..update.command import control
+from ..host.question import confirm
 
 
 def are_trusted(subject: str) -> bool:
     """Ask whether to restore something that only a retired key opens. --yes does not answer this question."""
     print(f"Only a retired backup key opens {printable(subject, 2000)}.")
     print("A thief with an earlier ISO and with write access to the backup target could have forged that data.")
-    return control.ask("Restore it nevertheless? [y/N] ") in ("y", "yes")
+    return confirm("Restore it nevertheless?")

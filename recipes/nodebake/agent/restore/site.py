@@ -27,6 +27,7 @@ from nodebake.protocol.workloads import is_serving
 from ..etcd import backup_target, backups, retention, uploads
 from ..host import generations, identity
 from ..host.log import abbreviate
+from ..host.question import confirm
 from ..host.system import System
 from ..install import cluster_record, share_payloads
 from ..kube import masters
@@ -130,10 +131,10 @@ def _agree(
     if options.dry_run:
         return None
     for cluster in ended:
-        if control.ask(f"To restore the site and end the etcd cluster {cluster}, type its ID: ") != cluster:
+        if not confirm(f"Restore the site, and end the etcd cluster {cluster}?", [cluster]):
             raise AgentError("the ID was not typed", "Nothing was changed. --yes is not enough to end a cluster")
     is_confirmed = ended or options.yes or (earlier and earlier.backup == backup.name)
-    if not is_confirmed and control.ask("Restore the site? [y/N] ") not in ("y", "yes"):
+    if not is_confirmed and not confirm("Restore the site?"):
         raise AgentError("the plan was not confirmed", "Nothing was changed. Answer y, or add --yes")
     print(f"If this command is interrupted, continue with: {options.again}")
     interim.remember(system, written)
@@ -167,7 +168,7 @@ def _restore_applications(
     failed = []
     if found.problems:
         print("The copies that cannot be read may be the newest or the only ones of some claims and added images.")
-        if control.ask("Use the copies that can be read, even if they are older? [y/N] ") in ("y", "yes"):
+        if confirm("Use the copies that can be read, even if they are older?"):
             found = replace(found, problems=[], doubtful=[])
         else:
             failed.append("the copies that cannot be read")

@@ -75,18 +75,16 @@ def test_yes_alone_replaces_no_data_and_one_command_returns_it_later(
     assert data.replaced == [(DB, "before-1")] and not site.cluster.rollout.advice
 
 
-@pytest.mark.parametrize(
-    ("returning", "answer", "replaces"),
-    [([], "y", False), ([], "data", True), (["Secret"], "restore", False), (["Secret"], "restore data", True)],
-)
-def test_the_one_question_offers_the_data(
-    site: Site, data: ClaimData, returning: list[str], answer: str, replaces: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("with_data", [False, True])
+@pytest.mark.parametrize(("returning", "answer"), [([], "y"), (["Secret"], "restore")])
+def test_only_the_option_returns_the_data(
+    site: Site, data: ClaimData, returning: list[str], answer: str, with_data: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site.finish(SECOND)
     site.objects.returning = returning
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
-    site.run(command.roll_back, yes=False)
-    assert bool(data.replaced) == bool(site.cluster.rollout.held_claims) == replaces
+    site.run(command.roll_back, yes=False, with_data=with_data)
+    assert bool(data.replaced) == bool(site.cluster.rollout.held_claims) == with_data
 
 
 def test_a_dry_run_and_a_declined_plan_hold_nothing(site: Site, data: ClaimData) -> None:

@@ -288,7 +288,7 @@ def test_only_a_server_can_refuse_a_rollback(site: Site, cluster: Cluster) -> No
 def test_secrets_that_return_need_more_than_yes(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.finish(REKEYED)
     site.objects.returning = ["Secret shop/login"]
-    monkeypatch.setattr("sys.stdin", io.StringIO("y\nrestore\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\ny\nrestore\n"))
     with pytest.raises(UpdateError, match="--yes is not enough"):
         site.run(command.roll_back)
     assert not site.target.is_rollback
@@ -302,7 +302,7 @@ def test_looser_settings_need_more_than_yes(site: Site, monkeypatch: pytest.Monk
     step = Mock(goes_back=True, os_version="", is_optional=False)
     report = assessment.prepared(step, Mock(), Impact(loosened=[issuer]))
     site.cluster.reports["control-1"] = MachineReport.parse(asdict(report))
-    monkeypatch.setattr("sys.stdin", io.StringIO("y\nrestore\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\ny\nrestore\n"))
     with pytest.raises(UpdateError, match="--yes is not enough"):
         site.run(command.roll_back)
     assert f"BROUGHT BACK: {issuer}" in capsys.readouterr().out and not site.target.is_rollback
@@ -506,7 +506,7 @@ def test_the_first_plan_after_a_rollback_compares_with_what_runs() -> None:
     offered: Facts = {Topic.CHARTS: {"shop/web": "3.0"}, Topic.USERS: {"eve": "key"}}
     move = FastForward.__new__(FastForward)
     vars(move).update(_cluster=replace(FIRST, facts=withdrawn), _offered=replace(REKEYED, facts=offered))
-    vars(move).update(_refusal=lambda *_: None, id_to_type="")
+    vars(move).update(_refusal=lambda *_: None, _id_to_type="")
     [line] = move.plan({}, running)
     assert "shop/web (1.0 -> 3.0)" in line
 

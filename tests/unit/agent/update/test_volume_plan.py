@@ -76,12 +76,12 @@ def test_uncovered_claims_are_named_and_stop_nothing(site: Site, target: ClaimDa
     assert site.cluster.rollout.is_running and target.saved == []
 
 
-@pytest.mark.parametrize("answer", ["", "y\n"])
+@pytest.mark.parametrize("answer", ["", "y\n", "y\ny\n", "proceed\n"])
 def test_a_failed_copy_needs_more_than_yes(
     site: Site, target: ClaimData, answer: str, monkeypatch: pytest.MonkeyPatch, capsys: Output
 ) -> None:
     target.target_problem = target.clone_problem = "the target is full"
-    monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}continue\n" if answer else ""))
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     with pytest.raises(UpdateError, match="no new, consistent copy of shop/db-0"):
         site.update(SECOND)
     assert "the target is full. The last good copy is 0 of yesterday" in capsys.readouterr().out

@@ -79,7 +79,7 @@ def test_yes_does_not_give_up_the_last_good_generation(
         use_etcd(site, "v3.6.1", "v3.6.1", "v3.7.0")
     else:
         site.cluster.reports["worker-1"] = MachineReport(phase=Phase.READY, overwrites_way_back=True)
-    monkeypatch.setattr("sys.stdin", io.StringIO("y\nproceed\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("continue\nproceed\n"))
     with pytest.raises(UpdateError, match="gives up the way back to generation 1"):
         site.update(NEWEST)
     assert cause in capsys.readouterr().out and site.target.build.number == 2

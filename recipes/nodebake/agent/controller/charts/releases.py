@@ -6,7 +6,7 @@ releases with their digests too, so that the files of two artifacts are never mi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -71,6 +71,14 @@ def digests(inventory: bytes) -> dict[str, str]:
 def awaited(inventory: bytes) -> set[str]:
     """Return NAMESPACE/NAME of the releases for whose workloads an update waits."""
     return set(digests(inventory)).difference(_LISTED.parse(inventory).without_wait)
+
+
+def archives(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return NAMESPACE/NAME -> packaged chart for a control plane's node files (path -> content)."""
+    if not digests(files[paths.INVENTORY]):
+        return {}
+    entries = _ENTRIES.parse(files[f"{paths.CHARTS}/releases.json"])
+    return {title: files[f"{paths.CHARTS}/{entry.chart}.tgz"] for title, entry in entries.items()}
 
 
 def read(artifact: Path, inventory: bytes) -> dict[str, HelmRelease]:

@@ -15,6 +15,7 @@ from nodebake.protocol import paths, versions
 from nodebake.protocol.tables import table
 from nodebake.protocol.typed_json import CHECK_VERSIONS, Reader
 
+from ...host.question import confirm
 from ...host.system import run
 from .. import backups, database
 from ..client import PEER, EtcdError, revision_of
@@ -222,19 +223,13 @@ def _print_plan(plan: RecoveryPlan, chosen: Candidate) -> None:
 def _confirm(plan: RecoveryPlan, *, yes: bool, ended: Collection[str]) -> None:
     for cluster in sorted((plan.running | plan.diverged) - set(ended)):
         reason = "has a majority" if cluster in plan.running else "has writes that the chosen data lacks"
-        if yes or _ask(f"The etcd cluster {cluster} {reason}. To end it and lose its writes, type its ID: ") != cluster:
+        if yes or not confirm(f"The etcd cluster {cluster} {reason}. End it, and lose its writes?", [cluster]):
             raise EtcdError(
                 f"cannot recover etcd without ending the etcd cluster {cluster}, which {reason}",
                 f"Nothing was changed. To end that cluster and lose its changes, add: --end-cluster {cluster}",
             )
-    if not yes and _ask("Continue? [y/N] ").lower() not in ("y", "yes"):
+    if not confirm("Continue?", yes=yes):
         raise EtcdError("cannot recover etcd without confirmation", "Nothing was changed. Answer y, or add: --yes")
-
-
-def _ask(question: str) -> str:
-    with suppress(EOFError):
-        return input(question).strip()
-    return ""
 
 
 def _carry_out(name: str, plan: RecoveryPlan, snapshot: Path | None) -> str:

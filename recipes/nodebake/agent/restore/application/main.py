@@ -12,11 +12,11 @@ from nodebake.protocol.typed_json import UnreadableRecord
 from ...controller.charts import saved_releases, state
 from ...etcd import backup_target
 from ...host.log import printable
+from ...host.question import confirm
 from ...host.system import System
 from ...kube import masters
 from ...kube.client import Api, get_object
 from ...kube.resources import NODES
-from ...update.command.control import ask
 from ...volumes import downtime, listing, namespace_restores, schedule, session, survey
 from ...volumes.index import Contents
 from ...volumes.moment import Saver
@@ -101,7 +101,7 @@ def _confirm(planned: Plan, *, yes: bool) -> None:
         raise AgentError("the moment has a retired key", remedy)
     if planned.changes.doubtful:
         print("The objects marked BROUGHT BACK may give access that was taken away on purpose.")
-        if ask("To continue, type `restore`: ") != "restore":
+        if not confirm("Continue?", ["restore"]):
             remedy = "Nothing was changed. Run the command again, and type `restore`. --yes is not enough"
             raise AgentError("the plan was not confirmed", remedy)
     else:
@@ -109,7 +109,7 @@ def _confirm(planned: Plan, *, yes: bool) -> None:
 
 
 def _ask(*, yes: bool) -> None:
-    if not yes and ask("Continue? [y/N] ") not in ("y", "yes"):
+    if not confirm("Continue?", yes=yes):
         raise AgentError("the plan was not confirmed", "Run the command again, and answer y or add --yes")
 
 

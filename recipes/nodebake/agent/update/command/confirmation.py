@@ -1,39 +1,41 @@
-"""Ask the one question with which the operator confirms a plan. In a rollback, the answer can also ask for the data."""
+"""Ask the one question with which the operator confirms a plan and all of its risks."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 from nodebake.protocol.errors import UpdateError
 
-from . import control
-
-_RESTORE = "restore"
-_DATA = "data"
+from ...host.question import confirm
 
 
-def ask(action: str, *, offers_data: bool = False) -> bool:
-    """Return whether the operator has asked for the data. Raise UpdateError unless the plan is confirmed."""
-    choices = f"y: keep the present data, {_DATA}: also return the earlier data [y/{_DATA}/N]"
-    answer = control.ask(f"{action.capitalize()}? {choices if offers_data else '[y/N]'} ")
-    if offers_data and answer == _DATA:
-        return True
-    if answer not in ("y", "yes"):
+class Risk(NamedTuple):
+    """A consequence of a plan that cannot be undone, so that --yes does not accept it.
+
+    Attributes:
+        text: The consequence, for the plan and for the error message.
+        word: The answer that accepts it. Each kind of risk has its own, so that a script accepts only what it expects.
+    """
+
+    text: str
+    word: str
+
+    def __str__(self) -> str:
+        return f"RISK: {self.text}"
+
+
+def require(action: str, risks: Sequence[Risk] = (), *, yes: bool = False) -> None:
+    """Raise UpdateError unless the operator confirms an action, such as "start the update"."""
+    words = list(dict.fromkeys(risk.word for risk in risks))
+    if confirm(f"{action.capitalize()}?", words, yes=yes):
+        return
+    if not risks:
         raise UpdateError(
-            f"cannot {action}: the plan was not confirmed",
-            "Run the command again, and answer y or add --yes",
+            f"cannot {action}: the plan was not confirmed", "Run the command again, and answer y or add --yes"
         )
-    return False
-
-
-def ask_to_restore(action: str, *, offers_data: bool) -> bool:
-    """Like ask(), for a plan that brings back access."""
-    with_data = f"{_RESTORE} {_DATA}"
-    choices = f"{_RESTORE}. To return the earlier data too, type {with_data}" if offers_data else _RESTORE
-    answer = control.ask(f"This plan brings back Secrets, permissions or settings. To {action}, type {choices}: ")
-    if offers_data and answer == with_data:
-        return True
-    if answer != _RESTORE:
-        raise UpdateError(
-            f"cannot {action}: nobody has confirmed the Secrets, permissions and settings that return",
-            f"Run the command again, and type {_RESTORE}. --yes is not enough",
-        )
-    return False
+    raise UpdateError(
+        f"cannot {action}: {'; '.join(risk.text for risk in risks)}",
+        f"The plan was not confirmed. Fix the cause, or run the command again, and type `{' '.join(words)}`."
+        " --yes is not enough",
+    )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -13,13 +12,14 @@ from pathlib import Path
 
 from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.rollout import Assignment, Rollout, RolloutState
-from nodebake.protocol.target import latest
+from nodebake.protocol.target import ClusterTarget, latest
 
 from ...controller.charts import hooks
 from ...host import generations
 from ...host.log import abbreviate
+from ...host.question import confirm
 from ...host.system import System
-from ...install import move_from_0_3
+from ...install import cluster_record, move_from_0_3
 from ...kube import masters
 from ...kube.client import ApiError
 from ..coordinator import drain, transitions
@@ -64,8 +64,8 @@ def resume(system: System, *, force: bool, yes: bool = False) -> None:
             repeated = hooks.repeated(api)
         for hook in repeated:
             print(f"runs again: the hook {hook.title}, which {hook.state}")
-        needs_answer = not yes and any(hook.state != hooks.State.FAILED for hook in repeated)
-        if needs_answer and ask("Run these hooks again? [y/N] ") not in ("y", "yes"):
+        needs_answer = any(hook.state != hooks.State.FAILED for hook in repeated)
+        if needs_answer and not confirm("Run these hooks again?", yes=yes):
             raise UpdateError(
                 "cannot resume the update: nobody has confirmed that its hooks run again",
                 "Answer y, or add --yes. To leave out the hooks, complete the release yourself with"
@@ -101,10 +101,12 @@ def abort(system: System) -> None:
             config_map.write(replace(stored, assignments={}))
 
 
-def ask(prompt: str) -> str:
-    """Return the operator's answer in lower case, or "" if the input has ended."""
-    print(prompt, end="", flush=True)
-    return sys.stdin.readline().strip().lower()
+def current_target(system: System, config_map: RolloutConfigMap) -> ClusterTarget:
+    """Return the target that the operator has confirmed last."""
+    target = cluster_record.synchronize(system, config_map.confirmed.target if config_map.confirmed else None).target
+    if target is None:
+        raise UpdateError("cannot read the target: this machine is not a control plane", "Use a control plane")
+    return target
 
 
 @contextmanager

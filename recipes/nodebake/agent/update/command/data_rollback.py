@@ -52,7 +52,7 @@ class Scope(NamedTuple):
 class DataRollback:
     """The part of a rollback that is about volumes. All methods raise AgentError or OSError.
 
-    Only check() and carry_out() ask the nodes and the backup target, which must not delay a rollback without data.
+    Only a rollback with data asks the nodes and the backup target, which must not delay a rollback without data.
 
     Args:
         current: The target before this plan.
@@ -81,11 +81,6 @@ class DataRollback:
             name: record for name, record in records.items() if name not in (*self._returned, *scope.omitted)
         }
 
-    @property
-    def is_possible(self) -> bool:
-        """True if a claim has earlier data that could return."""
-        return any(record.exists for record in self._records.values())
-
     def describe(self, *, with_data: bool) -> Iterator[str]:
         """Yield the lines of the plan.
 
@@ -97,20 +92,14 @@ class DataRollback:
         if with_data:
             yield from self._describe_return()
             return
+        self._check_without_data()
         if self._damage:
             yield f"WARNING: cannot list the data from before the update: {self._damage}"
         for name, record in self._records.items():
             yield f"{'can return' if record.exists else 'cannot return'}: {name}: {record.text}"
-        if self.is_possible:
-            yield "The data stays as it is, unless you ask for its return. All later writes are then set aside."
-
-    def check_without_data(self) -> None:
-        """Raise UpdateError if an interrupted command has left some claims with the earlier data, and others not."""
-        if names := sorted(self._held & self._records.keys()):
-            raise UpdateError(
-                f"cannot start the rollback: an interrupted rollback has not returned the data of {abbreviate(names)}",
-                f"To finish it, run: {self._command}\n  To leave a claim as it is now, add: --without NAMESPACE/CLAIM",
-            )
+        if self._is_possible:
+            yield "The data stays as it is. To return it, and to set all later writes aside, decline this plan and run:"
+            yield f"  {self._command}"
 
     def carry_out(self) -> None:
         """Hold the changed claims, and replace their data. Nothing changes unless all of that data is available."""
@@ -137,11 +126,16 @@ class DataRollback:
     def advice(self) -> str:
         """The text for the end of a rollback without data."""
         names = abbreviate([name for name, record in self._records.items() if record.exists])
-        if not self.is_possible:
+        if not self._is_possible:
             return ""
         if self._returns_to_0_4:
             return f"The data of {names} is unchanged. To return it with Nodebake 0.4, see {_PAGE}"
         return f"The rollback does not change the data of {names}. To undo the update there too, run: {self._command}"
+
+    @property
+    def _is_possible(self) -> bool:
+        """True if a claim has earlier data that could return."""
+        return any(record.exists for record in self._records.values())
 
     @property
     def _command(self) -> str:
@@ -149,6 +143,14 @@ class DataRollback:
         omitted = [*self._scope.omitted, *(name for name, record in self._records.items() if not record.exists)]
         nodes = {record.node for record in self._records.values() if record.node}
         return " ".join([COMMAND, *(f"--without {name}" for name in omitted), *(f"--node {name}" for name in nodes)])
+
+    def _check_without_data(self) -> None:
+        """Raise UpdateError if an interrupted command has left some claims with the earlier data, and others not."""
+        if names := sorted(self._held & self._records.keys()):
+            raise UpdateError(
+                f"cannot start the rollback: an interrupted rollback has not returned the data of {abbreviate(names)}",
+                f"To finish it, run: {self._command}\n  To leave a claim as it is now, add: --without NAMESPACE/CLAIM",
+            )
 
     def _unrecorded(self, current: ClusterTarget) -> Iterator[tuple[str, EarlierData]]:
         """Yield the claims that the update may have changed without a record, as Nodebake 0.4 does without a target."""

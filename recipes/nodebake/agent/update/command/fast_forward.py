@@ -16,6 +16,7 @@ from ...host import generations
 from ...host.system import System
 from ...install import cluster_record
 from ..bundle import Bundle
+from .confirmation import Risk
 from .plan import after_rollback
 
 
@@ -23,9 +24,6 @@ class FastForward:
     """The move from the cluster's generation to that of a bundle. All methods raise AgentError or OSError.
 
     The constructor refuses a fork, and an ancestor that the target does not accept.
-
-    Attributes:
-        id_to_type: The ID with which the operator has to confirm an adoption, otherwise "".
     """
 
     def __init__(self, system: System, bundle: Bundle, target: ClusterTarget) -> None:
@@ -33,8 +31,8 @@ class FastForward:
         self._refusal = descent.refusal if target.accepts(bundle.manifest.generation) else descent.bundle_refusal
         self._offered = Head(bundle.manifest.lineage)
         self._cluster = _find(self._system)
-        self.id_to_type = descent.id_to_type(self._offered, self._cluster)
-        self._check(self._cluster, self.id_to_type)
+        self._id_to_type = descent.id_to_type(self._offered, self._cluster)
+        self._check(self._cluster)
 
     def plan(self, node_files: Mapping[str, bytes], rolled_back_to: Facts | None = None) -> list[str]:
         """Judge the facts in the bundle's files for this control plane, and return a line for each kind of change.
@@ -44,7 +42,7 @@ class FastForward:
         """
         if head := Head.from_files(node_files.get):
             self._offered = replace(self._offered, facts=head.facts)
-        self._check(self._cluster, self.id_to_type)
+        self._check(self._cluster)
         if self._cluster and rolled_back_to is not None:
             running = after_rollback(self._cluster.facts, rolled_back_to)
             header = descent.describe(self._offered, replace(self._cluster, facts=self._offered.facts))
@@ -65,19 +63,28 @@ class FastForward:
             return False
         return facts.revokes(self._cluster.facts, self._offered.facts)
 
-    def commit(self, typed_id: str) -> None:
-        """Make the bundle's generation the cluster's. The cluster may have changed while the operator read the plan."""
+    def risks(self) -> list[Risk]:
+        """Return the risk of an adoption, which the operator accepts with the ID of the cluster's generation."""
+        if not (self._cluster and self._id_to_type):
+            return []
+        return [Risk(f"the bundle may undo changes of the cluster's {self._cluster.generation}", self._id_to_type)]
+
+    def commit(self) -> None:
+        """Make the bundle's generation the cluster's, after the operator has accepted risks().
+
+        The cluster may have changed while the operator read the plan.
+        """
         on_disks = _find(self._system)
 
         def advance(record: ClusterRecord) -> ClusterRecord:
             cluster = descent.combine([record.newest, on_disks])
-            self._check(cluster, typed_id)
+            self._check(cluster)
             return replace(record, newest=descent.combine([cluster, self._offered]))
 
         cluster_record.synchronize(self._system, change=advance)
 
-    def _check(self, cluster: Head | None, typed_id: str) -> None:
-        if error := self._refusal(self._offered, cluster, typed_id):
+    def _check(self, cluster: Head | None) -> None:
+        if error := self._refusal(self._offered, cluster, self._id_to_type):
             raise UpdateError(error.problem, error.remedy)
 
 

@@ -13,7 +13,7 @@ from nodebake.protocol.typed_json import UnreadableRecord
 from nodebake.protocol.types import Json
 
 from ...controller import data_objects, object_record, object_rollback, prune, stored_consent
-from ...controller.charts import ledger
+from ...controller.charts import ledger, releases
 from ...controller.charts.helm import Helm
 from ...controller.charts.state import Missing
 from ...controller.charts.stored_release import StoredRelease
@@ -29,6 +29,7 @@ from ...kube.client import Api
 from ...kube.client_certificates import kubernetes_ca
 from . import (
     changed_namespaces,
+    chart_plan,
     dropped_objects,
     node_files,
     object_changes,
@@ -51,7 +52,7 @@ class RemovalPlan:
     Attributes:
         lines: The text for the operator.
         announced: Title -> UID of the removals that the text announces.
-        returning: Titles of the Secrets and permissions that a rollback brings back. They need their own confirmation.
+        returning: Titles of the Secrets and permissions that a rollback brings back. They are a risk of the plan.
         repairs: Title -> object, for the repairs of a rollback. See save_repairs().
         revision: etcd's revision before the comparison.
         namespaces: The namespaces in which the update, or the update that a rollback undoes, may change data.
@@ -77,16 +78,24 @@ class RemovalPlan:
 
     def add_releases(self, inventory: bytes, rollback: RollbackPlan | None = None) -> None:
         """Add the releases that the target's inventory lacks or changes, and their leftovers. See ReleasePlan."""
-        releases = ReleasePlan(self._api, inventory, rollback.releases if rollback else None)
-        for name, (uid, detail) in releases.removals.items():
+        plan = ReleasePlan(self._api, inventory, rollback.releases if rollback else None)
+        for name, (uid, detail) in plan.removals.items():
             self._announce(name, uid, detail=detail)
-        self.add_lines(releases.lines)
-        self._upgraded = releases.upgraded
+        self.add_lines(plan.lines)
+        self._upgraded = plan.upgraded
 
     def add_dropped_objects(self, renderer: Renderer, wanted: Collection[str]) -> None:
         """Add the objects that Helm deletes in an upgrade, after add_releases(). See dropped_objects.describe()."""
         for release in self._upgraded:
             self.add_lines(dropped_objects.describe(self._api, self._data, release, renderer, wanted))
+
+    def add_charts(self, files: Mapping[str, bytes], renderer: Renderer, reinstalled: Iterable[Missing]) -> None:
+        """Add the chart and the hooks of each release for which Helm runs, after add_releases()."""
+        known = ledger.get(self._api).releases
+        changing = {release.title for release in self._upgraded} | {item.title for item in reinstalled if item.name}
+        for name, archive in releases.archives(files).items():
+            if name in changing or name not in known:
+                self.add_lines(chart_plan.describe(self._api, name, archive, renderer))
 
     def add_objects(self, objects: Iterable[Json]) -> None:
         """Add the applied objects that are not among the update's objects."""
@@ -122,8 +131,8 @@ class RemovalPlan:
         record = object_rollback.record_after(object_record.get(self._api), base, rollback.objects)
         used = {name for release in rollback.releases.values() for name in release.saved.titles}
         self._add_removals(record.entries, set(record.removed) - used)
-        releases = [f"{consent.RELEASE}{title}" for title in rollback.releases]
-        self.namespaces = changed_namespaces.of([*rollback.objects, *releases, *self.announced])
+        rolled_back = [f"{consent.RELEASE}{title}" for title in rollback.releases]
+        self.namespaces = changed_namespaces.of([*rollback.objects, *rolled_back, *self.announced])
         if first := [name for name in self.announced if data_objects.api_group(name) in data_objects.EXTENSIONS]:
             self._add_line(f"removed first, so that they cannot block the rollback: {', '.join(first)}")
 
@@ -225,6 +234,7 @@ def create(
             renderer = cache(partial(release_plan.render, helm, files))
             missing.add_update(desired, target)
             plan.add_releases(files[paths.INVENTORY])
+            plan.add_charts(files, renderer, missing.reinstalled)
             plan.add_dropped_objects(renderer, desired.objects)
             plan.add_objects(desired.objects.values())
             plan.add_lines(object_changes.describe(api, desired, target))

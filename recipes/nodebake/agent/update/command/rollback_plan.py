@@ -13,6 +13,7 @@ from nodebake.protocol.types import Json
 from ...controller import data_objects, object_rollback
 from ...controller.charts import kept_data
 from ...controller.charts.release_rollback import ReleaseRollback
+from ...controller.charts.stored_release import chart_of, read_chart
 from ...controller.checkpoint import Checkpoint, Kind
 from ...controller.data_objects import DataObjects
 from ...controller.inventory import title
@@ -20,6 +21,7 @@ from ...controller.object_rollback import Step
 from ...controller.server_side_apply import REVISION, ServerSideApply
 from ...host.log import abbreviate, printable, short_reason
 from ...kube.client import ApiError
+from . import chart_plan
 
 _TIMED_OUT = re.compile("Timeout|i/o timeout|deadline exceeded")
 _IMMUTABLE = re.compile("immutable|cannot change|may not (be )?change|Forbidden: updates to")
@@ -89,6 +91,10 @@ class RollbackPlan:
         self.releases[rollback.stored.title] = rollback
         rollback.records.require_trusted()
         self.lines.append(f"rolled back: {name}, to its revision {rollback.saved.content['version']}")
+        saved = chart_plan.version_of(chart_of(rollback.saved.packed))
+        for last in rollback.records.trusted()[-1:]:
+            present = chart_plan.version_of(read_chart(rollback.records, last["name"]))
+            self.lines.append(f"chart of the {name}: {present} -> {saved}")
         hooks = {title(item): item for event, item in rollback.saved.hooks if event.endswith("-rollback")}
         for hook, item in hooks.items():
             self.lines.append(f"runs: {hook}, a rollback hook of the {name}")

@@ -22,7 +22,8 @@ from ...kube import masters
 from ...volumes import before_update, survey
 from ...volumes.directory import LocalVolume
 from ...volumes.survey import Claim
-from . import control, earlier_data, volume_obstacles
+from . import confirmation, earlier_data, volume_obstacles
+from .confirmation import Risk
 from .earlier_data import EarlierData
 
 _CONTINUE = "continue"
@@ -76,8 +77,6 @@ class VolumePlan:
                 uncovered[claim.coverage.reason].append(claim.name)
         for reason, names in uncovered.items():
             yield f"warning: no backup covers {', '.join(names)}: {reason}"
-        if self._restore:
-            yield f"WARNING: {self._restore}"
         kept = self._names if self._has_target or self._expects_clones else ()
         if names := [claim.name for claim in self._affected if claim.name not in kept]:
             yield f"WARNING: not copied, so nothing can undo what this update does to the data: {', '.join(names)}"
@@ -97,6 +96,13 @@ class VolumePlan:
             else:
                 yield f"{verb}, with a short pause if its files keep changing: {claim.name}"
 
+    def risks(self) -> Iterator[Risk]:
+        """Yield what an urgent update does not wait for."""
+        if self._restore:
+            yield Risk(self._restore, _CONTINUE)
+        if self._is_urgent and self._missing:
+            yield Risk(_missing_copies(self._missing), _CONTINUE)
+
     def copy(self) -> None:
         """Take the clones and the copies, and print the outcomes."""
         if self._is_urgent or not self._chosen:
@@ -110,29 +116,34 @@ class VolumePlan:
                 print(printable(line, 2000))
 
     def conclude(self) -> None:
-        """Ask the operator about an unfinished restore and about missing copies, and record the copies for a rollback.
+        """Ask the operator about copies that have failed, and record the copies for a rollback.
 
         Raises:
             UpdateError: The operator does not go on.
         """
-        if self._restore:
-            _ask_to_continue(self._restore)
-        missing = [name for name in self._names if name not in self._attempted and not self._is_kept(name)]
-        if missing and (self._has_target or self._expects_clones):
+        missing = self._missing
+        if missing and not self._is_urgent:  # otherwise they were among risks()
             volumes = [LocalVolume.of(claim.volume) for claim in self._chosen if claim.name in missing]
             for node in sorted({volume.node for volume in volumes if volume}) if self._expects_clones else ():
                 print(f"If {node} lacks space, look for earlier clones: kubectl nodebake free --dry-run --node {node}")
-            _ask_to_continue(f"there is no new, consistent copy of {', '.join(missing)}")
+            _ask_again(_missing_copies(missing))
         if self._target.way_back is None:
             return
         try:
             self._record(self._target.way_back)
         except (AgentError, OSError) as error:  # the update may repair a webhook that refuses Secrets
-            _ask_to_continue(f"a rollback could not name the copies, for lack of undo records: {short_reason(error)}")
+            _ask_again(f"a rollback could not name the copies, for lack of undo records: {short_reason(error)}")
 
     @property
     def _names(self) -> list[str]:
         return [claim.name for claim in self._chosen]
+
+    @property
+    def _missing(self) -> list[str]:
+        """The claims that should have a new clone or copy, and have neither."""
+        if not (self._has_target or self._expects_clones):
+            return []
+        return [name for name in self._names if name not in self._attempted and not self._is_kept(name)]
 
     @property
     def _expects_clones(self) -> bool:
@@ -189,10 +200,12 @@ def _begins_again(current: ClusterTarget, way_back: Build) -> bool:
     return current.build.generation == way_back.generation and not is_rolling_back
 
 
-def _ask_to_continue(problem: str) -> None:
-    if control.ask(f"WARNING: {problem}\nTo update nevertheless, type {_CONTINUE}: ") != _CONTINUE:
-        raise UpdateError(
-            f"cannot start the update: {problem}",
-            f"Nothing was updated. Fix the cause, and run the command again. Or type {_CONTINUE} when it asks:"
-            " --yes is not enough",
-        )
+def _missing_copies(names: Collection[str]) -> str:
+    return f"there is no new, consistent copy of {', '.join(names)}"
+
+
+def _ask_again(problem: str) -> None:
+    """Stop for a problem that the plan could not know."""
+    risk = Risk(problem, _CONTINUE)
+    print(risk)
+    confirmation.require("continue the update", [risk])

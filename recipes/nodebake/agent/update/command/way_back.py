@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Mapping
 
 from nodebake.protocol import paths, versions
 from nodebake.protocol.descent import FACTS_FILE
-from nodebake.protocol.errors import UpdateError
 from nodebake.protocol.facts import Facts, Topic
 from nodebake.protocol.rollout import MachineReport
 from nodebake.protocol.target import Build, ClusterTarget
@@ -15,9 +14,8 @@ from nodebake.protocol.target import Build, ClusterTarget
 from ...host.log import abbreviate
 from ...host.system import System
 from ..coordinator import readiness
-from . import control
+from .confirmation import Risk
 
-_PROCEED = "proceed"
 FactsOf = Callable[[Build], Facts | None]  # like node_files.facts()
 
 
@@ -72,21 +70,12 @@ def describe(target: ClusterTarget, reason: str, *, has_records: bool) -> list[s
     return [f"a rollback would return to generation {target.way_back.number}{f', but {reason}' if reason else ''}"]
 
 
-def confirm_loss(current: ClusterTarget, target: ClusterTarget) -> bool:
-    """Ask before a plan with an obstacle() builds on a generation that is not good. Return whether it has asked.
-
-    Raises:
-        UpdateError: The operator has not agreed.
-    """
+def risks(current: ClusterTarget, target: ClusterTarget) -> list[Risk]:
+    """Return the risk of a plan with an obstacle(), if that plan builds on a generation that is not good."""
     if target.way_back is None or current.build.generation in (target.way_back.generation, target.build.generation):
-        return False
-    number = target.way_back.number
-    if control.ask(f"This plan gives up the way back to generation {number}. To go on, type {_PROCEED}: ") != _PROCEED:
-        raise UpdateError(
-            f"cannot start the update: it gives up the way back to generation {number}, the last good one",
-            f"Roll back first, or run the command again, and type {_PROCEED}. --yes is not enough",
-        )
-    return True
+        return []
+    text = f"the plan gives up the way back to generation {target.way_back.number}, the last good one"
+    return [Risk(f"{text}. To keep it, roll back first", "proceed")]
 
 
 def _has_other_etcd(old: Facts | None, new: Facts | None) -> bool:
