@@ -327,9 +327,11 @@ def _document_json(
     if unknown_refs := sorted(unknown):
         document["compositions"] = [{"aggregate": "unknown", "assemblies": unknown_refs}]
     document["serialNumber"] = f"urn:uuid:{uuid5(_NAMESPACE, json.dumps(document, sort_keys=True))}"
-    compact = json.dumps(document["components"], sort_keys=True)
-    text = json.dumps({**document, "components": []}, indent=1, sort_keys=True)
-    return text.replace('\n "components": []', f'\n "components": {_indented(compact)}', 1).encode() + b"\n"
+    text = json.dumps({**document, "components": [], "dependencies": []}, indent=1, sort_keys=True)
+    for key in ("dependencies", "components"):
+        value = _indented(json.dumps(document[key], sort_keys=True))
+        text = text.replace(f'\n "{key}": []', f'\n "{key}": {value}', 1)
+    return text.encode() + b"\n"
 
 
 @lru_cache(maxsize=64)  # all sites have the same components, and indenting runs in Python

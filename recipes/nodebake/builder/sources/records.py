@@ -83,9 +83,13 @@ def read_fetched(path: Path) -> list[Fetched]:
 
 def read_images(path: Path) -> list[Image]:
     """Return the images in a record. A record in another format has none, until the next build replaces it."""
-    entries = _read(_ENTRIES, path)
     with record_errors(path):
-        return _IMAGES.convert([entry for entry in entries if "blobs" in entry])
+        return list(_parse_images(path.read_bytes()))
+
+
+@lru_cache(maxsize=4)  # each machine's node files need the images
+def _parse_images(content: bytes) -> list[Image]:
+    return _IMAGES.convert([entry for entry in _ENTRIES.parse(content) if "blobs" in entry])
 
 
 def _read(reader: Reader[_T], path: Path) -> _T:
