@@ -124,8 +124,9 @@ def overview(directory: sites.Directory) -> Result:
     results = sites.run_each(directory, describe, is_announced=False)
     rows = [(name, *(states[name].row() if name in states else ["error", *"-----"])) for name in results]
     paragraphs = [table([_HEAD, *rows])]
-    if remarks := [(f"{name}:", text) for name in sorted(states) if (text := "; ".join(states[name].remarks()))]:
-        paragraphs.append(table(remarks))
+    remarks = {name: "; ".join(states[name].remarks()) for name in results if name in states}
+    if any(remarks.values()):
+        paragraphs.append(table((f"{name}:", text) for name, text in remarks.items() if text))
     if any(state.history.records and state.receipt is None for state in states.values()):
         paragraphs.append(f"Without a receipt, EXPIRES is the date of the base generation.\n{_GET_A_RECEIPT}")
     return replace(sites.combine(results), text="\n\n".join(paragraphs))

@@ -25,6 +25,7 @@ from nodebake.builder.util.atomic import full_disk_errors
 from nodebake.builder.util.background import Background
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES
+from nodebake.protocol.facts import natural_order
 from nodebake.protocol.tables import table
 
 _CHECKS = {"_store", "_stops", "_check", "_settings", "_netplan", "_files"}
@@ -80,7 +81,7 @@ class SiteBuilds:
             raise
         finally:
             head = ("SITE", "RESULT", "GENERATION", "KUBERNETES", "WARNINGS", "OUTPUT")
-            rows = [(name, *row[1:]) for name, row in sorted(self._rows.items())]
+            rows = [(name, *self._rows[name][1:]) for name in sorted(self._rows, key=natural_order)]
             print(f"\n{table([head, *rows])}", flush=True)
         for build in self._agreeing:
             if self._rows[build.cluster.name].exit_code == ExitCode.SUCCESS:

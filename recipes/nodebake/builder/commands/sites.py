@@ -14,6 +14,7 @@ from nodebake.builder.site import history, ownership
 from nodebake.builder.site.context import Build, SharedWork
 from nodebake.builder.util.errors import BakeError, BakeErrors, single_errors
 from nodebake.builder.util.progress import abbreviate
+from nodebake.protocol.facts import natural_order
 
 # These describe the keys or the history of one cluster. For other clusters, they would be wrong or skip a check.
 _ARGUMENTS_OF_ONE_SITE = ("secrets", "since", "after", "round")
@@ -145,7 +146,7 @@ def run_each(directory: Directory, run: Callable[[Build], Result], *, is_announc
             results[build.cluster.name] = run(build)
         except BakeError as error:
             results[build.cluster.name] = Result("", {}, single_errors(error))
-    return dict(sorted(results.items()))
+    return {name: results[name] for name in sorted(results, key=natural_order)}
 
 
 def combine(results: Mapping[str, Result]) -> Result:
