@@ -122,7 +122,9 @@ def test_outdated_asks_once_for_all_sites(hosts: ReleaseHosts, tmp_path: Path, m
     assert not outdated(builds[0]).errors and len(hosts.requests) == for_one_site
     monkeypatch.setattr(command_line, "directory", Directory(builds, {}))
     first, second = outdated(builds[0]).text.split("\n\nSite lon1:\n")
-    assert first.startswith("Sites ams1, fra1:\n") and "versions.runc" in first and "versions.runc" not in second
+    assert first.startswith("Sites ams1, fra1:\n")
+    assert ["runc", "v1.5.0", "v1.5.1", "versions.runc"] in map(str.split, first.splitlines())
+    assert ["runc", "v1.5.1", "up", "to", "date"] in map(str.split, second.splitlines())
 
 
 @pytest.mark.slow
