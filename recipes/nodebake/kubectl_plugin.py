@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import base64
 import gzip
+import errno
 import json
 import os
 import re
@@ -31,7 +32,19 @@ from tempfile import TemporaryDirectory
 from textwrap import shorten
 from typing import IO, Any
 
-COMMANDS = ("status", "health", "diagnose", "update", "reboot", "admit", "backup", "restore", "free", "images")
+COMMANDS = (
+    "status",
+    "health",
+    "diagnose",
+    "update",
+    "receipt",
+    "reboot",
+    "admit",
+    "backup",
+    "restore",
+    "free",
+    "images",
+)
 CONTROLS = ("rollback", "reapply", "pause", "resume", "abort")
 FLAGS = (
     "--cluster",
@@ -70,6 +83,9 @@ READER_LABEL = "nodebake.local/reader"
 READER_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,29}[a-z0-9])?")  # a certificate's common name has 64 characters
 RBAC = "rbac.authorization.k8s.io"
 SIGNING_S = 60
+RECEIPT_SUFFIX = "-receipt.json"
+RECEIPT_CLUSTER = re.compile(rb'^ "cluster": "([a-z0-9][a-z0-9.-]*)",$', re.MULTILINE)  # becomes a file's name
+RECEIPT_S = 120  # a broken cluster must not keep the operator of a failed update waiting
 ROLLOUT_STARTED = re.compile(rb"^([\w ]+\? \[y/N\] )?The rollout continues if .*\n", re.MULTILINE)
 BUNDLE_STORED = b"\nthe update bundle is stored\n"
 NO_ACCESS = re.compile("x509|Forbidden|logged in")
@@ -161,6 +177,9 @@ def serve() -> None:
         if sizes and missing_bytes > 0:
             raise PluginError(f"its /var/tmp needs {missing_bytes / 1e6:.0f} MB more free space")
         channel.send(Frame.REQUEST)
+        if request.get("receipt"):
+            send_receipt(channel)
+            return
         for name, size in sizes.items():
             Path(name).parent.mkdir(exist_ok=True)
             with Path(name).open("wb") as file:
@@ -199,6 +218,19 @@ def run_nodebake(channel: Channel, uploads: Collection[str], *, has_download: bo
         for chunk in chunks(Path(backup[1].decode()) if backup else next(Path().iterdir())):
             channel.send(Frame.FILE, chunk)
     channel.send(Frame.EXIT, bytes([process.returncode % 256]))
+
+
+def send_receipt(channel: Channel) -> None:
+    """Send the receipt, or one reason why there is none."""
+    command = ["nodebake", *sys.argv[1:]]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=RECEIPT_S)
+    if result.returncode == 0:
+        channel.send(Frame.FILE, result.stdout)
+    elif b"invalid choice" in result.stderr:
+        reason = b"cannot get a receipt: this cluster's version of Nodebake writes none\n"
+        channel.send(Frame.ERROR, reason + b"  -> carry back the since= that `kubectl nodebake status` shows, if any")
+    else:
+        channel.send(Frame.ERROR, result.stderr.strip().rpartition(b"\n")[2].removeprefix(b"nodebake: "))
 
 
 # ---- on the workstation
@@ -461,6 +493,7 @@ class Request:
     Attributes:
         words: The arguments of `nodebake`.
         download: Where to save the file that the command writes, or None.
+        bundle: The update bundle on this computer, or None.
         control: The word of CONTROLS that follows `update`, or "".
         may_ask: Whether the command may read an answer from standard input.
     """
@@ -468,6 +501,7 @@ class Request:
     def __init__(self, arguments: argparse.Namespace) -> None:
         self.words: list[str] = [arguments.command, *arguments.operands]
         self.download: Path | None = None
+        self.bundle: Path | None = None
         self.control = next((word for word in CONTROLS if self.words == ["update", word]), "")
         self.may_ask = arguments.command in ("update", "reboot", "restore") and self.control not in ("pause", "abort")
         self.may_ask |= arguments.command == "free" or self.words == ["backup", "start-over"]
@@ -478,8 +512,9 @@ class Request:
                 " Log in on a control plane, and run: sudo nodebake restore site"
             )
         if arguments.command == "update" and len(self.words) == 2 and not self.control:
-            self._add_blobs(Path(self.words[1]))
-            self.words[1] = self._add_upload(Path(self.words[1]))
+            self.bundle = Path(self.words[1])
+            self._add_blobs(self.bundle)
+            self.words[1] = self._add_upload(self.bundle)
         elif self.words[:2] == ["images", "add"]:
             self.words[2:] = [self._add_upload(Path(name)) for name in self.words[2:]]
         elif self.words[:2] == ["backup", "download"]:
@@ -643,8 +678,9 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
         return 1
     if len(rollout["rounds"]) > 1:  # also when `reapply` continues a rollback
         print("The key rotation is complete. If you use NAME.rotation.conf, change to NAME.conf now.")
-    if state == "finished" and not rollout["is_reboot"]:
-        print(f"Carry back to the build host: doit update since={rollout['generation']}")
+    if rollout["target"] and rollout["target"]["is_finished"]:
+        [number, _], *_ = rollout["target"]["build"]
+        print(f"Without a receipt, carry back to the build host: doit update since={number}", flush=True)
     return 0
 
 
@@ -665,6 +701,85 @@ def run_command(kubectl: Kubectl, node_name: str | None, request: Request) -> in
         except PodError:
             log(f"no pod has started on {node['metadata']['name']}, trying another control plane")
     return run_on(last)
+
+
+def write_receipt(kubectl: Kubectl, node_name: str | None, directory: Path | None) -> None:
+    """Fetch the receipt from a control plane, and save it in `directory`, or else where the last one is."""
+    with connected(kubectl, choose_nodes(kubectl, node_name, prefers_leader=True)[0], ["receipt", "--json"]) as channel:
+        channel.send(Frame.REQUEST, json.dumps({"uploads": {}, "receipt": True}).encode())
+        channel.receive()
+        content = channel.receive()[1]
+    cluster = RECEIPT_CLUSTER.search(content)
+    if not cluster:
+        raise PluginError("cannot get a receipt: the machine has sent something else. Try another one with --node NAME")
+    name = cluster[1].decode() + RECEIPT_SUFFIX
+    # A rollback names no bundle, but has to replace the receipt of the update that it undoes.
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 - never raises
+    last = Path(state, "kubectl-nodebake", name)  # a link to the last receipt
+    path = (directory or Path()).absolute() / name
+    with suppress(OSError):
+        if directory is None and last.is_file():
+            path = last.readlink()
+    try:
+        replace_durably(path, content)
+    except OSError as error:
+        remedy = "name a writable directory: kubectl nodebake receipt DIRECTORY"
+        raise PluginError(f"cannot write {path}: {error.strerror}\n  -> {remedy}") from None
+    print(f"Wrote the receipt {path}. Carry it back to the build host.", flush=True)
+    if directory:
+        with suppress(OSError):
+            last.parent.mkdir(parents=True, exist_ok=True)
+            last.unlink(missing_ok=True)
+            last.symlink_to(path)
+
+
+def replace_durably(path: Path, content: bytes) -> None:
+    """Replace a file or a link, and wait until the media have the change. FAT has neither modes nor hard links."""
+    partial = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    try:
+        with partial.open("xb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        partial.replace(path)
+    finally:
+        with suppress(OSError):
+            partial.unlink()
+    descriptor = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some network file systems cannot sync a directory
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def receipt_on_request(kubectl: Kubectl, arguments: argparse.Namespace) -> int:
+    """Run `kubectl nodebake receipt [DIRECTORY]`, and return the exit code."""
+    if len(arguments.operands) > 1 or arguments.options or arguments.output:
+        raise PluginError("cannot write the receipt: unexpected arguments. Run: kubectl nodebake receipt [DIRECTORY]")
+    directory = Path(*arguments.operands)
+    if not directory.is_dir():
+        raise PluginError(f"cannot write the receipt: {directory} is not a directory. Mount the media, or name another")
+    write_receipt(kubectl, arguments.node, directory)
+    return 0
+
+
+def run_to_the_end(kubectl: Kubectl, node_name: str | None, request: Request) -> int:
+    """Run a command, follow its rollout, and leave a receipt. Return the exit code, which no receipt changes."""
+    exit_code = run_command(kubectl, node_name, request)
+    has_rollout = exit_code is None
+    if exit_code is None:
+        exit_code = follow(rollout_states(kubectl))
+    # After a refusal, also in a dry run, the receipt lets the build host correct the bundle.
+    if (request.bundle and exit_code) or (has_rollout and request.words[0] == "update"):
+        try:
+            write_receipt(kubectl, node_name, request.bundle and request.bundle.parent)
+        except (PluginError, OSError) as error:
+            log(str(error))
+            log("no receipt was written, and an earlier one may be outdated. That does not affect the cluster")
+    return exit_code
 
 
 def halt(kubectl: Kubectl, node_name: str | None) -> None:
@@ -884,13 +999,14 @@ def main() -> int:
             return show_published(kubectl, arguments)
         if arguments.command == "grant":
             return grant(kubectl, arguments)
+        if arguments.command == "receipt" and not {"--json", "--help"} & set(arguments.options):
+            return receipt_on_request(kubectl, arguments)
         request = Request(arguments)
         if arguments.command == "status" and (day := expiry(kubectl.certificate)):  # machines cannot know the copy
             log(f"this kubeconfig expires on {day}. After an update, take the newest one from the build host")
         if request.control == "rollback" and not {"--dry-run", "--help"} & set(request.words):
             halt(kubectl, arguments.node)
-        exit_code = run_command(kubectl, arguments.node, request)
-        return follow(rollout_states(kubectl)) if exit_code is None else exit_code
+        return run_to_the_end(kubectl, arguments.node, request)
     except PluginError as error:
         log(str(error))
     except OSError as error:

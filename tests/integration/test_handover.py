@@ -133,6 +133,15 @@ def test_the_reviewer_finds_each_manipulation(build: Build, tmp_path: Path) -> N
         assert failing_step(copy, build.secrets.cluster_id) == expected, commands
 
 
+def test_the_reviewer_allows_only_the_sites_own_receipt(build: Build, tmp_path: Path) -> None:
+    bundle = "updates/ha-update-2.tar"
+    copy = hand_over(build.paths.folder, tmp_path / "copy")
+    bash(f"mkdir -p updates; touch {bundle}; sha256sum {bundle} >>SHA256SUMS", copy).check_returncode()
+    assert not bash(f"echo text >updates/ha-receipt.json; {ADDED.commands}", copy).stdout
+    assert "ha-receipt" in bash(f"truncate -s 2M updates/ha-receipt.json; {ADDED.commands}", copy).stdout
+    assert "other-receipt" in bash(f"touch updates/other-receipt.json; {ADDED.commands}", copy).stdout
+
+
 def test_a_partial_build_keeps_other_files_until_something_changes(build: Build) -> None:
     build.paths.known_hosts.unlink()
     assert finish_with(build, SEED) == {SEED, SBOM, "kubectl-nodebake", "trust.tar.gz"}

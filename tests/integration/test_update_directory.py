@@ -176,6 +176,9 @@ def test_a_reviewer_checks_the_directory_with_the_lists_of_all_sites(tmp_path: P
         return subprocess.run(command, cwd=tmp_path / "build", capture_output=True, text=True).stdout
 
     assert review("true").splitlines() == compare.promised
+    assert review("echo {} >updates/north-receipt.json").splitlines() == compare.promised
+    assert "west-receipt" in review("echo {} >updates/west-receipt.json")
+    assert "north-receipt" in review("truncate -s 2M updates/north-receipt.json")
     path = f"updates/blobs/{blob.name}"
     for manipulation in (f"echo >>{path}", f"rm {path}", f"touch {path}.exe", f"ln -s / {path}.link"):
         output = review(manipulation)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from nodebake.protocol import receipt
 from tests.lab import checks
 from tests.lab.lab import Lab
 from tests.lab.releases import Release, helm_charts
@@ -67,15 +68,23 @@ def install_the_machine(lab: Lab) -> None:
 def update(lab: Lab) -> None:
     output = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --yes --timeout=180")
     assert "finished" in output and CHART_VERSIONS.search(output), output
+    check_receipt(lab, base=2)
     check_running(lab, NEW)
 
 
 def roll_back(lab: Lab) -> None:
     output = on_workstation(lab, "kubectl nodebake update rollback --yes --timeout=180")
     assert "finished rolling back" in output and CHANGED_CHART in output and CHART_VERSIONS.search(output), output
+    check_receipt(lab, base=1)
     check_running(lab, OLD)
     plan = on_workstation(lab, f"kubectl nodebake update {last_bundle(lab.build)} --dry-run")
     assert CHANGED_CHART in plan and "compared with the withdrawn" not in plan, plan
+
+
+def check_receipt(lab: Lab, base: int) -> None:
+    report = receipt.read(last_bundle(lab.build).with_name(receipt.file_name(CLUSTER)))
+    assert report and report.is_finished and report.base and report.base.number == base, report
+    assert [(release.name, release.state) for release in report.releases] == [("default/web", "deployed")], report
 
 
 def check_running(lab: Lab, contents: Contents) -> None:

@@ -113,7 +113,7 @@ def roll_back(operator: Operator) -> None:
     wait_healthy(machine)
     assert "not confirmed" in on_workstation(lab, "echo n | kubectl nodebake update rollback", 1)
     output = on_workstation(lab, "echo y | kubectl nodebake update rollback")
-    assert "finished rolling back" in output and "since=" not in output, output
+    assert "finished rolling back" in output and "Wrote the receipt" in output, output
     assert releases(lab) != built_releases(lab)
     wait_healthy(machine)
     assert "finished rolling back" in on_workstation(lab, "kubectl nodebake update")

@@ -1,7 +1,7 @@
 """The receipt: a small file in which a site reports what it runs. It has no secret, and no signature.
 
-A control plane produces the text, and kubectl_plugin.save_receipt() writes it to the media. To the build host, a
-receipt is untrusted input.
+A control plane produces the text, and its agent or the plug-in writes it to the media. To the build host, a receipt is
+untrusted input.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ class Receipt:
         generation: The target: the generation that an operator has confirmed last, or that was installed.
         is_finished: Whether the rollout of `generation` has finished. Machines that were offline may still be behind.
         is_rollback: Whether a rollback has led to `generation`.
-        base: The last generation that has finished and is not withdrawn, or None. The next bundle may build on it.
+        base: The last generation that has finished and is not withdrawn, or None, as after a restore of etcd.
+            The next bundle may build on it.
         is_base_installed: Whether `base` has come only on ISOs or tarballs. Other machines may then have older ISOs, so
             `base` may lower the base of the next bundle, but must not raise it.
         sequence: Higher for each confirmed plan, also for a rollback. Orders receipts even if the clock was wrong.

@@ -157,7 +157,7 @@ class UpdateRound:
         """The remedy if the cluster lacks something that the bundle leaves out."""
         return (
             f"The bundle works only from generation {self.base} on."
-            " On the build host, build a full bundle: doit update include=all"
+            " Build it again with this site's receipt, or build a full bundle: doit update include=all"
         )
 
     def new_os(self, name: str, running_version: str) -> SlotContent | None:

@@ -142,6 +142,14 @@ def _add_status_commands(commands: _Commands) -> None:
     diagnose.add_argument(
         "--output", metavar="FILE", type=Path, help="default: nodebake-<name>-<time>.tar.gz in /root, or here"
     )
+    receipt = commands.add(
+        "receipt",
+        "cli.receipt:receipt",
+        "write the receipt",
+        help="on a control plane: write what the site runs into a file for the build host, without secrets",
+    )
+    receipt.add_argument("directory", nargs="?", metavar="DIRECTORY", type=Path, help="default: the current directory")
+    receipt.add_argument("--json", dest="as_json", action="store_true", help="print the receipt, and write no file")
     commands.add_program("warn", "cli.status:warn", "report this machine's warnings")
     commands.add_program("publish-status", "cli.publish_status:publish", "publish the cluster's status")
 

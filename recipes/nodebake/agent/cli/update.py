@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
-from nodebake.protocol.errors import InstallError, UpdateError, UsageError
+from nodebake.protocol.errors import AgentError, InstallError, UpdateError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 
 from ..host import last_rollout
@@ -87,10 +88,25 @@ def update(
             case "reapply":
                 has_succeeded = command.reapply(system, content, options)
             case _:
-                has_succeeded = command.start(system, Path(argument), content, options)
+                start = partial(command.start, system, Path(argument), content, options)
+                has_succeeded = _with_receipt(system, Path(argument), start, dry_run=dry_run)
     except InstallError as error:  # the exit codes of first boot are not those of this command
         raise UpdateError(error.problem, error.remedy) from error
     return ExitCode.OK if has_succeeded else ExitCode.FAILURE
+
+
+def _with_receipt(system: System, bundle: Path, start: Callable[[], bool], *, dry_run: bool) -> bool:
+    """Run an update, and leave a receipt. After a refusal, the receipt lets the build host correct the bundle."""
+    from . import receipt  # slow to import, and needed only here
+
+    try:
+        has_succeeded = start()
+    except AgentError:
+        receipt.leave_next_to(system, bundle)
+        raise
+    if not dry_run:
+        receipt.leave_next_to(system, bundle)
+    return has_succeeded
 
 
 def reboot(

@@ -65,7 +65,7 @@ class Steps:
 
         def is_running(snapshot: Snapshot) -> bool:
             for line in command.new_lines():
-                if "since=" not in line:  # the lab's generation numbers are not those of the site
+                if "since=" not in line and " receipt " not in line:  # the lab's generations are not those of the site
                     log(f"  {line}")
             blockers.update(_blockers(snapshot, settling))
             return not blockers and (command.is_running or bool(snapshot.rollout and snapshot.rollout.is_running))
