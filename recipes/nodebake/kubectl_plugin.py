@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import argparse
 import base64
-import gzip
 import errno
+import gzip
 import json
 import os
 import re

@@ -20,8 +20,7 @@ from tests.conftest import Project
 from tests.lab import checks, updates, workload
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, run_steps, wait_healthy
-from tests.lab.test_sites import BASE, MACHINE, SITE, SITES
-from tests.lab.virtual import access
+from tests.lab.sites import MACHINE, SITES, build_first_isos
 from tests.support.cluster_files import edit
 
 USUAL, ROLLED_BACK, LOST = SITES
@@ -68,23 +67,13 @@ class Fleet:
 
 def test_three_sites_are_updated_twice_without_since(bake: Baker, tmp_path: Path) -> None:
     fleet = Fleet(bake.project, tmp_path / "stick")
-    write_sites(fleet)
+    build_first_isos(bake.project)
     with ExitStack() as stack:
         for name in SITES:
             cluster = validation.load(bake.project.clusters / f"sites/{name}.yaml", now=datetime.now(UTC))
             fleet.labs[name] = stack.enter_context(Lab(bake.project.root / "build" / name, cluster))
             fleet.labs[name].machine(MACHINE)
         run_steps(fleet, install_all, first_round, roll_back_and_lose_a_receipt, second_round)
-
-
-def write_sites(fleet: Fleet) -> None:
-    root = fleet.project.clusters
-    (root / "base.yaml").write_text(BASE + access())
-    (root / "sites").mkdir()
-    for number, name in enumerate(SITES, 1):
-        (root / f"sites/{name}.yaml").write_text(SITE.format(name=name, number=number))
-    fleet.project.remember("sites")
-    fleet.doit()
 
 
 def install_all(fleet: Fleet) -> None:

@@ -14,22 +14,8 @@ from nodebake.builder.formats.update_directory import files_of
 from tests.lab import checks, updates, workload
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, install, wait_healthy
-from tests.lab.virtual import access
+from tests.lab.sites import MACHINE, SITES, build_first_isos
 from tests.support.cluster_files import edit
-
-SITES = ("north", "south", "west")
-MACHINE = "only"
-BASE = """\
-apiVersion: nodebake/v1
-machineNetwork: {subnet: 192.168.10.0/24}
-addons: {metricsServer: false, networkPolicy: false, localStorage: false}
-images: [busybox.tar]
-"""
-SITE = """\
-base: ../base.yaml
-name: {name}
-nodes: [{{name: only, role: control-plane, address: 192.168.10.1{number}, mac: "52:54:00:00:10:0{number}"}}]
-"""
 
 
 def test_two_sites_from_one_base_are_updated_from_one_directory(bake: Baker, tmp_path: Path) -> None:
@@ -45,12 +31,7 @@ def test_two_sites_from_one_base_are_updated_from_one_directory(bake: Baker, tmp
 def build_sites(bake: Baker) -> Path:
     """Write each site's first ISO, and an update with one more image. Return the directory to carry."""
     root = bake.project.clusters
-    (root / "base.yaml").write_text(BASE + access())
-    (root / "sites").mkdir()
-    for number, name in enumerate(SITES, 1):
-        (root / f"sites/{name}.yaml").write_text(SITE.format(name=name, number=number))
-    bake.project.remember("sites")
-    bake.project.doit(f"cluster={root / 'sites'}")
+    build_first_isos(bake.project)
     workload.archive(root / "app.tar", "lab.local/app:1")
     edit(root / "base.yaml", "images: [busybox.tar, app.tar]", "kubelet: {maxPods: 90}")
     bake.project.doit("update", f"cluster={root / 'sites'}")
