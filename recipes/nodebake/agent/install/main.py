@@ -40,6 +40,7 @@ from . import (
     network,
     operator_units,
     preflight,
+    preload,
     rollback,
     services,
     share_payloads,
@@ -222,6 +223,8 @@ def _run_steps(system: System, artifact: Artifact, reason: Reason, progress: Pro
     """Install the pending generation. After an interruption, all steps run again."""
     machine = identity(artifact.node_files)
     units = artifact.units()
+    if reason == Reason.INSTALL:
+        preload.start(system.path(f"{generation_store.location(artifact)}/{generation_store.TREE}/bin"))
     progress.begin("place")
     impact = _plan_restarts(system, artifact)
     changes_only_data = reason == Reason.UPDATE and impact.is_empty and changes.keeps_software(system, artifact)

@@ -284,7 +284,7 @@ def _check_etcd_data(system: System, machine: identity.Machine) -> None:
 
 
 def _check_ports(system: System, units: list[str]) -> None:
-    used_ports = set(_listening_ports(system))
+    used_ports = set(listening_ports(system))
     for daemon in DAEMONS:
         for port in (daemon.port, *daemon.other_ports):
             if daemon.unit in units and port in used_ports:
@@ -295,7 +295,8 @@ def _check_ports(system: System, units: list[str]) -> None:
                 )
 
 
-def _listening_ports(system: System) -> Iterator[int]:
+def listening_ports(system: System) -> Iterator[int]:
+    """Yield the TCP ports on which a program listens."""
     for table in ("tcp", "tcp6"):
         for line in (system.text(f"/proc/net/{table}") or "").splitlines()[1:]:
             _, local_address, _, state, *_ = line.split()

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from nodebake.protocol import paths
-from nodebake.protocol.daemons import CONTROLLER, NETWORK_POLICIES
+from nodebake.protocol.daemons import CONTROLLER, ETCD_PEER_PORT, NETWORK_POLICIES
 from nodebake.protocol.errors import InstallError
 from nodebake.protocol.exit_codes import ExitCode
 from nodebake.protocol.restarts import HOST_UNITS, Impact
@@ -17,6 +17,7 @@ from nodebake.protocol.restarts import HOST_UNITS, Impact
 from ..host.system import System, run
 from ..status import health
 from ..status.first_boot import StepEvent
+from .preflight import listening_ports
 from .progress_log import ProgressLog
 
 log = logging.getLogger(__name__)
@@ -24,6 +25,8 @@ log = logging.getLogger(__name__)
 _KERNEL_UNITS = ("systemd-modules-load.service", "systemd-sysctl.service")
 _STARTED_FIRST = ("kube-apiserver.service", "etcd.service", "nodebake-heal.service")
 _IMAGES = "nodebake-images.service"
+_HEAD_START_S = 1.0
+_PORT_POLL_S = 0.02
 _JOB_POLL_S = 0.25
 _MAX_PAUSE_S = 15
 _PAUSE_FACTOR = 12  # a pause is at least this many times as long as the health check before it
@@ -96,8 +99,17 @@ def start(units: Sequence[str], *, restarted: Collection[str]) -> None:
     for unit in _STARTED_FIRST:
         if unit in to_start:
             _systemctl("--no-block", "start", unit)
+    if "etcd.service" in to_start:
+        _wait_for_peer_port()
     if to_start:
         _systemctl("--no-block", "start", *to_start)
+
+
+def _wait_for_peer_port() -> None:
+    """Give etcd a head start. A new member then only listens for a second, in which the other units can start."""
+    deadline = time.monotonic() + _HEAD_START_S
+    while ETCD_PEER_PORT not in listening_ports(System()) and time.monotonic() < deadline:
+        time.sleep(_PORT_POLL_S)
 
 
 def without_import(units: Sequence[str]) -> list[str]:

@@ -11,6 +11,7 @@ import pytest
 from nodebake.agent.host.system import CommandResult, System
 from nodebake.agent.install import services
 from nodebake.agent.install.progress_log import ProgressLog
+from nodebake.protocol.daemons import ETCD_PEER_PORT
 from nodebake.protocol.paths import FIRST_BOOT_JOURNAL
 from nodebake.protocol.restarts import Impact
 from tests.support.follower import Clock
@@ -87,6 +88,7 @@ def test_a_new_control_plane_starts_the_api_server_and_etcd_first(
 ) -> None:
     calls: list[tuple[str, ...]] = []
     monkeypatch.setattr(services, "_systemctl", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(services, "listening_ports", lambda _: [ETCD_PEER_PORT])
     services.start(
         [f"{unit}.service" for unit in units.split()], restarted=[f"{unit}.service" for unit in restarted.split()]
     )
@@ -94,6 +96,19 @@ def test_a_new_control_plane_starts_the_api_server_and_etcd_first(
     assert [
         unit.removesuffix(".service") for call in calls if call[1] == "restart" for unit in call[:1:-1]
     ] == restarted.split()
+
+
+@pytest.mark.parametrize(("listens_after_s", "head_start_s"), [(0, 0), (0.4, 0.4), (1000, 1)])
+def test_the_other_units_start_when_etcd_listens_or_after_a_second(
+    monkeypatch: pytest.MonkeyPatch, listens_after_s: float, head_start_s: float
+) -> None:
+    clock = Clock()
+    requested: dict[str, float] = {}
+    monkeypatch.setattr(services, "time", clock)
+    monkeypatch.setattr(services, "listening_ports", lambda _: [ETCD_PEER_PORT] if clock.now >= listens_after_s else [])
+    monkeypatch.setattr(services, "_systemctl", lambda *arguments: requested.setdefault(arguments[2], clock.now))
+    services.start(["etcd.service", "kubelet.service"], restarted=[])
+    assert requested == pytest.approx({"etcd.service": 0, "kubelet.service": head_start_s}, abs=0.03)
 
 
 def test_units_of_the_operating_system_restart_only_if_their_files_change(monkeypatch: pytest.MonkeyPatch) -> None:

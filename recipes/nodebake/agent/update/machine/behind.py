@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 ADVICE = f"See {paths.RUNBOOK}/bring-a-machine-up-to-date.md"
 ABANDONED = "the API server is out of service until `nodebake restore site` has replaced this empty cluster"
 _REFUSED_S = 10  # the longest time between two questions of a waiting worker
-_MAX_RETRY_S = 0.5  # the API server of a new cluster must start soon after etcd
+_MAX_RETRY_S = 0.5
 
 
 class Installed(NamedTuple):
@@ -133,12 +133,14 @@ def wait_until_current() -> None:
         return
     local = installed(system)
     retries = RetryLoop("start the API server", maximum=_MAX_RETRY_S)
+    etcd_delays = Backoff(0.05, _MAX_RETRY_S, factor=1.02)  # short at first: etcd usually answers within seconds
     while installed(system) == local:
         try:
             record = cluster_record.synchronize(system)
             problem = obstacle(system, local, record) or reason(local, record.finished)
         except (etcd.EtcdError, OSError) as error:
-            time.sleep(retries.failed(error))
+            retries.failed(error)
+            time.sleep(etcd_delays.next_delay())
             continue
         if not problem:
             return
