@@ -15,6 +15,7 @@ from tests.bench import (
     compare_scale,
     first_build,
     flood,
+    footprint,
     lab_commands,
     loop,
     models,
@@ -45,6 +46,7 @@ BENCHMARKS = {
     "rollout": (rollout, "machines"),
     "pulls": (pulls, "nodes"),
     "flood": (flood, None),
+    "footprint": (footprint, "seconds"),
     "restore": (restore, "scale"),
     "volumes": (volumes, None),
 }

@@ -36,7 +36,7 @@ from tests.lab.scenario import MESSAGES
 from tests.support.cluster_files import merged
 
 # File of tests/lab/clusters -> its title, and the goal as a multiple of kubeadm's time
-CLUSTERS = {"single": ("one machine", 0.85), "ha": ("3 + 3 machines at once", 1)}
+CLUSTERS = {"single": ("one machine", 0.7), "ha": ("3 + 3 machines at once", 1)}
 # kubeadm's cluster has none either.
 NO_ADDONS = "addons: {networkPolicy: false, metricsServer: false, localStorage: false}"
 MINUTES = 10  # time limit for a cluster

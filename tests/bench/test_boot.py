@@ -67,7 +67,7 @@ def test_the_table_has_medians() -> None:
     kubeadm = [Times(10, 9), Times(28, 10), Times(52, 11)]
     boots = {name: Boots(nodebake, kubeadm, [steps] * 3) for name in boot.CLUSTERS}
     text = boot.markdown(*boot.summed_up(boots), boot.processor(boots), 3, "a build host")
-    assert "one machine | 26.00 s | 28.00 s (kubeadm on a prepared disk) | 0.93x | <= 0.85x | **missed** |" in text
+    assert "one machine | 26.00 s | 28.00 s (kubeadm on a prepared disk) | 0.93x | <= 0.7x | **missed** |" in text
     assert "machines at once | 26.00 s | 28.00 s (kubeadm on a prepared disk) | 0.93x | <= 1x | met |" in text
     assert "| two | 2.00 s | 2.00 s |" in text
     assert "- single: 15.0 s of processor time until all are Ready, with kubeadm 10.0 s" in text
