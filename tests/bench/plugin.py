@@ -17,7 +17,7 @@ IMAGE_BYTES = 20_000_000
 
 _SETUP = """
 export PATH=$PWD/build/site/lab:$PWD/build/site:$PATH KUBECONFIG=$PWD/build/site/lab/kubeconfig
-export KUBECACHEDIR=$PWD/kube-cache
+export KUBECACHEDIR=$PWD/kube-cache XDG_STATE_HOME=$PWD/state
 BUNDLE=$(ls -t build/updates/site-update-*.tar 2>/dev/null | head -1)
 BACKUP=$(cat backup-name 2>/dev/null || true)
 IMAGE=example.test/app-$SIZE:1
@@ -71,6 +71,7 @@ CASES = (
     Case("kubectl nodebake status", _EXEC),
     Case("kubectl nodebake status --cluster", _GET),
     Case("kubectl nodebake grant reader-$SIZE", _GET),
+    Case("kubectl nodebake receipt", _EXEC),
     Case("kubectl nodebake diagnose --cluster", _EXEC),
     Case("kubectl nodebake images add $ARCHIVE", Reference("hash", "openssl dgst -sha256 $ARCHIVE")),
     Case("kubectl nodebake images", _EXEC),
