@@ -61,7 +61,8 @@ def write_bundle(build: Build, *contents: bytes) -> Path:
         source = build.paths.build / part.digest
         source.write_bytes(b"header" + content)
         blobs.append(Blob(part, source, len(b"header")))
-    bundle = Update(build.cluster, build.secrets, history.lineage(build), {})
+    base = history.bundle_scope(history.recorded(build), is_complete=False).base
+    bundle = Update(build.cluster, build.secrets, history.lineage(build), {}, base)
     bundle.add(build.cluster.nodes[0], Packed(b"secret", 6), BuiltPayload.of(blobs, "agent"))
     step = update.UpdateBundle(build, is_complete=False)
     with pytest.MonkeyPatch.context() as patch:

@@ -18,7 +18,15 @@ from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import ROLE_LABEL, Cluster, Network, Node, join_ranges
 from nodebake.builder.render import operator_objects
 from nodebake.builder.report.expiry import deadlines, operator_deadlines, public_chain
-from nodebake.builder.site import certificate_dates, disk_space, handover, iso_renewal, secret_files
+from nodebake.builder.site import (
+    bundle_route,
+    certificate_dates,
+    disk_space,
+    handover,
+    iso_renewal,
+    receipts,
+    secret_files,
+)
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.history import bundle_scope
 from nodebake.builder.sources.debian.versions import security_status
@@ -145,8 +153,21 @@ def update(build: Build, bundle: Path) -> str:
         f"{certificates}\n"
         f"Next: carry the directory {_short(bundle.parent)} to the site.\n"
         "There: kubectl nodebake update BUNDLE, or on a control plane: sudo nodebake update BUNDLE\n"
+        f"{_route_and_receipt(build, bundle)}\n"
         f"{_rotation_advice(build, bundle)}{_new_isos(build)}\n{_media_to_keep(build, bundle)}"
     )
+
+
+def _route_and_receipt(build: Build, bundle: Path) -> str:
+    """Name the bundles that come first, and the file to carry back. Repeat a receipt's problem after a long build."""
+    finding = receipts.find(build)
+    history = build.ownership.history()
+    base = bundle_scope(history, is_complete=_is_complete(build, bundle)).base
+    lines = bundle_route.advice(build.paths, history, bundle, base)
+    if finding.problem and build.since is None:
+        lines.append(f"The receipt was ignored: {finding.problem}.")
+    lines.append(f"Afterwards, bring the site's receipt back as {_short(receipts.path(build))}.")
+    return "\n".join(lines)
 
 
 def _renewals(build: Build) -> list[str]:

@@ -88,14 +88,20 @@ def files_of(bundle: Path) -> list[Path]:
 def keep(bundle: Path, folder: Path) -> Path:
     """Put a bundle and its blobs into another directory too, under a name that no other bundle has. Return its path."""
     kept = folder / f"{bundle.stem}-{sha256_of(bundle)[:12]}{bundle.suffix}"
-    targets = {file: folder / BLOBS / file.name for file in files_of(bundle) if file.exists()} | {bundle: kept}
+    copy(bundle, kept)
+    return kept
+
+
+def copy(bundle: Path, new_path: Path) -> None:
+    """Give a bundle a second path, with its blobs next to it. Existing files stay as they are."""
+    folder = new_path.parent
+    targets = {file: folder / BLOBS / file.name for file in files_of(bundle) if file.exists()} | {bundle: new_path}
     with atomic.disk_errors(folder):
         folder.mkdir(mode=0o700, exist_ok=True)
         for source, target in targets.items():
-            if not target.exists():  # the name has the digest
+            if not target.exists():
                 target.parent.mkdir(exist_ok=True)
                 _link_or_copy(source, target)
-    return kept
 
 
 def _link_or_copy(source: Path, target: Path) -> None:

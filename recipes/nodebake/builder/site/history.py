@@ -74,7 +74,7 @@ def with_base(build: Build, history: History) -> History:
         raise BakeError(
             f"cannot use since={build.since}: the history has no such generation. Its last is {history.newest.number}",
             where=build.ownership.history_path,
-            remedy="use the number that nodebake update printed. If another clone has built it, run git pull",
+            remedy="use the number that nodebake status shows. If another clone has built it, run git pull",
         )
     return history.with_since(build.since)
 
@@ -100,13 +100,11 @@ class BundleScope(NamedTuple):
         base: Number of the oldest generation that can take the bundle.
         omitted: blob_id() of layers, of blobs of images, and of files of operating systems.
         finished_rounds: How many rounds of key rotations are left out.
-        on_the_way: The generations with a minor version of Kubernetes that the cluster has to install first.
     """
 
     base: int
     omitted: frozenset[str] = frozenset()
     finished_rounds: int = 0
-    on_the_way: tuple[int, ...] = ()
 
 
 def bundle_scope(history: History, *, is_complete: bool) -> BundleScope:
@@ -114,22 +112,10 @@ def bundle_scope(history: History, *, is_complete: bool) -> BundleScope:
     if not history.is_base_known:
         return BundleScope(1)
     if is_complete:
-        return BundleScope(_oldest_updatable(history.with_since(0)), on_the_way=_on_the_way(history))
+        return BundleScope(_oldest_updatable(history.with_since(0)))
     omitted = frozenset(history.held_since_base(facts.BLOBS))
     finished_rounds = int(history.base.facts[_STATE][_ROUNDS])
-    return BundleScope(_oldest_updatable(history), omitted, finished_rounds, _on_the_way(history))
-
-
-def _on_the_way(history: History) -> tuple[int, ...]:
-    """Return the generations whose minor version of Kubernetes lies between those of the base and the last one."""
-    topic = changes.Restricted.VERSIONS
-    version = first = history.base.facts[topic]["kubernetes"]
-    numbers = []
-    for record in history.after_base:
-        version = record.difference.get(topic, {}).get("kubernetes") or version
-        if distance(first, version) > 0 and distance(version, history.facts[topic]["kubernetes"]) > 0:
-            numbers.append(record.generation.number)
-    return tuple(numbers)
+    return BundleScope(_oldest_updatable(history), omitted, finished_rounds)
 
 
 def _oldest_updatable(history: History) -> int:

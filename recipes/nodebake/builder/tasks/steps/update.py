@@ -13,7 +13,7 @@ from nodebake.builder.artifacts.update import Update
 from nodebake.builder.credentials import rotation
 from nodebake.builder.formats import update_directory
 from nodebake.builder.model.cluster import Arch
-from nodebake.builder.site import history, iso_renewal, last_build
+from nodebake.builder.site import bundle_route, history, iso_renewal, last_build
 from nodebake.builder.site.context import Build
 from nodebake.builder.site.paths import Paths
 from nodebake.builder.tasks.nodefiles import NodeFiles
@@ -66,7 +66,7 @@ class UpdateBundle(ClusterStep):
             if secrets.authorities_end > build.now
         ]
         with (
-            replacing_bundles(build, self._path, scope.on_the_way),
+            replacing_bundles(build, self._path, scope.base),
             build.host.progress.step("write the blobs", None, "bytes") as advance,
         ):
             bundle.write(self._path, omitted=scope.omitted, earlier=earlier, advance=advance)
@@ -84,16 +84,16 @@ def iso_tasks(build: Build) -> dict[str, list[str]]:
 
 
 @contextmanager
-def replacing_bundles(build: Build, bundle: Path, on_the_way: Sequence[int]) -> Iterator[None]:
+def replacing_bundles(build: Build, bundle: Path, base: int) -> Iterator[None]:
     """Let the block write a bundle. Then leave in the shared directory only what the sites still need.
 
-    The cluster's earlier bundles move to replaced/, because a site may need their software for a restore. Those of
-    the generations `on_the_way` stay, because no update skips a minor version.
+    The cluster's earlier bundles move to replaced/, because a site may need their software for a restore. Those that
+    lead the site to the new bundle's `base` stay or return, because no update skips a minor version.
     """
     paths = build.paths
-    needed = {paths.update(number, is_complete=is_complete) for number in on_the_way for is_complete in (False, True)}
+    route = bundle_route.find(paths, history.recorded(build), base)
     _create_directory(paths)
-    earlier = [path for path in paths.updates if path == bundle or path not in needed]
+    earlier = [path for path in paths.updates if all(path != stage.file for stage in route)]
     with locked(paths.shared_updates):  # another site's build would prune the blobs before the bundle names them
         kept = {path: update_directory.keep(path, paths.replaced) for path in earlier}
         try:
@@ -102,8 +102,9 @@ def replacing_bundles(build: Build, bundle: Path, on_the_way: Sequence[int]) -> 
                 if path != bundle:
                     path.unlink()
                 build.host.progress.note(f"Moved the earlier {path.name} to {kept[path]}.")
-            for path in sorted(needed.intersection(paths.updates)):
-                build.host.progress.note(f"Kept {path.name}: the site needs its minor version of Kubernetes first.")
+            for stage in route:
+                update_directory.copy(stage.file, stage.place)
+                build.host.progress.note(f"Kept {stage.place.name}: the site needs it first.")
         finally:
             update_directory.prune(paths.shared_updates)
 
