@@ -316,6 +316,12 @@ Media are modified in transit:
   - integration/test_first_boot.py::test_a_forged_signature_is_refused
   - integration/test_content.py::test_a_volume_that_the_cluster_has_not_signed_stores_nothing
   - integration/test_content.py::test_the_volume_of_an_earlier_build_displaces_no_payload
+A receipt is forged:
+  - unit/builder/site/test_forged_receipts.py::test_no_credential_and_no_generation_changes
+  - unit/builder/site/test_forged_receipts.py::test_a_lowered_base_makes_no_revoked_credential_valid
+  - unit/builder/site/test_forged_receipts.py::test_neither_base_permits_a_downgrade
+  - unit/builder/site/test_receipts.py::test_a_forged_order_does_not_block_the_next_receipt
+  - integration/test_bundle_route.py::test_a_forged_receipt_destroys_no_bundle
   - integration/test_machine.py::test_node_files_cannot_be_written_through_links
   - integration/test_machine.py::test_a_decompression_bomb_does_not_fill_the_disk
   - unit/builder/artifacts/test_trust.py::test_swapped_payload_and_node_tarball_change_nothing

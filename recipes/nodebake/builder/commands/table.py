@@ -43,11 +43,8 @@ ARGUMENTS = (
     ),
     Option("accept", "KEY[,KEY]", "override a failed check. The check's error names the key"),
     Option("round", "0|1|2", "build artifacts for a cluster that has not finished replacing its keys"),
-    Option(
-        "since",
-        "N",
-        "the cluster has finished generation N, so bundles can leave out its software. The history keeps N",
-    ),
+    Option("receipts", "DIR", "the directory with the sites' receipts, such as the media. Default: `build/updates`"),
+    Option("since", "N", "in place of a receipt: the cluster has finished generation N. The history keeps N"),
     Option("after", "N-ID", "continue from this installed generation, whose history is lost"),
     Option("file", "FILE", "the dodo.py of a site in another directory", ["-f"]),
 )
@@ -62,7 +59,7 @@ _STORE = _arguments("cluster", "secrets", "key", "accept")
 _BUILD = [*_STORE, *_arguments("source", "mirror", "os", "since", "after")]
 _TASK_OPTIONS = {
     "node": [*_BUILD, *_arguments("round")],
-    "update": [*_arguments("include"), *_BUILD],
+    "update": [*_arguments("include", "receipts"), *_BUILD],
     "lab": [*_arguments("images"), *_BUILD],
     "lab:down": _arguments("cluster"),
 }
@@ -136,7 +133,7 @@ _ROWS: Sequence[Command] = (
             Option("from", "REVISION-or-DIR", "the earlier state of the site. Default: the base generation in Git"),
             Option("seed", "MANIFEST", "a file or directory with Jobs that create data before the update"),
             Option("timeout", "SECONDS", f"the limit of each wait. Default: {rehearse.TIMEOUT_S}"),
-            *_arguments("images", "cluster", "source", "mirror", "os", "since", "accept"),
+            *_arguments("images", "cluster", "source", "mirror", "os", "receipts", "since", "accept"),
         ],
     ),
     Command(

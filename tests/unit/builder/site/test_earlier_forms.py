@@ -13,6 +13,7 @@ from nodebake.builder.site import earlier_forms
 from nodebake.builder.util.compact_json import Object
 from tests.support.build_host import FILE, Host
 from tests.support.chart_site import item
+from tests.support.receipts import send
 
 
 class Site:
@@ -72,6 +73,19 @@ def test_the_first_form_after_the_base_stands_in_for_a_missing_one(site: Site) -
     assert site.versions() == {2: "first", 3: "second"}
     site.build("", since=4)
     assert site.kept == {"generations": [4], "changes": {}, "archives": {}}
+
+
+def test_a_receipt_moves_the_upgrade_but_drops_no_form_and_hides_none_from_the_search_for_losses(site: Site) -> None:
+    for version in ("first", "second", "third"):
+        site.build(version)
+    file = site.host.root / "ha.yaml"
+    send(site.host.create_build(file), 2)
+    site.host.update(file)
+    site.build("fourth")
+    assert site.versions() == {2: "second", 4: "fourth", -1: "first"}
+    send(site.host.create_build(file), 1, 2)
+    site.history = site.host.update(file).ownership.history()
+    assert site.versions() == {1: "first", 4: "fourth"} and site.warnings() == []
 
 
 def test_the_same_build_changes_nothing(site: Site) -> None:
