@@ -10,7 +10,7 @@ from pathlib import Path
 
 from nodebake.builder.commands import export, graph, lab, main, new, outdated, rehearse
 from nodebake.builder.commands.arguments import argument, command_line
-from nodebake.builder.commands.graph import with_build, with_lock
+from nodebake.builder.commands.graph import with_build, with_each_site, with_lock
 from nodebake.builder.commands.parser import Command, Option, assigned_name, suggest
 from nodebake.builder.commands.reveal import reveal
 from nodebake.builder.util.errors import BakeError
@@ -113,7 +113,7 @@ _ROWS: Sequence[Command] = (
     ),
     Command(
         "validate",
-        with_build(main.validate, takes_sites=True),
+        with_each_site(main.validate),
         "check the cluster file and the files that it names, without secrets and without the network",
         options=[
             _JSON,
@@ -160,21 +160,22 @@ _ROWS: Sequence[Command] = (
     ),
     Command(
         "info",
-        with_build(main.info),
+        with_each_site(main.info),
         "show the cluster or one machine: contents, sources and expiry dates",
+        "For a directory of sites, print one table of what is built and what is installed. That needs no key.",
         operands={"NODE": "*"},
-        options=[_JSON, *_STORE],
+        options=[_JSON, *_STORE, *_arguments("receipts")],
     ),
     Command(
         "diff",
-        with_lock(main.diff),
+        with_each_site(main.diff, takes_lock=True),
         "show what would change on the machines since the last build, or since another cluster file",
         operands={"FILE": "?"},
         options=[_JSON, Option("exit-code", "", "exit with 1 if a machine changes"), *_STORE],
     ),
     Command(
         "outdated",
-        with_build(outdated.outdated),
+        with_each_site(outdated.outdated),
         "list newer patch releases of the components, and Debian's pending security fixes",
         "The command needs the network, and does not change the lock file.",
         options=[_JSON, *_arguments("cluster", "mirror")],

@@ -229,3 +229,12 @@ def test_a_later_site_asks_for_its_passphrase_on_the_terminal(doit: Doit, tmp_pa
             if output.endswith(b".age: "):
                 screen.write(b"a long passphrase\n")
     assert os.waitpid(pid, 0)[1] == 0 and output.count(b"Passphrase for") == 1, output.decode()
+
+
+@pytest.mark.parametrize("command", ["info", "diff", "validate"])
+def test_a_broken_site_does_not_hide_the_others(doit: Doit, tmp_path: Path, command: str) -> None:
+    (tmp_path / "sites/fra1.yaml").write_text("base: ../base.yaml\nname: [")
+    done = doit(command, "--json")
+    sites = json.loads(done.stdout)["sites"]
+    assert done.returncode == 3 and list(sites) == ["ams1", "fra1.yaml", "lon1"]
+    assert "invalid YAML" in sites["fra1.yaml"]["errors"][0]["problem"]
