@@ -8,7 +8,7 @@ import pytest
 
 from nodebake.builder.commands import report
 from nodebake.builder.site.context import Build
-from tests.integration.test_update_directory import read, write_bundle
+from tests.integration.written_bundles import read, write_bundle
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
 from tests.support.receipts import send

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -16,14 +17,15 @@ import pytest
 from nodebake.builder.commands import main
 from nodebake.builder.commands.result import Result
 from nodebake.builder.credentials import encryption, store
-from nodebake.builder.site import history
+from nodebake.builder.site import history, receipts
 from nodebake.builder.site.context import Build
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import descent
 from nodebake.protocol.descent import Head
 from nodebake.protocol.facts import Topic
 from tests.support import runbook
-from tests.support.build_host import FILE, Host, lock_openssl
+from tests.support.build_host import FILE, NOW, Host, lock_openssl
+from tests.support.receipts import send
 
 pytestmark = pytest.mark.slow
 FIRST = FILE + "  - {name: worker-1, role: worker, address: 192.168.10.21}\n"
@@ -135,6 +137,16 @@ def test_a_corrected_base_is_not_a_revert(site: Site) -> None:
     build = site.open()
     for since in (1, 2, 1):
         build.ownership.change_history(partial(replace, since=since), build.secrets)
+        site.shell(COMMIT)
+    assert site.build() == installed
+
+
+def test_a_receipt_that_returns_is_not_a_revert(site: Site) -> None:
+    installed = site.build(TRIAL)
+    build = site.open()
+    for number, fields in ((1, {}), (2, {"written": NOW + timedelta(days=1), "sequence": 9}), (1, {})):
+        send(build, number, **fields)
+        receipts.take(build)
         site.shell(COMMIT)
     assert site.build() == installed
 

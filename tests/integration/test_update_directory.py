@@ -15,28 +15,22 @@ import pytest
 
 from nodebake import kubectl_plugin as plugin
 from nodebake.agent.host.files import write_atomic
-from nodebake.agent.host.system import System
 from nodebake.agent.update.bundle import open_bundle
 from nodebake.agent.update.command import stored_bundles
-from nodebake.builder.artifacts.node import Packed
-from nodebake.builder.artifacts.payload import BuiltPayload
-from nodebake.builder.artifacts.update import Update
 from nodebake.builder.commands import main
 from nodebake.builder.commands.verify import Verifier
 from nodebake.builder.formats import split
-from nodebake.builder.formats.archive import Blob
 from nodebake.builder.formats.update_directory import files_of
-from nodebake.builder.site import handover, history
+from nodebake.builder.site import handover
 from nodebake.builder.site.context import Build
-from nodebake.builder.tasks.steps import update
 from nodebake.builder.util import hashing
 from nodebake.builder.util.errors import BakeError
-from nodebake.protocol import paths
 from nodebake.protocol.errors import InstallError
+from tests.integration.written_bundles import machine, read, write_bundle
 from tests.support import runbook
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import merged
-from tests.support.doit_runs import last_bundle, size_with_blobs
+from tests.support.doit_runs import size_with_blobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("openssl")]
 CONTENT = hashlib.shake_128().digest(3_500_000)
@@ -51,39 +45,6 @@ def site(folder: Path, name: str, *lines: str, since: int | None = None) -> Buil
 def limited(folder: Path, size: str = "1MB") -> Build:
     host = Host(folder)
     return host.record(host.file("ha.yaml", FILE + (size and f"media: {{maxFileSize: {size}}}\n")))
-
-
-def write_bundle(build: Build, *contents: bytes) -> Path:
-    """Run the last steps of `doit update`, with a payload that has these layers."""
-    blobs = []
-    for number, content in enumerate(contents):
-        part = Blob.of(f"layers/{number}.img", content).part
-        source = build.paths.build / part.digest
-        source.write_bytes(b"header" + content)
-        blobs.append(Blob(part, source, len(b"header")))
-    base = history.bundle_scope(history.recorded(build), is_complete=False).base
-    bundle = Update(build.cluster, build.secrets, history.lineage(build), {}, base)
-    bundle.add(build.cluster.nodes[0], Packed(b"secret", 6), BuiltPayload.of(blobs, "agent"))
-    step = update.UpdateBundle(build, is_complete=False)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(update, "_round", lambda *_: (bundle, {}))
-        patch.setattr(update, "built_os", lambda *_: None)
-        patch.setattr("nodebake.builder.site.last_build.record", lambda *_: None)
-        step.run(None)
-    main.finish(build, ["update"], [handover.receipt(build, step.deliverables(None))])
-    return last_bundle(build.paths.folder)
-
-
-def machine(build: Build) -> System:
-    system = System(build.paths.build / "machine")
-    write_atomic(system.path(paths.SIGNING_PUBLIC_KEY), build.secrets.signing.public_pem)
-    return system
-
-
-def read(build: Build, path: Path) -> list[bytes]:
-    """Return the layers of a bundle."""
-    with open_bundle(machine(build), path) as bundle:
-        return [b"".join(bundle.read(part)) for part in bundle.carried if part != bundle.manifest.node_files]
 
 
 def stored(build: Build) -> list[bytes]:
