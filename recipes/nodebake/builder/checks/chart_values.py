@@ -15,6 +15,7 @@ import yaml
 
 from nodebake.builder.checks.effect import Problem
 from nodebake.builder.checks.helm import Release
+from nodebake.builder.checks.value_effects import KeyPath
 from nodebake.builder.formats.kubeyaml import Manifest, read_values
 from nodebake.builder.model.settings import merge
 from nodebake.builder.render import kinds
@@ -24,7 +25,6 @@ from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-KeyPath = tuple[str, ...]
 _OF_HELM: Final = ("global", "tags")  # sites give the same ones to all charts
 # These differ in each rendering without being another password: salted bcrypt hashes, dates, and seconds since 1970.
 _HARMLESS: Final = re.compile(rb"\$2[aby]\$\d\d\$[./\w]{53}|\d{4}-\d\d-\d\d[ T][\d:.]+( \S+ \S+ m=\S+)?|\b\d{10}\b")
@@ -69,12 +69,19 @@ class _Chart:
         self._release = release
         self._subcharts: set[str] = set()
 
-    def ignored_keys(self) -> Iterator[_Key]:
+    def ignored_keys(self) -> list[_Key]:
+        keys = list(self._unread_keys())
+        ignored = self._release.ignored(list(dict.fromkeys(key.path for key in keys)))
+        return [key for key in keys if key.path in ignored]
+
+    def _unread_keys(self) -> Iterator[_Key]:
         with suppress(yaml.YAMLError, ValueError, RecursionError):  # Helm's parser accepts a little more
             for file in self._release.chart.values_files:
-                for document in yaml.compose_all(read_values(file), LOADER):
-                    keys = self._unknown_keys(file, document, self._defaults, ())
-                    yield from (key for key in keys if not self._may_read(key) and self._release.ignores(key.path))
+                text = read_values(file)
+                lines = text.split("\n")
+                for document in yaml.compose_all(text, LOADER):
+                    keys = self._unknown_keys(file, lines, document, self._defaults, ())
+                    yield from (key for key in keys if not self._may_read(key))
 
     def remedy(self, key: _Key) -> str:
         """Suggest a similar key at the same level, or the place where the chart has the key or its content."""
@@ -90,8 +97,15 @@ class _Chart:
 
     def _other_places(self, key: _Key) -> list[str]:
         """Return the paths at which the defaults have a key of this name, the nearest first."""
-        places = [".".join(path) for path in _paths(self._defaults) if path[-1] == key.path[-1]]
-        return difflib.get_close_matches(".".join(key.path), places, cutoff=0)
+        return difflib.get_close_matches(".".join(key.path), self._places.get(key.path[-1], ()), cutoff=0)
+
+    @cached_property
+    def _places(self) -> dict[str, list[str]]:
+        """The name of each key in the defaults -> its paths."""
+        places: dict[str, list[str]] = {}
+        for path in _paths(self._defaults):
+            places.setdefault(path[-1], []).append(".".join(path))
+        return places
 
     @cached_property
     def _defaults(self) -> Object:
@@ -114,19 +128,21 @@ class _Chart:
         content = yaml.load(self._release.skeleton.metadata.get(file, b""), LOADER)  # noqa: S506 - safe
         return content if isinstance(content, dict) else {}
 
-    def _unknown_keys(self, file: Path, node: yaml.Node, defaults: Object, parent: KeyPath) -> Iterator[_Key]:
+    def _unknown_keys(
+        self, file: Path, lines: Sequence[str], node: yaml.Node, defaults: Object, parent: KeyPath
+    ) -> Iterator[_Key]:
         """Yield the topmost keys that the defaults lack. Lists and empty defaults take any content."""
         for key, value in _entries(node):
             path = (*parent, key.value)
             if key.value in _OF_HELM:
                 continue
             if key.value not in defaults:
-                lines = read_values(file).split("\n")[key.start_mark.line : value.end_mark.line + 1]
-                if not re.search(r"(?<!\S)&[\w-]", "\n".join(lines)):  # the key may exist only to hold an anchor
+                entry = "\n".join(lines[key.start_mark.line : value.end_mark.line + 1])
+                if not re.search(r"(?<!\S)&[\w-]", entry):  # the key may exist only to hold an anchor
                     where = Location(file, key.start_mark.line + 1, key.start_mark.column + 1)
                     yield _Key(where, path, list(map(str, defaults)), [child.value for child, _ in _entries(value)])
             elif isinstance(defaults[key.value], dict) and defaults[key.value]:
-                yield from self._unknown_keys(file, value, defaults[key.value], path)
+                yield from self._unknown_keys(file, lines, value, defaults[key.value], path)
 
     def _may_read(self, key: _Key) -> bool:
         """Return whether a template may read a key, perhaps only with other values or in the running cluster."""

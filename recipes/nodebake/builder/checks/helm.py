@@ -25,6 +25,7 @@ from nodebake.builder.checks import refusals
 from nodebake.builder.checks.api_server import DIES_WITH_BUILD, TIMEOUT_S, ApiServer, memory_file
 from nodebake.builder.checks.notes import Notes, digest
 from nodebake.builder.checks.redactor import Redactor
+from nodebake.builder.checks.value_effects import KeyPath, without_effect
 from nodebake.builder.formats.chart_skeleton import ChartSkeleton
 from nodebake.builder.formats.helm import ChartInputs
 from nodebake.builder.formats.kubeyaml import Manifest
@@ -139,20 +140,16 @@ class Release:
         with suppress(BakeError):  # objects() reports the mistakes that remain with a server
             self.isolated_objects += [manifest.content for manifest in self._parse(output)]
 
-    def ignores(self, path: Sequence[str]) -> bool:
-        """Return whether the isolated rendering is the same without a value, apart from lines that always differ."""
+    def ignored(self, paths: Sequence[KeyPath]) -> set[KeyPath]:
+        """Return those of these keys that have no effect on the isolated rendering."""
         if self._isolated_rendering is None:
-            return False
+            return set()
         arguments, output = self._isolated_rendering
-        removal = "".join(f"{{{json.dumps(key)}: " for key in path) + "null" + "}" * len(path)
-        without, again = (
-            self._run_in_isolation(self.inputs.archive, *arguments, more_values=f"\n---\n{text}\n")[0].splitlines()
-            for text in (removal, f"{{}} # {removal}")  # the unchanged values come last, so that they show a new time
-        )
-        lines = output.splitlines()
-        if not len(lines) == len(without) == len(again):
-            return False
-        return all(line == without[at] for at, line in enumerate(lines) if line == again[at])
+
+        def render(document: str) -> str:
+            return self._run_in_isolation(self.inputs.archive, *arguments, more_values=f"\n---\n{document}\n")[0]
+
+        return without_effect(paths, output, render)
 
     def install(self) -> None:
         """Run Helm as a control plane does, but without hooks. A reused release only gets its namespace."""
