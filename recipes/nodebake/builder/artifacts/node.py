@@ -11,6 +11,7 @@ import io
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Executor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache, cached_property
@@ -39,8 +40,7 @@ from nodebake.builder.render import (
     parts,
     registries,
 )
-from nodebake.builder.util import compact_json
-from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util import assembly, compact_json
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import paths as agent_paths
@@ -228,16 +228,26 @@ def pack_beginning(files: Sequence[File], *, mtime: int) -> Packed:
     return Packed(bytes(targz.compress(entries)), len(entries))
 
 
-def write(packed: Packed, target: Path, secrets: store.Secrets, *, payload: BuiltPayload, full: bool) -> None:
-    """Write the node tarball, which only its owner can read. It joins atomic.pending_syncs().
+def write(
+    packed: Packed,
+    target: Path,
+    secrets: store.Secrets,
+    *,
+    payload: BuiltPayload,
+    full: bool,
+    hashers: Executor | None = None,
+) -> archive.Contents:
+    """Write the node tarball, which only its owner can read, and return its contents. It joins atomic.pending_syncs().
 
     Args:
         full: Include the payload. Otherwise only the manifest lists it.
+        hashers: See assembly.write().
     """
     blob = packed.blob
     signed = store.sign_manifest(secrets, payload.payload.manifest(secrets.cluster_id, blob.part, packed.unpacked))
-    with atomic_write(target, defer_sync=True) as out:
-        archive.write(out, signed, [blob, *payload.blobs] if full else [blob])
+    contents = archive.Contents(signed, [blob, *payload.blobs] if full else [blob])
+    assembly.write(list(contents.pieces()), target, hashers)
+    return contents
 
 
 def read(tarball: Path, secrets: store.Secrets) -> Tarball:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Executor
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,7 @@ from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Cluster, Node, User
 from nodebake.builder.render import overlays
 from nodebake.builder.render.network import configuration
-from nodebake.builder.util import filecopy, portable_yaml, quoting
-from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util import assembly, portable_yaml, quoting
 from nodebake.protocol import data_disks, kernel_memory, netplan, os_image
 from nodebake.protocol.installer_settings import DiskRule, Settings, needed_memory_mib
 from nodebake.protocol.manifest import FILE_NAME, Manifest, ManifestKind, Part
@@ -210,7 +210,9 @@ def _validity(node: Node, life: Life) -> dict[str, str]:
     }
 
 
-def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, mtime: int) -> Path:
+def write(
+    contents: Mapping[str, Content], tarball: Content, target: Path, *, mtime: int, hashers: Executor | None = None
+) -> Path:
     """Write the seed ISO, with mode 0600 because the tarball in it is secret.
 
     The tarball is never read into memory as a whole, and may be larger than 4 GiB. The ISO is not yet synced to the
@@ -219,8 +221,9 @@ def write(contents: Mapping[str, bytes | Path], tarball: Path, target: Path, *, 
     Args:
         contents: File name -> content, from documents(). A bootable ISO also has the boot files.
         mtime: Seconds since 1970.
+        hashers: See assembly.write().
     """
-    return write_iso({**contents, TARBALL: tarball}, target, label=LABEL, mtime=mtime)
+    return write_iso({**contents, TARBALL: tarball}, target, label=LABEL, mtime=mtime, hashers=hashers)
 
 
 def encrypted_files(node: Node, secrets: Secrets, thin: bytes, payload: Sequence[Blob] = ()) -> dict[str, Content]:
@@ -248,7 +251,9 @@ def _volume(blobs: Iterable[Blob], secrets: Secrets) -> archive.Contents:
     return archive.Contents(sign_manifest(secrets, manifest), list(distinct.values()))
 
 
-def write_iso(contents: Mapping[str, Content], target: Path, *, label: str, mtime: int) -> Path:
+def write_iso(
+    contents: Mapping[str, Content], target: Path, *, label: str, mtime: int, hashers: Executor | None = None
+) -> Path:
     """Write an ISO 9660 volume (interchange level 3, Joliet, Rock Ridge). The same files always give the same bytes.
 
     A volume with the file iso.EFI_IMAGE boots with UEFI, both as a CD and as a USB stick.
@@ -257,29 +262,20 @@ def write_iso(contents: Mapping[str, Content], target: Path, *, label: str, mtim
         contents: Path in the volume -> content. Copied files and archives come last in the volume.
         label: The volume label.
         mtime: Seconds since 1970.
+        hashers: See assembly.write().
     """
     ordered = sorted(contents.items(), key=lambda item: (not isinstance(item[1], bytes), item[0]))
-    sizes = {name: _size(content) for name, content in ordered}
-    members = tuple(iso_layout.Member(name, size, is_program=name == "first-boot") for name, size in sizes.items())
+    files = {name: _pieces(content) for name, content in ordered}
+    members = tuple(
+        iso_layout.Member(name, assembly.size_of(pieces), is_program=name == "first-boot")
+        for name, pieces in files.items()
+    )
     layout = iso_layout.lay_out(members, label=label, mtime=mtime)
-    with atomic_write(target, defer_sync=True) as out:
-        for offset, data in layout.structures.items():
-            out.seek(offset)
-            out.write(data)
-        for name, content in ordered:
-            out.seek(layout.offsets[name])
-            if isinstance(content, bytes):
-                out.write(content)
-            elif isinstance(content, archive.Contents):
-                archive.write(out, *content)
-            else:
-                with content.open("rb", buffering=0) as source:
-                    filecopy.copy_range(source, out, sizes[name])
-        out.truncate(layout.size)
+    assembly.write(layout.filled(files), target, hashers)
     return target
 
 
-def _size(content: Content) -> int:
+def _pieces(content: Content) -> list[assembly.Piece]:
     if isinstance(content, archive.Contents):
-        return content.size
-    return len(content) if isinstance(content, bytes) else content.stat().st_size
+        return list(content.pieces())
+    return [content if isinstance(content, bytes) else assembly.Extent(content, 0, content.stat().st_size)]

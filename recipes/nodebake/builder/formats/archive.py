@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import tarfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from nodebake.builder.util import filecopy
+from nodebake.builder.util import assembly
 from nodebake.protocol.archive import END, header, padding
 from nodebake.protocol.manifest import FILE_NAME, Part
 
@@ -37,14 +36,16 @@ class Blob(NamedTuple):
             file.seek(self.offset)
             return file.read(min(size, self.part.size))
 
+    @property
+    def piece(self) -> assembly.Piece:
+        """The content, without reading it."""
+        if isinstance(self.source, bytes):
+            return self.source
+        return assembly.Extent(self.source, self.offset, self.part.size)
+
     def copy_to(self, out: IO[bytes]) -> None:
         """Write the content, or raise BakeError if its file has become shorter."""
-        if isinstance(self.source, bytes):
-            out.write(self.source)
-            return
-        with self.source.open("rb") as file:
-            file.seek(self.offset)
-            filecopy.copy_range(file, out, self.part.size)
+        assembly.copy([self.piece], out)
 
 
 class Contents(NamedTuple):
@@ -53,18 +54,17 @@ class Contents(NamedTuple):
     signed_manifest: bytes
     blobs: Sequence[Blob]
 
-    @property
-    def size(self) -> int:
-        """Bytes of the archive."""
-        sizes = [len(self.signed_manifest), *(blob.part.size for blob in self.blobs)]
-        return sum(tarfile.BLOCKSIZE + size + len(padding(size)) for size in sizes) + len(END)
+    def pieces(self) -> Iterator[assembly.Piece]:
+        """Yield the whole archive."""
+        size = len(self.signed_manifest)
+        yield header(FILE_NAME, size) + self.signed_manifest + padding(size)
+        for blob in self.blobs:
+            yield header(blob.part.name, blob.part.size)
+            yield blob.piece
+            yield padding(blob.part.size)
+        yield END
 
 
 def write(out: IO[bytes], signed_manifest: bytes, blobs: Iterable[Blob]) -> None:
     """Write an archive. The blobs must be in the manifest's order."""
-    out.write(header(FILE_NAME, len(signed_manifest)) + signed_manifest + padding(len(signed_manifest)))
-    for blob in blobs:
-        out.write(header(blob.part.name, blob.part.size))
-        blob.copy_to(out)
-        out.write(padding(blob.part.size))
-    out.write(END)
+    assembly.copy(Contents(signed_manifest, list(blobs)).pieces(), out)

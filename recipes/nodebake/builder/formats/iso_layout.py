@@ -9,7 +9,7 @@ from __future__ import annotations
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
@@ -25,6 +25,8 @@ import pycdlib.pycdlib
 import pycdlib.utils
 
 from nodebake.builder.formats.iso import BIOS_PROGRAM, BLOCK, EFI_IMAGE, EFI_TYPE, master_boot_record
+from nodebake.builder.util import filecopy
+from nodebake.builder.util.assembly import Piece, size_of
 from nodebake.builder.util.atomic import disk_errors
 
 _SYSTEM_AREA = 16 * BLOCK  # bytes before the volume descriptors (ECMA-119, 6.2.1)
@@ -52,6 +54,17 @@ class Layout:
     offsets: Mapping[str, int]
     size: int
 
+    def filled(self, files: Mapping[str, Sequence[Piece]]) -> list[Piece]:
+        """Return the whole volume, with these contents of its members."""
+        regions: dict[int, Sequence[Piece]] = {offset: [data] for offset, data in self.structures.items()}
+        regions |= {self.offsets[name]: pieces for name, pieces in files.items() if size_of(pieces)}
+        volume: list[Piece] = []
+        end = 0
+        for offset, pieces in sorted(regions.items()):
+            volume += [bytes(offset - end), *pieces]
+            end = offset + size_of(pieces)
+        return [*volume, bytes(self.size - end)]
+
 
 @lru_cache(maxsize=64)  # thousands of seeds have files of the same sizes
 def lay_out(members: tuple[Member, ...], *, label: str, mtime: int) -> Layout:
@@ -76,6 +89,7 @@ def lay_out(members: tuple[Member, ...], *, label: str, mtime: int) -> Layout:
         if EFI_IMAGE in iso_paths:
             _add_bios_program(iso)
             iso.add_eltorito(iso_paths[EFI_IMAGE], platform_id=EFI_TYPE, efi=True)
+        _align(iso, [iso_paths[member.name] for member in members if member.size >= filecopy.CHUNK])
         iso.write_fp(sparse)
         size = iso.pvd.space_size * BLOCK
         records = {name: iso.get_record(iso_path=path) for name, path in iso_paths.items()}
@@ -98,6 +112,25 @@ def _add(iso: pycdlib.PyCdlib, member: Member, iso_path: str) -> None:
         # pycdlib places the files of folders last, unless they have a name in the root folder too. An ISO that is cut
         # off needs its grub.cfg to report the damage.
         iso.add_hard_link(iso_old_path=iso_path, iso_new_path=f"/{Path(iso_path).name}", rr_name=base_name)
+
+
+def _align(iso: pycdlib.PyCdlib, iso_paths: Iterable[str]) -> None:
+    """Move these files to the next block of the build host's file system, so that ISOs can share their blocks.
+
+    pycdlib has no option for this. Its sectors are half as large as those blocks.
+    """
+    iso.force_consistency()
+    starts = {iso.get_record(iso_path=path).extent_location() for path in iso_paths}
+    added = 0  # sectors
+    contents = [inode for inode in iso.inodes if inode.get_data_length()]
+    for inode in sorted(contents, key=lambda inode: inode.extent_location()):
+        sector = inode.extent_location()
+        if sector in starts:
+            added += -(sector + added) % (filecopy.BLOCK // BLOCK)
+        if added:
+            iso._set_inode(inode, sector + added, 0)  # also moves the directory records and boot entries
+    for descriptor in filter(None, (iso.pvd, iso.joliet_vd)):
+        descriptor.add_to_space_size(added * BLOCK)
 
 
 def _add_bios_program(iso: pycdlib.PyCdlib) -> None:

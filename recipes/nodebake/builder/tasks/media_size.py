@@ -19,9 +19,9 @@ def check_media_size(build: Build) -> None:
     total = 2 * sum(full)  # each machine has a tarball and an ISO
     if len(full) > 1 and total > _HUGE_MEDIA_BYTES:
         text = (
-            f"the full media of {len(full)} machines need at least {amount(total, 'bytes')} in the build directory, "
-            "because each has its own copies of the payload. To write the payloads only once, set media.type: thin "
-            "(recipes/docs/reference/thin-media.md)"
+            f"the full media of {len(full)} machines need at least {amount(total, 'bytes')}, because each has its own "
+            "copies of the payload. A build directory needs less only on XFS or Btrfs. To write the payloads only "
+            "once, set media.type: thin (recipes/docs/reference/thin-media.md)"
         )
         warning = BakeWarning(Kind.HUGE_MEDIA, text)
         if not warning.matches(cluster.acknowledged_warnings):

@@ -9,6 +9,7 @@ from typing import IO
 from nodebake.builder.util.errors import BakeError
 
 CHUNK = 1 << 20  # bytes read at once
+BLOCK = 4096  # bytes; the unit in which XFS and Btrfs share data by default
 
 
 def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
@@ -25,11 +26,13 @@ def copy_range(source: IO[bytes] | FileIO, out: IO[bytes], length: int) -> None:
     out_offset = out.tell()
     copied = 0
     while copied < length:
+        # The kernel shares nothing of a range that begins inside a block, so the rest of that block is copied first.
+        to_boundary = -(out_offset + copied) % BLOCK
         try:
             count = os.copy_file_range(
                 source.fileno(),
                 out.fileno(),
-                min(length - copied, 1 << 30),
+                min(length - copied, to_boundary or 1 << 30),
                 source_offset + copied,
                 out_offset + copied,
             )

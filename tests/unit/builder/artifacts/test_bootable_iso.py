@@ -47,6 +47,24 @@ def test_an_iso_that_is_cut_off_still_has_its_boot_menu(iso: Path, tmp_path: Pat
     assert output_of("isoinfo", names, "-i", short, "-x", "/EFI/debian/grub.cfg") == "boot\n"
 
 
+@pytest.mark.parametrize("sectors", [1, 2])
+def test_large_files_begin_at_blocks_of_4096_bytes(tmp_path: Path, sectors: int) -> None:
+    contents = {"a": b"a" * 2048 * sectors, "z": b"last"}
+    large = {name: name.encode() * 262_145 for name in ("efi.img", "live/initrd", "node.tar")}
+    iso = seed.write_iso(contents | large, tmp_path / "large.iso", label=seed.LABEL, mtime=1)
+    for names in ("-R", "-J"):
+        for name, data in (contents | large).items():
+            assert output_of("isoinfo", names, "-i", iso, "-x", f"/{name}") == data.decode(), name
+    volume = iso.read_bytes()
+    assert [volume.index(data) % 4096 for data in large.values()] == [0, 0, 0]
+    start = volume.index(large["efi.img"])
+    report = output_of("xorriso", "-indev", iso, "-report_el_torito", "plain")
+    assert re.search(rf"boot img : +2 +UEFI .* {start // 2048}\n", report), report
+    partitions = json.loads(output_of("sfdisk", "--json", iso))["partitiontable"]["partitions"]
+    assert (partitions[0]["size"] * 512, partitions[1]["start"] * 512) == (len(volume), start)
+    assert int.from_bytes(volume[16 * 2048 + 80 :][:4], "little") * 2048 == len(volume)  # ECMA-119, 8.4.8
+
+
 def test_the_same_files_give_the_same_bytes(iso: Path, tmp_path: Path) -> None:
     assert write(tmp_path / "again.iso").read_bytes() == iso.read_bytes()
 

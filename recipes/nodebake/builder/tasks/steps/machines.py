@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from pathlib import Path
 
@@ -73,11 +74,15 @@ class Seeds(MachineStep):
         build.audit.seed(documents, key)
         payload = self.files.payload_of(key)
         full = key.media == "full"
-        node.write(packed, paths.tarball(key), build.secrets, payload=payload, full=full)
         contents = {**documents, **boot.contents} if boot and full else documents
-        if build.cluster.needs_passphrase(key):
-            thin = node.read(paths.tarball(key), build.secrets).thin()
-            encrypted = seed.encrypted_files(key, build.secrets, thin, payload.blobs if full else ())
-            seed.write_iso({**contents, **encrypted}, paths.seed(key), label=seed.LABEL, mtime=build.mtime)
-        else:
-            seed.write(contents, paths.tarball(key), paths.seed(key), mtime=build.mtime)
+        with ThreadPoolExecutor() as hashers:  # for the receipt
+            if build.cluster.needs_passphrase(key):
+                node.write(packed, paths.tarball(key), build.secrets, payload=payload, full=full)
+                thin = node.read(paths.tarball(key), build.secrets).thin()
+                files = {**contents, **seed.encrypted_files(key, build.secrets, thin, payload.blobs if full else ())}
+                seed.write_iso(files, paths.seed(key), label=seed.LABEL, mtime=build.mtime, hashers=hashers)
+            else:
+                tarball = node.write(
+                    packed, paths.tarball(key), build.secrets, payload=payload, full=full, hashers=hashers
+                )
+                seed.write(contents, tarball, paths.seed(key), mtime=build.mtime, hashers=hashers)
