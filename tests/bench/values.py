@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import sys
 import tempfile
 from pathlib import Path
 from statistics import median
 
-from tests.bench import measure, table
+from tests.bench import table
 from tests.bench.comparison import RESULTS
 from tests.bench.measure import Goal
 from tests.conftest import copy_project
@@ -63,7 +64,8 @@ def _build(site: BuildHost, keys: int, warnings: int) -> float:
     lines = [f"greeting: {secrets.token_hex()}x", *(f"obsolete{number}: {number}" for number in range(keys))]
     site.file.with_name("app.values.yaml").write_text("\n".join(lines))
     words = ("charts", f"cluster={site.file}", f"mirror={site.project.root / 'mirror'}")
-    seconds = measure.run(site.project.command(*words), site.project.root).processor
-    found = site.project.doit(*words).stdout.count("[unused-value:")  # an up-to-date build repeats its warnings
+    before = sum(os.times()[2:4])  # of child processes
+    found = site.project.doit(*words).stdout.count("[unused-value:")
+    seconds = sum(os.times()[2:4]) - before
     assert found == warnings, f"{found} warnings instead of {warnings}"
     return seconds
