@@ -18,6 +18,7 @@ from tests.bench import (
     footprint,
     lab_commands,
     loop,
+    media,
     models,
     plugin,
     pulls,
@@ -27,6 +28,7 @@ from tests.bench import (
     sites,
     stopwatch,
     updates,
+    values,
     volumes,
 )
 from tests.conftest import ROOT
@@ -35,6 +37,8 @@ from tests.conftest import ROOT
 BENCHMARKS = {
     "first-build": (first_build, None),
     "build": (build, "rounds"),
+    "media": (media, "rounds"),
+    "values": (values, "rounds"),
     "scale": (scale, None),
     "boot": (boot, "rounds"),
     "compare-scale": (compare_scale, "rounds"),
