@@ -13,6 +13,7 @@ from nodebake.builder.site import history, last_build
 from nodebake.builder.tasks.prepare import prepare_build
 from nodebake.builder.tasks.steps.charts import Charts
 from nodebake.builder.util.errors import BakeErrors
+from nodebake.builder.util.warning_kinds import Kind
 from tests.support.build_host import FILE, Host
 from tests.support.chart_site import (
     ADMISSION,
@@ -29,6 +30,7 @@ from tests.support.chart_site import (
     service,
 )
 from tests.support.charts import job
+from tests.support.receipts import send
 
 pytestmark = pytest.mark.built  # they need helm
 KEY = bytes(32)
@@ -164,6 +166,42 @@ def test_a_new_release_keeps_the_labels_of_another_charts_namespace(site: Noting
     site.chart("new")
     site.entries[-1] = site.entries[-1].replace("namespace: app", "namespace: team")
     site.compare("pod-security:Deployment/team/a")
+
+
+def test_a_receipt_ends_a_rejected_upgrade_but_hides_no_abandoned_claim(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("nodebake.builder.tasks.steps.charts.native_programs", lambda *_: site.programs)
+    label = "{{ .Values.label }}"
+    site.chart("web", deployment("web", selector=label, label=label))
+    host = Host(site.folder)
+    file = host.file("ha.yaml", f"{FILE}helmCharts: [{site.entries[0]}]\nextraObjects: [own.yaml]\n")
+
+    def warnings(name: str, *, has_database: bool = True) -> set[str]:
+        database = (
+            "apiVersion: apps/v1\nkind: StatefulSet\n"
+            f"metadata: {{name: {name}}}\n"
+            "spec:\n"
+            "  selector: {matchLabels: {a: db}}\n"
+            "  template: {metadata: {labels: {a: db}}, spec: {containers: [{name: db, image: db}]}}\n"
+            "  volumeClaimTemplates:\n"
+            "    - metadata: {name: data}\n"
+            "      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}\n"
+        )
+        host.file("own.yaml", database if has_database else item("ConfigMap", "a"))
+        host.file("web", f"label: {name}")
+        build = host.create_build(file)
+        prepare_build(build, is_update=True)
+        Charts(build).run(None)
+        history.recorded(build)
+        last_build.record(build, [], lambda _: pytest.fail("no machine was built"))
+        found = {warning.kind for warning in build.host.progress.warning_log.entries}
+        return found & {Kind.REJECTED_UPGRADE, Kind.ABANDONED_CLAIM}
+
+    assert warnings("old") == set()
+    assert warnings("new", has_database=False) == {Kind.REJECTED_UPGRADE}
+    send(host.create_build(file), 2)
+    assert warnings("new") == {Kind.ABANDONED_CLAIM}
 
 
 def test_a_rejected_upgrade_stays_until_the_base_has_the_change(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
