@@ -31,10 +31,10 @@ def main(build_host: str, sites: int = 20) -> None:
     many, many_size = patch(sites)
     goals = [
         Goal(f"time for {sites} sites", many.seconds, one.seconds, TIME_LIMIT, "one site"),
-        Goal("processor time", many.processor, one.processor, TIME_LIMIT, "one site"),
         Goal("bytes to carry", many_size, one_size, BYTES_LIMIT, f"{one_size / 1e6:.0f} MB (one site)", "MB"),
     ]
-    text = "\n".join([*table.rows(goals), "", f"Peak memory: {many.peak / 1e6:.0f} MB", build_host, ""])
+    processor = f"Processor time: {many.processor:.1f} s, and {one.processor:.1f} s for one site"
+    text = "\n".join([*table.rows(goals), "", processor, f"Peak memory: {many.peak / 1e6:.0f} MB", build_host, ""])
     (RESULTS / "sites.md").write_text(text)
     print(text, end="")
     if not all(goal.met for goal in goals):

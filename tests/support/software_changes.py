@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Sequence
@@ -14,6 +15,7 @@ from nodebake.agent.install import changes
 from nodebake.agent.install.artifact import files_below
 from nodebake.builder.sources.cache import Cache
 from nodebake.builder.sources.records import read_fetched
+from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol.archive import Archive, read_manifest
 from nodebake.protocol.manifest import parse
@@ -62,12 +64,13 @@ def release_patch(host: BuildHost, name: str, mirror: Path, lock: StateFile | No
     digests = {}
     for file in read_fetched(host.build / "binaries/amd64.json"):
         if file.origin.component == name:
-            content = file.path.read_bytes() + version.encode()
             url = release["url"].format(version=version, arch="amd64", file=file.name)
             target = mirror / url.removeprefix("https://")
             target.parent.mkdir(parents=True, exist_ok=True)
-            target.write_bytes(content)
-            digests[file.name] = hashlib.sha256(content).hexdigest()
+            shutil.copyfile(file.path, target)  # a binary in memory would count as the peak of later commands
+            with target.open("ab") as binary:
+                binary.write(version.encode())
+            digests[file.name] = hash_file(target)
     release["sha256"]["amd64"] = digests.get(name, digests)
     path.write_text(yaml.safe_dump(components, sort_keys=False))
     lock = lock or host.project.lock(host.name)
