@@ -7,7 +7,6 @@ that has them at such a position. The bytes are the same on every file system.
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,7 +21,6 @@ from nodebake.protocol.image_archive import parts_at
 from nodebake.protocol.image_files import Span
 
 _HASHED_AT_ONCE = 256 << 10  # bytes; they stay in the processor's cache
-_SYNC_FILE_RANGE_WRITE = 2  # sync_file_range(2)
 
 
 class Extent(NamedTuple):
@@ -81,7 +79,6 @@ def write(pieces: Sequence[Piece], target: Path, hashers: Executor | None = None
                 if (earlier := _first_copy(content)) is None:
                     new_copies[content] = Extent(target, out.tell(), piece.size)
                 copy([earlier or piece], out)
-                _start_writeback(out)
             elif isinstance(piece, bytes) and len(piece) >= filecopy.BLOCK and piece == bytes(len(piece)):
                 out.seek(len(piece), os.SEEK_CUR)  # leave a hole: each of thousands of thin ISOs begins with zeros
             else:
@@ -98,12 +95,6 @@ def write(pieces: Sequence[Piece], target: Path, hashers: Executor | None = None
 
     if digest:
         digest.add_done_callback(remember)
-
-
-def _start_writeback(out: IO[bytes]) -> None:
-    """Let the disk work while the build continues, so that the sync at its end is short. That sync reports errors."""
-    whole_file = (ctypes.c_int64(0), ctypes.c_int64(0))
-    ctypes.CDLL(None).sync_file_range(out.fileno(), *whole_file, _SYNC_FILE_RANGE_WRITE)
 
 
 def _first_copy(content: _Content) -> Extent | None:
