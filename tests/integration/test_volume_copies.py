@@ -570,6 +570,7 @@ def test_another_installation_and_an_earlier_key_write_nothing(disk_site: Site) 
 def test_the_copies_of_0_4_keep_their_place_also_after_a_rollback(disk_site: Site) -> None:
     site = disk_site
     directory = site.claim("shop/files")
+    uid = site.plane.admin.call("GET", "/api/v1/namespaces/shop/persistentvolumeclaims/files")["metadata"]["uid"]
 
     def copy_as_0_4(number: int) -> str:
         with backup_target.attached(site.system) as target:
@@ -577,7 +578,7 @@ def test_the_copies_of_0_4_keep_their_place_also_after_a_rollback(disk_site: Sit
             if number == 1:
                 destination.run("init")
             archive = subprocess.check_output(["tar", "-C", directory, "-c", "."])
-            tags = {"claim": "shop/files", "kind": "idle-files", "run": str(number)}
+            tags = {"claim": "shop/files", "uid": uid, "kind": "idle-files", "run": str(number)}
             return destination.save([archive], "shop_files.tar", tags)
 
     def choice_of_0_4(copy_id: str = "") -> str:
