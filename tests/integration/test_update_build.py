@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 from contextlib import AbstractContextManager
+from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 
@@ -15,8 +16,10 @@ from nodebake.agent.host.files import write_atomic
 from nodebake.agent.host.system import System
 from nodebake.agent.update.bundle import Bundle, open_bundle
 from nodebake.builder.credentials.encryption import ENCRYPTED
+from nodebake.builder.site import history_file
 from nodebake.protocol import paths
 from nodebake.protocol.archive import read_manifest
+from nodebake.protocol.receipt import Receipt
 from nodebake.protocol.update_round import UpdateRound
 from tests.conftest import Project, copy_project
 from tests.support import stores
@@ -111,7 +114,12 @@ def test_an_update_has_only_the_blobs_that_the_machines_lack(rebaking: Project) 
     assert bundled_blobs(rebaking) == ["role"]
     rebaking.doit("rekey", "control-1")
     assert bundled_blobs(rebaking) == ["role"], "the first bundle may never have left the build host"
-    assert bundled_blobs(rebaking, "since=2") == []
+    signed = history_file.read(rebaking.clusters / "ha.history")
+    assert signed
+    second = signed.history.records[1].generation
+    receipt = Receipt("ha", signed.cluster_id, datetime.now(UTC), second, is_finished=True, base=second)
+    write_atomic(rebaking.root / "stick/ha-receipt.json", receipt.to_json())
+    assert bundled_blobs(rebaking, "receipts=stick") == []
     everything = bundled_blobs(rebaking, "include=all")
     assert set(OS_FILES) < set(everything) and list(map(everything.count, ("debian", "agent", "kubelet"))) == [2, 1, 1]
 
