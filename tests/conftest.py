@@ -33,7 +33,7 @@ from nodebake.builder.sources.records import read_fetched
 from nodebake.builder.util.locks import locked
 from nodebake.builder.util.progress import Lines
 from nodebake.builder.util.statefile import StateFile
-from tests.support import results, samples, seeds
+from tests.support import samples, seeds
 from tests.support.cache import DOWNLOADS, TEST_CACHE
 from tests.support.needs import programs_required, require
 
@@ -89,13 +89,10 @@ def _reset_agent_logging() -> Generator[None]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--update-golden", action="store_true", help="write tests/golden and the reference of commands")
-    parser.addoption("--record", action="store_true", help="record passes of long tests in tests/lab/results.md")
+    parser.addoption("--update-golden", action="store_true", help="write tests/golden and the manual's generated text")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.option.record:
-        config.pluginmanager.register(results.Recorder())
     config.option.loadscopereorder = False  # xdist would leave files with a few slow tests for the end
     gc.set_threshold(50_000)  # with Python's default, collections take a tenth of pytest's own processor time
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import yaml
 
-from tests.support.runbook import DOCS
+from tests.support import runbook
 
 TESTS = Path(__file__).parent
-MODEL = (DOCS / "explanation" / "threat-model.md").read_text()
+MODEL = runbook.section("threat-model")
 PROOFS: dict[str, list[str]] = yaml.safe_load((TESTS / "threat_model.yaml").read_text())
 
 
@@ -55,4 +55,4 @@ def test_every_attack_has_a_remaining_risk_and_a_test() -> None:
 
 
 def test_the_readme_links_to_it() -> None:
-    assert "(recipes/docs/explanation/threat-model.md)" in (TESTS.parent / "README.md").read_text()
+    assert "(.github/THREAT-MODEL.md)" in (TESTS.parent / "README.md").read_text()

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from nodebake.builder.util.installation import PACKAGE, RECIPES
+from nodebake.builder.util.installation import PACKAGE
 from nodebake.builder.util.warning_kinds import Group, Kind
 from nodebake.builder.util.warnings import BakeWarning
-from tests.support import warning_reference
 
 # A name of each kind of 0.4.0, and the names of the same problem today. "-" stands for a deleted warning.
 NAMES = """
@@ -91,13 +90,6 @@ TODAY = {old: new or [old] for old, *new in map(str.split, NAMES.strip().splitli
 def named(name):
     kind, _, subject = name.partition(":")
     return BakeWarning.from_json([kind, "", subject])
-
-
-def test_the_reference_of_warnings_is_current(request):
-    page = RECIPES / "docs/reference/warnings.md"
-    if request.config.getoption("--update-golden"):
-        page.write_text(warning_reference.page())
-    assert page.read_text() == warning_reference.page(), f"run: pytest --update-golden {__file__}"
 
 
 def test_at_most_45_kinds_let_a_build_pass():

@@ -1,4 +1,4 @@
-# The tests for each section of recipes/docs/explanation/threat-model.md. Paths are relative to this directory.
+# The tests for each section of .github/THREAT-MODEL.md. Paths are relative to this directory.
 
 A worker's ISO is stolen:
   - lab/test_stolen.py::test_a_stolen_iso_gives_the_access_of_one_worker_until_it_is_denied

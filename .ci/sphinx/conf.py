@@ -8,7 +8,7 @@ project = html_title = "Nodebake"
 root_doc = "recipes/docs/README"
 include_patterns = ["README.md", "project/*.md", "recipes/docs/**", "tests/bench/README.md"]
 extensions = ["myst_parser"]
-myst_heading_anchors = 4
+myst_heading_anchors = 5
 highlight_language = "text"
 smartquotes = False  # would turn --flag into a dash
 html_theme = "furo"
@@ -18,7 +18,6 @@ html_use_index = False
 html_static_path = ["tables.css"]
 html_css_files = ["tables.css"]
 
-RUNBOOK = "recipes/docs/runbook/README"
 LISTED_LINK = re.compile(r"^- \[(.+?)\]\((\S+)\.md\)", re.MULTILINE)
 TEST_LINK = re.compile(r"\[([^]]+)\]\([./]*(tests/(?:frozen|lab)/\w+\.md)[^)]*\)")
 
@@ -36,18 +35,6 @@ def toctree(entries: list[str], *options: str) -> str:
     return "\n".join(["", "```{toctree}", *options, "", *entries, "```", ""])
 
 
-def group_page(heading: str) -> str:
-    return re.sub(r"\W+", "-", f"group {heading.lower()}")
-
-
-def write_group_pages(app: Sphinx) -> None:
-    """Add a page for each runbook group to the copy that .ci/docs builds, because the sidebar nests only pages."""
-    index = app.srcdir / f"{RUNBOOK}.md"
-    for heading, entries in groups(index.read_text()).items():
-        text = f"---\nnosearch: true\n---\n# {heading}\n{toctree(entries, ':maxdepth: 1')}"
-        index.with_stem(group_page(heading)).write_text(text)
-
-
 def name_test_file(link: re.Match[str]) -> str:
     """Replace a link to a page about tests, which is not on the site, with its path."""
     text, path = link.groups()
@@ -60,11 +47,8 @@ def prepare_page(app: Sphinx, name: str, source: list[str]) -> None:
     if name == root_doc:
         for heading, entries in groups(text).items():
             text += toctree(entries, ":hidden:", f":caption: {heading}")
-    elif name == RUNBOOK:
-        text += toctree([group_page(heading) for heading in groups(text)], ":hidden:")
     source[0] = text
 
 
 def setup(app: Sphinx) -> None:
-    app.connect("builder-inited", write_group_pages)
     app.connect("source-read", prepare_page)

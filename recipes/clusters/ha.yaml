@@ -1,5 +1,5 @@
 # Three control planes, which also run etcd, and three workers. Each worker has a load balancer for the API servers.
-# recipes/docs/reference/cluster-file.md explains every key.
+# recipes/docs/cluster-file.md explains every key.
 apiVersion: nodebake/v1
 name: ha
 machineNetwork:

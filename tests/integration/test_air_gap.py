@@ -33,7 +33,7 @@ from tests.support.cluster_files import edit
 from tests.support.doit_runs import last_bundle
 
 pytestmark = [pytest.mark.built, pytest.mark.long, pytest.mark.needs("root", "faketime")]
-STEPS = {step.number: step for step in runbook.steps("../how-to/build-inside-the-air-gap")}
+STEPS = {step.number: step for step in runbook.steps("build-inside-the-air-gap")}
 UID = max(user.pw_uid for user in pwd.getpwall() if user.pw_uid < 60000) + 1000
 PASSWORD = "password-of-the-connected-host"
 CHART = "helmCharts: [{name: podinfo, namespace: default, repo: 'https://charts.example', chart: podinfo, version: %s}]"

@@ -57,10 +57,10 @@ def visit(url: str) -> str:
     return page.stdout
 
 
-def test_the_start_page_has_the_runbook_in_groups_in_its_navigation(site: str) -> None:
-    group = visit(site).partition(">The API is down or data is lost</a>")[2].partition("</ul>")[0]
-    assert re.search(r'toctree-l3"><a [^>]*href="runbook/recover-etcd.html"', group)
-    assert "add-a-worker" not in group
+def test_the_start_page_has_the_pages_in_groups_in_its_navigation(site: str) -> None:
+    group = visit(site).partition('"caption-text">Repairs<')[2].partition("</ul>")[0]
+    assert 'href="recover-etcd.html"' in group
+    assert "add-and-remove-machines" not in group
 
 
 @pytest.mark.usefixtures("site")
@@ -83,15 +83,15 @@ def test_no_table_is_cut_off(site: str, module_path: Path) -> None:
     assert re.findall(r'data-cut-off="(.*?)"', visit(f"{site}/tables.htm")) == [""]
 
 
-def test_search_puts_the_upgrade_guide_first(site: str) -> None:
+def test_search_puts_the_page_about_updates_first(site: str) -> None:
     results = visit(f"{site}/search.html?q=upgrade+kubernetes").partition('id="search-results"')[2]
-    assert "how-to/upgrade-kubernetes.html" in re.findall(r'href="(.*?)"', results)[0]
+    assert "update-the-cluster.html" in re.findall(r'href="(.*?)"', results)[0]
 
 
 def test_search_finds_the_page_for_a_symptom(site: str) -> None:
     results = visit(f"{site}/search.html?q=DiskPressure").partition('id="search-results"')[2]
-    assert "runbook/free-up-disk-space.html" in results
-    assert "runbook/recover-etcd.html" not in results
+    assert "fix-a-node.html" in results
+    assert "recover-etcd.html" not in results
 
 
 def test_a_request_to_another_host_is_noticed(site: str) -> None:

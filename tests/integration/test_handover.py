@@ -32,7 +32,7 @@ from tests.support.cluster_files import SMALL
 from tests.support.doit_runs import artifacts_of, tasks_in
 
 pytestmark = pytest.mark.needs("openssl")
-COPY, KEY, LIST, FILES, ADDED = (step for step in runbook.steps("../how-to/hand-over-media") if step.commands)
+COPY, KEY, LIST, FILES, ADDED = (step for step in runbook.steps("hand-over-and-verify-media") if step.commands)
 SEED = "seeds/worker-1.iso"
 SBOM = "os/amd64.cdx.json"
 SIGN = (

@@ -1,4 +1,4 @@
-"""Compare a node with what other projects expect of it (reference/host-paths.md). None of them runs here."""
+"""Compare a node with what other projects expect of it (networks.md). None of them runs here."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.compact_json import Object
 from nodebake.builder.util.portable_yaml import LOADER
-from tests.support import samples, upstream
+from tests.support import runbook, samples, upstream
 from tests.support.rendered import texts
-from tests.support.runbook import REFERENCE
 
 BARE = samples.ha(pod_network="none")
 CONTAINERD = "/etc/containerd/config.toml"
@@ -45,7 +44,7 @@ def pods_of(name: str) -> list[Object]:
 
 def documented(heading: str) -> set[str]:
     """Return the paths in one section of the reference."""
-    section = (REFERENCE / "host-paths.md").read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    section = runbook.section("host-paths").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return set(re.findall(r"`(/[^`]+)`", section))
 
 

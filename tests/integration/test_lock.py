@@ -61,7 +61,7 @@ def test_all_dependencies_are_locked_within_their_ranges() -> None:
     assert len({dependency.name for dependency in closure}) > 20
     for dependency in closure:
         name = canonicalize_name(dependency.name)
-        assert name in lock, f"{name} is not locked: renew the lock (recipes/docs/reference/dependencies.md)"
+        assert name in lock, f"{name} is not locked: renew the lock (.github/INTERNALS.md)"
         assert dependency.specifier.contains(lock[name][0]), f"{dependency} is required, {lock[name][0]} is locked"
         assert dependency.specifier.contains(version(name)), f"{name} is installed in a version outside of {dependency}"
 

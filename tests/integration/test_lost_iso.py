@@ -39,7 +39,7 @@ from tests.support.certificates import Pair, Refused, embedded, handshake
 
 pytestmark = pytest.mark.slow
 
-PAGE = "revoke-a-control-plane-iso"
+PAGE = "revoke-a-control-planes-iso"
 LOST = "control-3"
 NOW = datetime.now(UTC)
 AGE_HEADER = b"age-encryption.org/v1\n"
@@ -231,7 +231,7 @@ def test_each_secret_file_is_attacked_here_or_listed_for_the_operator(cluster: C
     private |= {file.path for file in files if re.search(rb"PRIVATE KEY|AGE-SECRET", file.data or b"")}
     locations = [location for kind in secret_placement.TABLE for location in kind.locations]
     possible = {location.path for location in locations if location.holder in ("control-plane", "etcd-member")}
-    listed = re.findall(r"`(/[\w./-]+)`", (runbook.RUNBOOK / f"{PAGE}.md").read_text())
+    listed = re.findall(r"`(/[\w./-]+)`", runbook.section(PAGE))
     assert (private | possible) - WITHOUT_SECRET == {*ATTACKS, *listed}
 
 

@@ -212,7 +212,7 @@ def test_a_webhook_that_blocks_the_rollouts_config_map_has_a_remedy_in_the_runbo
             time.sleep(0.2)
         pytest.fail(outcome)
 
-    page = pytestconfig.rootpath / "recipes/docs/runbook/the-update-went-wrong.md"
+    page = pytestconfig.rootpath / "recipes/docs/roll-back.md"
     [exemption] = re.findall("`(matchConditions: .*?)`", page.read_text())
     configurations = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
     webhook = {

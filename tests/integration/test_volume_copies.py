@@ -44,12 +44,11 @@ from nodebake.protocol.errors import AgentError, UsageError
 from nodebake.protocol.exit_codes import ExitCode
 from tests.lab.outside import Host
 from tests.lab.previous_release import PREVIOUS
-from tests.support import backup_programs, s3, samples, volume_nodes
+from tests.support import backup_programs, runbook, s3, samples, volume_nodes
 from tests.support.copy_site import Site, mounted
 from tests.support.generations import target_after
 from tests.support.layout import on_loopback
 from tests.support.plane import Stand, begun, eventually, is_ready
-from tests.support.runbook import RUNBOOK
 
 pytestmark = [pytest.mark.built, pytest.mark.needs("root", "ip", "nft", "age")]
 long = pytest.mark.long
@@ -162,7 +161,7 @@ def test_a_run_saves_a_namespace_as_one_moment_that_plain_programs_can_read(disk
         saved = objects.load(target, moment.objects).items
     assert ("PersistentVolumeClaim", "files") in [(item["kind"], item["metadata"]["name"]) for item in saved]
 
-    page = (RUNBOOK / "back-up-volumes.md").read_text()
+    page = runbook.section("back-up-volumes")
     script = "".join(re.findall(r"```sh\n((?:age|export) .*?)```", page, re.DOTALL))
     script = script.replace("/mnt/backups/CLUSTER", str(site.top)).replace("CLAIM-UID", files.uid)
     environment = {"PATH": f"{site.system.path(str(paths.PROGRAMS))}:/usr/bin:/bin", "HOME": str(site.folder)}

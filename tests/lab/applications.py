@@ -13,11 +13,10 @@ import tarfile
 from pathlib import Path
 
 from nodebake.builder.model.resources import resource
-from nodebake.builder.util.installation import PROJECT
 from nodebake.protocol.image_names import containerd_name
 from tests.lab import rootfs
 from tests.lab.workload import write_image
-from tests.support import upstream
+from tests.support import runbook, upstream
 
 PODINFO_CHART = "charts/podinfo-6.9.2.tgz"
 CERT_MANAGER_CHART = "charts/cert-manager-v1.11.5.tgz"
@@ -98,7 +97,7 @@ def kube_router(folder: Path) -> None:
 
 def multus(folder: Path) -> None:
     """Write the thin plug-in of Multus, with the arguments from the page on host paths."""
-    page = (PROJECT / "recipes/docs/reference/host-paths.md").read_text()
+    page = runbook.section("host-paths")
     arguments = "".join(f"        - {argument}\n" for argument in re.findall(r"(?m)^\| `(--\S+)`", page))
     first_argument = '        - "--multus-conf-file=auto"\n'
     manifest = upstream.file("manifests/multus-v4.3.0.yaml").read_text()

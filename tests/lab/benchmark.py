@@ -17,7 +17,7 @@ from nodebake.builder.util.locks import locked
 from tests.lab.container import Container
 from tests.lab.lab import Lab
 from tests.lab.scenario import report
-from tests.support.runbook import REFERENCE
+from tests.support import runbook
 
 PROFILE = "cis-1.12"
 _MODULE = "github.com/aquasecurity/kube-bench@v0.15.6"
@@ -50,7 +50,7 @@ def assert_explained(
 ) -> Counter[str]:
     """Run kube-bench on a machine, and return the number of checks for each result.
 
-    Assert that no check fails or is skipped, and that hardening.md explains exactly the checks that warn.
+    Assert that no check fails or is skipped, and that security.md explains exactly the checks that warn.
 
     selects: returns whether to consider a check; all by default
     """
@@ -66,8 +66,8 @@ def assert_explained(
 
 
 def explained_checks() -> set[str]:
-    """Return the checks that hardening.md explains: those for which kube-bench warns on Nodebake's machines."""
-    return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", (REFERENCE / "hardening.md").read_text(), re.MULTILINE))
+    """Return the checks that security.md explains: those for which kube-bench warns on Nodebake's machines."""
+    return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", runbook.section("hardening"), re.MULTILINE))
 
 
 def obtain(folder: Path = LAB / "kube-bench") -> Path:

@@ -11,7 +11,7 @@ from pathlib import Path
 from nodebake.builder.lab import host
 from tests.lab import rootfs
 from tests.lab.machine import Machine
-from tests.support.runbook import REFERENCE
+from tests.support import runbook
 
 _FOLDER = "/run/openscap"  # on the machine
 _CONTENT = "ssg-debian13-ds.xml"
@@ -45,7 +45,7 @@ def assert_explained(results: Mapping[str, str]) -> None:
     count = Counter(results.values())
     assert count["pass"] >= 200, f"most rules did not apply: {count}"
     failed = {rule for rule, result in results.items() if result not in ("pass", "notapplicable")}
-    page = (REFERENCE / "cis-debian.md").read_text().partition("## Rules that fail")[2]
+    page = runbook.section("cis-benchmark-for-debian-13").partition("## Rules that fail")[2]
     always, _ = page.split("## Rules that depend on the machine")
     explained = {rule for pattern in _patterns(page) for rule in matching(failed, pattern)}
     unexplained = {rule: results[rule] for rule in sorted(failed - explained)}

@@ -1,4 +1,4 @@
-"""An operator who follows pages of the runbook in the lab, and types only what the page says."""
+"""An operator who follows the manual in the lab, and types only what it says."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ Action = Callable[[], object] | None
 
 @dataclass(frozen=True)
 class Procedure:
-    """A page of the runbook, and what the operator needs to follow it.
+    """A section of the manual, and what the operator needs to follow it.
 
     Attributes:
-        page: The name of the page's file, without .md.
+        section: The anchor of its heading.
         words: The values of placeholders such as NAME. ANSWER replaces the `y` that is typed on a machine.
         by_hand: The action for each step without commands, by the step's number. None means that nothing is left to do.
         machine: The machine for steps that are neither for the build host nor for the workstation.
     """
 
-    page: str
+    section: str
     words: Mapping[str, str] = field(default_factory=dict)
     by_hand: Mapping[int, Action] = field(default_factory=dict)
     machine: str = "control-1"
@@ -40,22 +40,22 @@ class Procedure:
 
 @dataclass
 class Operator:
-    """Without `has_plugin`, the operator logs in for each `kubectl nodebake`, as the runbook's index allows."""
+    """Without `has_plugin`, the operator logs in for each `kubectl nodebake`, as the manual allows."""
 
     lab: Lab
     project: Project
     has_plugin: bool = False
 
-    def follow(self, page: str, machine: str = "control-1", by_hand: Mapping[int, Action] = {}, **words: str) -> str:
-        """Do all steps of a page, and return the output. Procedure describes the arguments."""
-        return self.follow_together(Procedure(page, words, by_hand, machine))
+    def follow(self, section: str, machine: str = "control-1", by_hand: Mapping[int, Action] = {}, **words: str) -> str:
+        """Do all steps of a section, and return the output. Procedure describes the arguments."""
+        return self.follow_together(Procedure(section, words, by_hand, machine))
 
     def follow_together(self, *procedures: Procedure) -> str:
-        """Follow pages with one update of the cluster for all of them, and return the output."""
+        """Follow sections with one update of the cluster for all of them, and return the output."""
         outputs = []
         remaining: list[tuple[Procedure, list[runbook.Step]]] = []
         for procedure in procedures:
-            steps = runbook.steps(procedure.page)
+            steps = runbook.steps(procedure.section)
             for index, step in enumerate(steps):
                 if step.text.startswith("[Update the cluster]"):
                     remaining.append((procedure, steps[index + 1 :]))

@@ -117,7 +117,7 @@ NETWORK_CLIENTS = Root(
 STATIC_TOOLS = Root(("bash-static", "busybox-static", "catatonit"), (*_OPTIONS, "--variant=extract"))
 OPENSCAP = Root(("openscap-scanner",), (*_OPTIONS, "--variant=extract"))
 # Debian 13's own package is older than the CIS benchmark for Debian 13.
-# When Debian replaces this version, update it together with recipes/docs/reference/cis-debian.md.
+# When Debian replaces this version, update it together with .github/AUDITING.md.
 SCAP_CONTENT = Root(("ssg-debian=0.1.82-*",), (*_OPTIONS, "--variant=extract"), "forky")
 
 

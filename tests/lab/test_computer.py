@@ -7,11 +7,12 @@ import shlex
 
 import pytest
 
-from tests.conftest import ROOT, Project
+from tests.conftest import Project
 from tests.lab.computer import PYTHON, Computer
 from tests.lab.lab import Lab
 from tests.lab.scenario import BOOT, Baker, report
 from tests.lab.virtual import USER
+from tests.support import runbook
 from tests.support.samples import two_machines
 
 pytestmark = pytest.mark.vm
@@ -38,7 +39,7 @@ losetup; find /sys/fs/cgroup -name 'nodebake*'
 
 
 def build_tutorial(project: Project) -> None:
-    [words] = re.findall(r"doit new \. (.+)", (ROOT / "recipes/docs/tutorial.md").read_text())
+    [words] = re.findall(r"doit new \. (.+)", runbook.section("tutorial-your-first-cluster"))
     project.doit("new", "tutorial", *words.split())
     (project.root / "tutorial/tutorial.yaml").rename(project.clusters / "tutorial.yaml")
     project.remember("tutorial")

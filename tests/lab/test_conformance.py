@@ -1,4 +1,4 @@
-"""Run Kubernetes' conformance tests on containers. recipes/docs/reference/conformance.md has the results."""
+"""Run Kubernetes' conformance tests on containers. recipes/docs/limits.md has the results."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from tests.lab import conformance_images
 from tests.lab.lab import Lab
 from tests.lab.scenario import Baker, install, report, switched_on
 from tests.lab.updates import carry
-from tests.support import upstream
-from tests.support.runbook import REFERENCE
+from tests.support import runbook, upstream
 
 pytestmark = pytest.mark.timeout(3 * 3600)  # the first run compiles the tests
 
@@ -106,7 +105,7 @@ def explained_failures(lab: Lab) -> list[str]:
     """Return a part of the title of each spec that may fail. No spec may fail if the lab can limit resources."""
     if lab.machine("worker-1").run("cat /sys/fs/cgroup/cgroup.controllers").stdout.split():
         return []
-    section = (REFERENCE / "conformance.md").read_text().partition("## Failures")[2].partition("\n## ")[0]
+    section = runbook.section("kubernetes-conformance").partition("## Failures")[2].partition("\n## ")[0]
     return re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE)
 
 

@@ -22,10 +22,11 @@ from tests.lab import rootfs
 from tests.lab.scenario import Baker
 from tests.lab.server import FAILURES, START, Server, alone
 from tests.lab.virtual import qemu_command
+from tests.support import runbook
 
 pytestmark = pytest.mark.vm
 
-PAGE = Path(__file__).parents[2] / "recipes/docs/how-to/boot-an-iso-in-qemu.md"
+PAGE = runbook.section("boot-an-iso-in-qemu")
 REFUSALS = (*FAILURES, "Nodebake: cannot", "Login incorrect")
 PASSWORD = "correct horse"
 
@@ -134,7 +135,7 @@ def test_the_second_port_has_all_prompts_and_the_password_needs_no_network(bake:
 
 
 def test_the_documented_qemu_command_installs_a_machine(bake: Baker) -> None:
-    [commands] = map(textwrap.dedent, re.findall(r"(?s)```\w+\n(.*?) *```", PAGE.read_text()))
+    [commands] = map(textwrap.dedent, re.findall(r"(?s)```\w+\n(.*?) *```", PAGE))
     bake.project.remember("single")
     bake.project.doit("cluster=recipes/clusters/single.yaml")
     password = bake.project.doit("reveal", "only", "cluster=recipes/clusters/single.yaml").stdout.split()[-1]

@@ -7,7 +7,7 @@ import pytest
 from tests.lab.etcd_machine import REFUSALS, etcdctl
 from tests.lab.scenario import Baker
 from tests.lab.server import alone
-from tests.support.runbook import RUNBOOK
+from tests.support import runbook
 
 pytestmark = pytest.mark.vm
 
@@ -31,7 +31,7 @@ def test_etcd_writes_and_restarts_on_a_full_disk(bake: Baker) -> None:
         machine.expect("reserving 7.", failures=REFUSALS)  # a quarter of the grown file system
         machine.expect("is up and healthy", failures=REFUSALS)
         machine.run(f"fstrim --all; {HAS_NO_HOLES}")
-        enlarge = (RUNBOOK / "free-up-disk-space.md").read_text().rpartition("```sh\n")[2].partition("```")[0]
+        enlarge = runbook.section("free-up-disk-space").rpartition("```sh\n")[2].partition("```")[0]
         machine.run(f"set -e\n{enlarge.replace('SIZE', '10G')}{HAS_NO_HOLES}")
         assert int(machine.run("df --output=size -B1 /var/lib/etcd | tail -1").stdout) > 9 << 30
 

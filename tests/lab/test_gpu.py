@@ -19,17 +19,16 @@ from tests.lab import checks, nvidia, updates, workload
 from tests.lab.lab import Lab
 from tests.lab.machine import Machine
 from tests.lab.scenario import BOOT, CLUSTERS, Baker, Debian13, install, report, run_steps, switched_on, wait_healthy
-from tests.support import upstream
+from tests.support import runbook, upstream
 from tests.support.charts import publish_helm
 from tests.support.doit_runs import last_bundle
-from tests.support.runbook import DOCS
 
 CLUSTER = "gpu"
 CONTROL_PLANE = "control-1"
 WORKER = "gpu-1"
 MODEL = "lab.local/model:1"
 MODEL_BYTES = 150_000_000
-PAGE = (DOCS / "how-to/use-gpus.md").read_text()
+PAGE = runbook.section("use-nvidia-gpus")
 KEYS, VALUES, POD = map(dedent, re.findall(r"(?s)```yaml\n(.*?) *```", PAGE))
 _, CHECK = map(dedent, re.findall(r"(?s)```sh\n(.*?) *```", PAGE))
 

@@ -1,4 +1,4 @@
-"""Move a cluster to another network, as runbook/move-a-cluster.md says, with the real netplan and systemd-networkd."""
+"""Move a cluster to another network, as maintain.md says, with the real netplan and systemd-networkd."""
 
 from __future__ import annotations
 

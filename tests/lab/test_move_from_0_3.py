@@ -33,7 +33,7 @@ from tests.support.doit_runs import last_bundle
 
 OLD = RELEASES["0.3.0"]
 CLUSTER = "lifecycle"
-PAGE = "../how-to/move-from-0.3"
+PAGE = "move-a-cluster-from-03-to-04"
 WORKER = "worker-1"
 BACKUPS = "/mnt/backups"
 KEYS = (

@@ -230,7 +230,7 @@ def test_the_iso_of_the_only_control_plane_is_revoked(bake: Baker) -> None:
             apply(operator, "control-1")
 
         by_hand = {1: None, 3: apply_tarball, 7: None, 8: None}
-        output = operator.follow("revoke-a-control-plane-iso", by_hand=by_hand, NAME="control-1")
+        output = operator.follow("revoke-a-control-planes-iso", by_hand=by_hand, NAME="control-1")
 
         assert "logged in" in plane.run(use_stolen_config, check=False).stderr
         assert plane.read("/root/machine.pem") != plane.read(paths.MACHINE_CERTIFICATE)

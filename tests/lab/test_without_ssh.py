@@ -46,7 +46,7 @@ def update_from_pieces(operator: Operator) -> None:
     assert max(file.stat().st_size for file in lab.folder.glob("blobs/*")) == 2_000_000
     machine.wait(lambda: machine.run("nodebake status --cluster"), BOOT, "the cluster is healthy")
     assert releases(lab) != built_releases(lab)
-    output = operator.follow("../how-to/operate-without-ssh", FILE=last_bundle(lab.build).name)
+    output = operator.follow("operate-the-cluster-without-ssh", FILE=last_bundle(lab.build).name)
     assert "uploading: 100%" in output and "doit update since=" in output, output
     assert releases(lab) == built_releases(lab)
     wait_healthy(machine)

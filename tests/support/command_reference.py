@@ -1,6 +1,6 @@
-"""Generate the reference pages of `doit` and `nodebake` from the code.
+"""Generate the reference of `doit` and `nodebake` from the code.
 
-The pages do not use argparse's own help, whose text depends on the version of Python and on the terminal's width.
+It does not use argparse's own help, whose text depends on the version of Python and on the terminal's width.
 """
 
 from __future__ import annotations
@@ -16,27 +16,26 @@ from nodebake.builder.commands.table import ARGUMENTS, COMMANDS, tasks
 
 ROOT = Path(__file__).parents[2]
 FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"
-NOTICE = "<!-- Generated from the code. To write this page again: pytest --update-golden tests/test_documents.py -->"
 
 
-def doit_page() -> str:
-    """Return recipes/docs/reference/doit.md."""
+def doit() -> str:
+    """Return the section about `doit`."""
     paragraphs = [
-        NOTICE,
-        "# `doit`",
+        "## `doit`",
         "[doit](https://pydoit.org) is a build tool like make: it builds only what has changed. Run it on the build\n"
-        "host, in [your site](site.md) or in Nodebake's checkout. `doit --version` shows Nodebake's version.",
+        "host, in [your site](install.md#site-directory) or in Nodebake's checkout.\n"
+        "`doit --version` shows Nodebake's version.",
         "```text\n.venv/bin/doit [TASK ...] [NAME=VALUE ...]\n.venv/bin/doit COMMAND ... [NAME=VALUE ...]\n```",
         "You can interrupt a build at any time, and the next one continues. Proxies and private CAs come from the\n"
-        "usual environment variables. See also the [exit codes](exit-codes.md#doit).",
-        "## Tasks",
+        "usual environment variables. See also the [exit codes](#doit-exit-codes).",
+        "### Tasks",
         "Without a task, `doit` builds all machines, the administrators' files and the report. A task runs what it\n"
         "needs. `node:NAME` and `disk:NAME` build one machine.",
         _table("task", ((f"doit {name}", task.summary) for name, task in tasks().items())),
-        "## Arguments",
+        "### Arguments",
         "All tasks and commands except `doit new` accept these arguments, as `NAME=VALUE` or `--NAME VALUE`.",
         _table("argument", map(_describe_option, ARGUMENTS)),
-        "## Commands",
+        "### Commands",
     ]
     for name, command in COMMANDS.items():
         description = command.parser().description or ""
@@ -60,31 +59,31 @@ def whole_usage(parser: argparse.ArgumentParser) -> str:
     return parser.format_usage() + "".join(whole_usage(command) for _, command, _ in _subcommands(parser))
 
 
-def nodebake_page() -> str:
-    """Return recipes/docs/reference/nodebake.md."""
+def nodebake() -> str:
+    """Return the section about `nodebake`."""
     root = agent_parser.build()
     commands = list(_subcommands(root))
     paragraphs = [
-        NOTICE,
-        "# `nodebake`",
+        "## `nodebake`",
         f"{root.description} Run the commands on the machine, as root.",
-        "See also the [exit codes](exit-codes.md#nodebake).",
+        "See also the [exit codes](#nodebake-exit-codes).",
         "```text\nnodebake [OPTION ...] COMMAND ...\n```",
         _table("option", (_describe(action) for action in root._actions if action.option_strings)),
         "`--help` and `--debug` also work after each command.",
-        "## Administrator commands",
+        "### Administrator commands",
     ]
     for name, parser, summary in commands:
         if summary:
             paragraphs += _section(f"nodebake {name}", parser, summary)
     internal = ", ".join(f"`{name}`" for name, _, summary in commands if not summary)
     paragraphs += [
-        "## Internal commands",
-        f"[Systemd units](services.md) and other programs run these commands. Do not run them by hand:\n{internal}.",
+        "### Internal commands",
+        "[Systemd units](files.md#machine-services) and other programs run these commands."
+        f" Do not run them by hand:\n{internal}.",
     ]
     usage = "\n".join(re.findall(r"^#   (.+)$", FIRST_BOOT.read_text().partition("\n\n")[0], re.MULTILINE))
     paragraphs += [
-        "## `first-boot`",
+        "### `first-boot`",
         "This script is on each ISO. It works before the agent is installed.",
         f"```text\n{usage}\n```",
     ]
@@ -119,7 +118,7 @@ def _section(command: str, parser: argparse.ArgumentParser, summary: str) -> lis
 
 def _command(name: str, usage: str, description: str, arguments: list[tuple[str, str]]) -> list[str]:
     """Return the paragraphs about one command. The usage is left out if it only repeats the heading."""
-    paragraphs = [f"### `{name}`"]
+    paragraphs = [f"#### `{name}`"]
     if usage != name:
         paragraphs.append(f"```text\n{usage}\n```")
     paragraphs.append(description)

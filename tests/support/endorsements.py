@@ -7,8 +7,10 @@ import subprocess
 from pathlib import Path
 from textwrap import dedent
 
-_GUIDE = Path(__file__).parents[2] / "recipes/docs/how-to/use-your-company-root.md"
-ROOT_ONLY, SIGN, WITH_ANSWERS, CHECK = map(dedent, re.findall(r"(?s)```\w+\n(.*?) *```", _GUIDE.read_text()))
+from tests.support import runbook
+
+_GUIDE = runbook.section("use-your-companys-root")
+ROOT_ONLY, SIGN, WITH_ANSWERS, CHECK = map(dedent, re.findall(r"(?s)```\w+\n(.*?) *```", _GUIDE))
 NEW = "openssl req -x509 -config /dev/null -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 3000"
 _NEW_CA = f"{NEW} -addext basicConstraints=critical,CA:true -addext keyUsage=critical,keyCertSign"
 ISSUER = f"{_NEW_CA} -subj /CN=Issuer -keyout issuer.key -out issuer.crt -CA company-root.crt -CAkey root.key"

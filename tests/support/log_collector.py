@@ -20,7 +20,7 @@ from tests.support import runbook, samples
 from tests.support.cache import TEST_CACHE
 from tests.support.certificates import private_ca
 
-PAGE = runbook.RUNBOOK / "send-logs-to-a-collector.md"
+PAGE = runbook.section("send-logs-to-a-collector")
 
 
 def build_host() -> BuildHost:
@@ -49,7 +49,7 @@ class Collector:
         (folder / "certificate.pem").symlink_to(self.ca)
         self._received = folder / "cluster.log"
         self._received.touch()
-        [configuration] = re.findall(r"(?s)```text\n(.*?)```", PAGE.read_text())
+        [configuration] = re.findall(r"(?s)```text\n(.*?)```", PAGE)
         (folder / "rsyslog.conf").write_text(re.sub("/etc/rsyslog.d|/var/log", str(folder), configuration))
         self._command = [*command, "-n", "-iNONE", f"-f{folder}/rsyslog.conf"]
 

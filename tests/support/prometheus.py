@@ -13,7 +13,7 @@ from nodebake.builder.util.portable_yaml import LOADER
 from tests.support import upstream
 from tests.support.runbook import DOCS
 
-VALUES = DOCS / "how-to" / "kube-prometheus-stack.yaml"
+VALUES = DOCS / "kube-prometheus-stack.yaml"
 NAMESPACE = "monitoring"
 DAEMONS = ("kube-controller-manager", "kube-etcd", "kube-proxy", "kube-scheduler")
 # The chart's rules about these daemons, and Nodebake's rules

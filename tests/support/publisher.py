@@ -10,12 +10,11 @@ import textwrap
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.support import charts, upstream
+from tests.support import charts, runbook, upstream
 from tests.support.company import Company
 from tests.support.needs import require, unavailable
-from tests.support.runbook import DOCS
 
-_HOW_TO = (DOCS / "how-to/serve-charts-and-verify-signatures.md").read_text()
+_HOW_TO = runbook.section("serve-charts-to-flux-and-verify-signatures")
 ENTRIES, COPY_CA, SOURCE, OTHER_CLIENTS = map(textwrap.dedent, re.findall(r"(?s)```\w+\n(.*?) *```", _HOW_TO))
 OFFLINE = "--use-signing-config=false --tlog-upload=false --yes"
 

@@ -25,7 +25,7 @@ from tests.support.doit_runs import BuildHost
 from tests.support.image_archives import docker, tar_of
 
 AGENT_MODULE = "recipes/nodebake/agent/status/health.py"
-RUNBOOK_PAGE = "recipes/docs/runbook/README.md"
+RUNBOOK_PAGE = "recipes/docs/troubleshoot.md"
 
 
 def installed_files(host: BuildHost, name: str, unsquashfs: Sequence[str]) -> Files:

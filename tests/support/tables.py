@@ -1,4 +1,4 @@
-"""Generate the Markdown tables in recipes/docs/reference/ from the code. Tests check that the documents have them."""
+"""Generate tables of the manual from the code."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def profile_table() -> str:
         files = " and ".join(f"`{path}` ({', '.join(holders)})" for path, holders in authority.certificates)
         rows = [_profile_row(spec) for spec in PROFILES if spec.authority == authority.name]
         sections += [
-            f"## `{authority.common_name}`\n",
+            f"### `{authority.common_name}`\n",
             f"- Used for: {authority.signs}\n- CA certificate: {files}\n",
             _markdown([("certificate", "purpose, names and file"), *rows]),
         ]

@@ -21,7 +21,7 @@ from .typed_json import APPLY_AGAIN, CHECK_VERSIONS, INLINE, Reader, parse_cache
 
 MAX_BYTES = 64 << 20  # of a serialized head
 PROMPT = "To accept this plan, type the ID of the generation in the warning: "
-REPAIR = f"To repair this machine, follow {paths.RUNBOOK}/resolve-a-fork.md"
+REPAIR = f"To repair this machine, follow {paths.RUNBOOK}/git-and-ci.md"
 # These fixed settings have a procedure for each machine.
 _CHANGED_BY_HAND = ("networking.flannelBackend", "operatingSystem.diskEncryption")
 

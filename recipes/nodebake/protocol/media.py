@@ -1,4 +1,4 @@
-"""Check whole files of installation media. recipes/docs/reference/manifest.md has the fields of a seed's manifest."""
+"""Check whole files of installation media. .github/AUDITING.md has the fields of a seed's manifest."""
 
 from __future__ import annotations
 

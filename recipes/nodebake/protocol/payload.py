@@ -2,7 +2,7 @@
 
     node-files.tar.gz       the machine's certificates and settings: the only secret part, and all that thin media carry
     layers/debian-ID.img    Python and Debian's other programs
-    layers/agent-ID.img     the agent and the runbook
+    layers/agent-ID.img     the agent and the manual
     layers/NAME-ID.img      further layers
     images/SHA256           the OCI blobs of container images
 

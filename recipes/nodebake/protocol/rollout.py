@@ -1,6 +1,6 @@
 """The states of a rollout, their transitions, and the report of each machine.
 
-recipes/docs/explanation/rollouts.md explains the states. Machines with different versions of the agent exchange
+recipes/docs/rollouts.md explains the states. Machines with different versions of the agent exchange
 rollouts and reports as JSON, so unknown fields are ignored.
 """
 

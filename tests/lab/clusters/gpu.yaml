@@ -1,4 +1,4 @@
-# A control plane with thin media. The test adds a worker from recipes/docs/how-to/use-gpus.md.
+# A control plane with thin media. The test adds a worker from recipes/docs/models-and-gpus.md.
 apiVersion: nodebake/v1
 name: gpu
 machineNetwork: {subnet: 192.168.10.0/24}

@@ -158,7 +158,7 @@ def _check_finished(cluster: Cluster) -> None:
 
 
 def _waits_for_planes_that_are_ahead(cluster: Cluster) -> bool:
-    """Return whether the-update-went-wrong.md asks for a later bundle, because no control plane has the objects."""
+    """Return whether roll-back.md asks for a later bundle, because no control plane has the objects."""
     rollout = cluster.etcd.rollout
     assert rollout
     is_waiting = rollout.state == RolloutState.PAUSED and "an object is not applied" in rollout.message

@@ -25,7 +25,7 @@ from nodebake.protocol.rollout import (
 )
 from nodebake.protocol.rotation import CA, Keys, RotationStep
 
-PAGE = Path(__file__).parents[3] / "recipes/docs/explanation/rollouts.md"
+PAGE = Path(__file__).parents[3] / "recipes/docs/rollouts.md"
 
 
 def test_the_diagram_equals_the_table_of_transitions() -> None:

@@ -37,7 +37,7 @@ def recover(candidate: str | None, ended: Sequence[str], *, yes: bool) -> None:
     require_etcd_key(etcd.PEER.key)
     if Path(paths.ETCD_MOUNT_UNIT).exists() and not Path(paths.ETCD_DATA).is_mount():
         problem = f"cannot recover etcd: {paths.ETCD_DATA} is not mounted, and its disk may have the newest data"
-        raise etcd.EtcdError(problem, f"Follow {paths.RUNBOOK}/replace-a-data-disk.md")
+        raise etcd.EtcdError(problem, f"Follow {paths.RUNBOOK}/replace-a-disk.md")
     if recover_cluster(identity.environment(System())["NODE_NAME"], candidate, yes=yes, ended=ended):
         print(*AFTER_RECOVERY, sep="\n")
 

@@ -49,7 +49,7 @@ class ReportedHealth(StrEnum):
 
 @dataclass(frozen=True)
 class MachineRow:
-    """One machine. recipes/docs/reference/cluster-status.md describes the fields, which are the keys of the JSON."""
+    """One machine. recipes/docs/troubleshoot.md describes the fields, which are the keys of the JSON."""
 
     name: str
     role: str | None

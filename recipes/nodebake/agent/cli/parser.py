@@ -51,7 +51,7 @@ def build() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="nodebake",
         description="Show, diagnose and update this machine of a Nodebake cluster.",
-        epilog=f"If something fails, read the runbook: less {paths.RUNBOOK}/README.md",
+        epilog=f"If something fails, read the manual: less {paths.RUNBOOK}/troubleshoot.md",
         allow_abbrev=False,
     )
     parser.add_argument(

@@ -67,5 +67,7 @@ def _require_reachable(system: System) -> None:
         with backup_target.attached(system) as target:
             target_owner.installation_of(target)
     except AgentError as error:
-        remedy = f"To start the applications without it, add --keep-backups. Or read {paths.RUNBOOK}/restore-a-site.md"
+        remedy = (
+            f"To start the applications without it, add --keep-backups. Or read {paths.RUNBOOK}/restore-the-cluster.md"
+        )
         raise AgentError(error.problem, remedy) from error

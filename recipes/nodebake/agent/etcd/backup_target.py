@@ -27,7 +27,7 @@ from ..host.identity import identity
 from ..host.system import System
 from . import watchdog
 
-REMEDY = f"Read {paths.RUNBOOK}/set-up-a-backup-target.md"
+REMEDY = f"Read {paths.RUNBOOK}/back-up.md"
 # The timer tries again, so rclone need not hide an outage for long.
 _OPTIONS = ("--quiet", "--retries=1", "--low-level-retries=3", "--contimeout=20s", "--timeout=2m")
 # With SSE-KMS, an ETag looks like an MD5 sum but is none, and rclone would delete each upload as corrupt. The server

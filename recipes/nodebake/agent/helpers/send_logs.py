@@ -90,7 +90,7 @@ def warnings(system: System) -> list[str]:
     """Return a warning if a batch has waited for five minutes."""
     with suppress(OSError, ValueError):  # the batch has just been dropped, or the queue is empty
         if time.time() - min(system.path(paths.LOG_QUEUE).glob("[0-9]*")).stat().st_mtime > 5 * 60:
-            return [f"logs are not reaching the collector. Read {paths.RUNBOOK}/send-logs-to-a-collector.md"]
+            return [f"logs are not reaching the collector. Read {paths.RUNBOOK}/monitor.md"]
     return []
 
 

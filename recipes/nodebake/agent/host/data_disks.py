@@ -69,7 +69,7 @@ def problems(system: System) -> list[str]:
         if system.path(disk.mount_point).is_mount():
             continue
         if system.exists(disk.link):
-            reason = f"is not mounted. Read {paths.RUNBOOK}/replace-a-data-disk.md"
+            reason = f"is not mounted. Read {paths.RUNBOOK}/replace-a-disk.md"
         else:
             reason = f"is missing. Attach it and reboot, or format an empty disk: {disk.format_command}"
         lines.append(f"the disk for {disk.mount_point} {reason}")

@@ -9,7 +9,7 @@ from nodebake.protocol import disk_layout, paths
 
 from .system import System
 
-REMEDY = f"Read {paths.RUNBOOK}/replace-a-mirrored-boot-disk.md"
+REMEDY = f"Read {paths.RUNBOOK}/replace-a-disk.md"
 
 
 @dataclass(frozen=True)

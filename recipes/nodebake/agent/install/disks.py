@@ -192,7 +192,7 @@ def _needs_format(system: System, disk: Disk) -> bool:
     if (tags.get("LABEL"), tags.get("TYPE")) == (disk.label, expected_type):
         if is_encrypted and not _opens(device):
             reason = "neither the TPM nor this machine's recovery key opens the disk"
-            raise _refusal(disk, reason, f"use the disk's recovery key: {paths.RUNBOOK}/unlock-an-encrypted-disk.md")
+            raise _refusal(disk, reason, f"use the disk's recovery key: {paths.RUNBOOK}/replace-a-disk.md")
         return False
     content = tags.get("TYPE") or tags.get("PTTYPE")
     expected = f"{expected_type} with the label {disk.label}"

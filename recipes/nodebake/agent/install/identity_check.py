@@ -97,7 +97,7 @@ def _wait_for_address(system: System, node_files: System, address: str, node: st
     raise unmet(
         ExitCode.MISSING_IP_ADDRESS,
         "\n  ".join(lines),
-        f"check the cable. For another interface, see {paths.RUNBOOK}/choose-an-interface-or-disk.md."
+        f"check the cable. For another interface, see {paths.RUNBOOK}/fix-an-installation.md."
         " For a new address, reinstall the machine",
     )
 

@@ -266,7 +266,7 @@ def _check_key_rotation(system: System, artifact: Artifact, *, is_update: bool) 
             "the artifact was built for a different key rotation round than this machine is in."
             " Its keys would lock other machines out of the cluster",
             "run `sudo nodebake update BUNDLE` on a control plane, or build the artifact for the cluster's current"
-            f" round. See {paths.RUNBOOK}/rotate-cluster-keys.md",
+            f" round. See {paths.RUNBOOK}/rotate-keys.md",
         )
 
 

@@ -64,7 +64,7 @@ def _downgrade(name: str, installed: str, wanted: str) -> InstallError:
     return InstallError(
         ExitCode.UNSAFE_VERSION,
         f"cannot change {name} from {installed} to {wanted}: the older version may not understand the cluster's data",
-        f"to restore a backup from before the update, follow {paths.RUNBOOK}/the-update-went-wrong.md",
+        f"to restore a backup from before the update, follow {paths.RUNBOOK}/roll-back.md",
     )
 
 

@@ -37,7 +37,7 @@ from ..volumes import tree
 
 log = logging.getLogger(__name__)
 
-REMEDY = f"Read {paths.RUNBOOK}/restore-a-site.md"
+REMEDY = f"Read {paths.RUNBOOK}/restore-the-cluster.md"
 _ENTRIES = (PREVIOUS, STARTED, FINISHED)  # FINISHED is last, because machines begin to install when it appears
 _INDEX = re.compile(r"([a-z0-9.-]+)/bundles/index-([0-9a-f]{64})\.json")
 _MAX_INDEXES = 100

@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 _OLD_KEYS = (
     "WARNING: this backup is older than a key rotation, so its Secrets keep the old encryption key, and its tokens are"
-    f" invalid. After the restore, replace the keys once more: {paths.RUNBOOK}/rotate-cluster-keys.md"
+    f" invalid. After the restore, replace the keys once more: {paths.RUNBOOK}/rotate-keys.md"
 )
 _ATTEMPTS = 3  # a recovery stops if members change their state, as they do just after their update
 _WITHOUT = "To go on without a machine, interrupt this command, and add: --without NAME"

@@ -16,7 +16,7 @@ from ..host.system import System, run
 
 WARNING_PERIOD = timedelta(days=90)  # for certificates that only a person can renew
 KUBELET_WARNING_FRACTION = 0.1  # of the lifetime; a kubelet normally renews its certificates much earlier
-_RENEWAL = f"To renew it, follow {paths.RUNBOOK}/renew-certificates.md"
+_RENEWAL = f"To renew it, follow {paths.RUNBOOK}/rotate-keys.md"
 _PATTERNS = (
     "/etc/kubernetes/pki/*.crt",
     "/etc/etcd/pki/*.crt",

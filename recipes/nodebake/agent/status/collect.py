@@ -191,12 +191,12 @@ def _check_operating_system(system: System, status: Status) -> None:
     if current and current.unloadable_slot:
         status.warnings.append(
             f"the boot loader could not load slot {current.unloadable_slot} and booted slot {current.slot}."
-            f" Read {paths.RUNBOOK}/update-the-operating-system.md"
+            f" Read {paths.RUNBOOK}/update-the-cluster.md"
         )
     if current and (device := system.text(os_image.IMAGE_SOURCE)):
         status.warnings.append(
             f"os.img in slot {current.slot} is damaged, and the machine booted from the copy on {device.strip()}."
-            f" Read {paths.RUNBOOK}/update-the-operating-system.md"
+            f" Read {paths.RUNBOOK}/update-the-cluster.md"
         )
     if warning := system.text(paths.LOADER_WARNING):
         status.warnings.append(warning)

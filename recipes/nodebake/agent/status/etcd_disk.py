@@ -54,7 +54,7 @@ def space_warnings(system: System) -> list[str]:
     """Return a warning if etcd's own file system may lack the space for a defragmented copy of the database."""
     folder = system.path(paths.ETCD_DATA)
     if folder.is_mount() and (usage := shutil.disk_usage(folder)).free < usage.used:
-        return [f"{paths.ETCD_DATA} is more than half full. Read {paths.RUNBOOK}/free-up-disk-space.md"]
+        return [f"{paths.ETCD_DATA} is more than half full. Read {paths.RUNBOOK}/fix-a-node.md"]
     return []
 
 

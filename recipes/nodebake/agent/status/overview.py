@@ -1,4 +1,4 @@
-"""The findings of `nodebake status --cluster`. recipes/docs/reference/cluster-status.md describes them as JSON."""
+"""The findings of `nodebake status --cluster`. recipes/docs/troubleshoot.md describes them as JSON."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ AFTER_RECOVERY = (
     "1. `sudo nodebake status --cluster`, and the restore command that it names for each volume whose data is gone.",
     f"2. `{REAPPLY}`. If all control planes were reinstalled, `sudo nodebake update FILE` with the newest bundle.",
     "If the API server is out of service, begin with `sudo nodebake apply FILE`.",
-    f"To undo the last update instead, see {paths.RUNBOOK}/restore-etcd-from-a-backup.md",
+    f"To undo the last update instead, see {paths.RUNBOOK}/restore-the-cluster.md",
 )
 
 

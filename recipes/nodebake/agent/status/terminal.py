@@ -114,7 +114,7 @@ def _add_problems(page: _Page, status: Status, now: datetime) -> None:
         page.add_line(f"  and {len(others)} more above: sudo nodebake status | less", _Colour.RED)
     if failing := [unit.name for unit in status.units if unit.problem]:
         page.add_line(f"Read the log: sudo journalctl -e -u {failing[0]}")
-    page.add_line(f"Look up the problem: less {paths.RUNBOOK}/README.md")
+    page.add_line(f"Look up the problem: less {paths.RUNBOOK}/troubleshoot.md")
 
 
 def _add_installation(page: _Page, status: Status, now: datetime) -> None:

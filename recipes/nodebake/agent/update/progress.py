@@ -46,7 +46,7 @@ _PAUSE_REMEDY = (
     "The rollout is paused for the reason above; no more machines will be changed. On a control plane, continue with "
     "`sudo nodebake update resume`, undo the update with `sudo nodebake update rollback`, end the rollout with "
     "`sudo nodebake update abort`, or apply a corrected update bundle. "
-    f"See {paths.RUNBOOK}/the-update-went-wrong.md"
+    f"See {paths.RUNBOOK}/roll-back.md"
 )
 _HELD_CLAIMS = (
     "The data is back, but its pods cannot start until the rollback continues. If `resume` is not possible, run on a "

@@ -32,7 +32,7 @@ from ..etcd.backup_target import Target
 from ..host.system import System
 from .program import Program
 
-REMEDY = f"Read {paths.RUNBOOK}/back-up-volumes.md"
+REMEDY = f"Read {paths.RUNBOOK}/back-up.md"
 VOLUME = "/volume"  # the place of a claim's files in a snapshot
 # restic repeats a failed request for 15 minutes, with growing pauses. A pause of 10 s means a lasting fault.
 _LASTING_FAULT = re.compile(rb"retrying after (\d\d[\d.]*s|\d+m\d)")

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 Source = Copy | Kept | str | None  # str: a name in VolumeState.replaced, or EXISTING. None: an empty volume
 
-PAGE = f"{paths.RUNBOOK}/restore-a-volume.md"
+PAGE = f"{paths.RUNBOOK}/restore-an-application.md"
 _EMPTY = "empty"
 
 

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from nodebake.builder.artifacts import layers, program_digests
+from nodebake.builder.artifacts import layers, manual, program_digests
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch, Cluster, Role
 from nodebake.builder.model.files import Fetched, File
@@ -30,7 +30,6 @@ from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import Payload, mount_point
 from nodebake.protocol.typed_json import Reader
 
-INSTALL_FOLDER = "/opt/nodebake"
 UNITS = "/etc/systemd/system"
 
 _CONTAINERD = ("containerd", "containerd-shim-runc-v2", "crictl", "ctr")
@@ -119,7 +118,7 @@ def files(
     Raises:
         BakeError: If `binaries` lacks a program that the role needs.
     """
-    contents = [*_component_files(cluster, role, arch, binaries), *overlays.payload(cluster, role), *runbook()]
+    contents = [*_component_files(cluster, role, arch, binaries), *overlays.payload(cluster, role), *manual.files()]
     agent_id = layers.id_of(by_layer(contents)["agent"])
     contents.append(program_digests.file(contents, agent=agent_id, debian=debian_id))
     return sorted([*contents, *wanted_links(contents)], key=lambda file: file.path)
@@ -190,12 +189,6 @@ def read_record(record: Path, *keys: str) -> list[Any]:
             where=record,
             remedy="remove the file if it exists, then run doit again",
         ) from error
-
-
-def runbook() -> list[File]:
-    """Return the pages of the runbook, for machines that have no network."""
-    pages = sorted(overlays.RUNBOOK.glob("*.md"))
-    return [File(f"{INSTALL_FOLDER}/runbook/{page.name}", data=page.read_bytes()) for page in pages]
 
 
 def wanted_links(contents: Iterable[File]) -> list[File]:

@@ -33,7 +33,7 @@ def warnings(cluster: Cluster) -> Iterator[BakeWarning]:
             yield BakeWarning(
                 Kind.ADVISORIES,
                 f"{name} {component.version} has known security advisories: {', '.join(advisories)}. "
-                f"Set {setting(name)} to {fix} or later in the cluster file (recipes/docs/how-to/patch-a-component.md)",
+                f"Set {setting(name)} to {fix} or later in the cluster file (recipes/docs/update-the-cluster.md)",
                 f"{name}-{fix}",  # with the fix, so that an acknowledgement hides no later advisory
             )
         elif numbers(component.version) < numbers(defaults[name]):

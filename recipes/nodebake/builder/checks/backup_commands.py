@@ -10,7 +10,7 @@ from nodebake.builder.render import kinds, operator_objects
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import claims
 
-_REMOVE = "or remove both annotations: a local volume needs no command (recipes/docs/runbook/back-up-volumes.md)"
+_REMOVE = "or remove both annotations: a local volume needs no command (recipes/docs/back-up.md)"
 
 
 def errors(manifests: Sequence[Manifest]) -> Iterator[BakeError]:

@@ -32,7 +32,7 @@ from nodebake.protocol.data_disks import SERVICE_FOLDERS
 from nodebake.protocol.facts import FIXED, Facts, Topic, is_denied, natural_order, removed_kubelets
 from nodebake.protocol.versions import distance, minor
 
-PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/reference/cluster-file.md'
+PROCEDURES: Final = '"Changing a running cluster" in recipes/docs/cluster-file.md'
 _WITH_DATA: Final = ("kubernetes", "etcd")  # the components that store and interpret the cluster's data
 
 # Fields that the API server does not change in an existing object, with their default values.
@@ -231,7 +231,7 @@ class _Comparison:
 
     def _minor_versions(self) -> Iterator[Refusal]:
         """Refuse a new minor version that is neither the same nor the next one."""
-        runbook = "recipes/docs/runbook/update-the-cluster.md"
+        runbook = "recipes/docs/update-the-cluster.md"
         for name, old, version in self._changed(Restricted.VERSIONS):
             steps = distance(old, version)
             if name in _WITH_DATA and steps not in (0, 1):

@@ -309,7 +309,7 @@ def _data_hooks(manifests: Sequence[Manifest]) -> Iterator[BakeError]:
             yield BakeError(
                 f"cannot protect the data of {kinds.title(manifest.content)}: it is a hook, which Helm deletes",
                 where=manifest.where,
-                remedy="make it a regular object (recipes/docs/reference/helm-charts.md#hooks-with-data). "
+                remedy="make it a regular object (recipes/docs/helm-releases.md#hooks-with-data). "
                 f"If its data is disposable, add accept={_DATA_HOOKS}",
             )
 

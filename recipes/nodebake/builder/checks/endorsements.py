@@ -22,7 +22,7 @@ from nodebake.builder.util.progress import abbreviate
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 
-_GUIDE = "recipes/docs/how-to/use-your-company-root.md"
+_GUIDE = "recipes/docs/certificates.md"
 _Permitted = dict[type, set[str]]  # type of name -> permitted subtrees. A missing type has no limit
 
 

@@ -46,7 +46,7 @@ def warnings(cluster: Cluster, rendered: Sequence[Manifest] = ()) -> list[BakeWa
                 uncovered[claims.name_of(claim)] = manifest.where, coverage.reason
     if cluster.backup_target is None:
         kind = Kind.NO_BACKUP_TARGET
-        remedy = "Set kubernetes.etcd.backupTarget (recipes/docs/runbook/set-up-a-backup-target.md)"
+        remedy = "Set kubernetes.etcd.backupTarget (recipes/docs/back-up.md)"
     else:
         kind = Kind.UNPROTECTED_CLAIM
         remedy = f"Annotate its pod with {claims.COMMAND} and {claims.PATH}"

@@ -19,7 +19,7 @@ from nodebake.builder.util.warnings import BakeWarning
 
 _REMEDY: Final = (
     "If the cluster may run that generation, restore its value. "
-    "For other ways, see recipes/docs/reference/helm-charts.md#rejected-upgrades"
+    "For other ways, see recipes/docs/helm-releases.md#rejected-upgrades"
 )
 _REHEARSE: Final = "Try the upgrade with `sudo doit rehearse`"
 

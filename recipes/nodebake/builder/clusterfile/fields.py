@@ -16,9 +16,7 @@ from nodebake.builder.util.portable_yaml import AmbiguousScalar
 from nodebake.protocol import image_names, intervals
 from nodebake.protocol.data_disks import SERVICE_FOLDERS
 
-_NEEDS_IPV4: Final = (
-    "Use IPv4 here: IPv6-only clusters are not supported. To add IPv6, see recipes/docs/how-to/use-dual-stack.md."
-)
+_NEEDS_IPV4: Final = "Use IPv4 here: IPv6-only clusters are not supported. To add IPv6, see recipes/docs/networks.md."
 # Accounts and groups of Debian (base-passwd, systemd, openssh, cloud images). Nobody may take over an account, and
 # an account's files would belong to the group of its name.
 _SYSTEM_USERS: Final = frozenset(

@@ -202,7 +202,7 @@ def _parse_one(file: Path) -> Document:
         raise text_files.syntax_error(f"invalid YAML: {reason}", where, text, remedy) from None
     if root is None or not isinstance(root.value, dict):
         problem = "the file is empty" if root is None else "the file must begin with a key, such as name:"
-        remedy = "Run doit new DIR, or start from the example in recipes/docs/reference/cluster-file.md."
+        remedy = "Run doit new DIR, or start from the example in recipes/docs/cluster-file.md."
         where = Location(file, root.line, root.column) if root else Location(file, 1, 1)
         raise BakeError(problem, where=where, remedy=remedy)
     return Document(file, root)

@@ -170,6 +170,6 @@ def _expiry(chain: Sequence[x509.Certificate], now: datetime, loc: Loc) -> Itera
     if end - now < _WARNING_PERIOD:
         verb = "expired" if end < now else "expires"
         problem = f"the certificate {first.subject.rfc4514_string()!r} {verb} on {end:%Y-%m-%d}"
-        remedy = "Renew it: see recipes/docs/runbook/renew-certificates.md."
+        remedy = "Renew it: see recipes/docs/rotate-keys.md."
         kind = Kind.PUBLIC_CERTIFICATE_EXPIRED if end < now else Kind.PUBLIC_CERTIFICATE_EXPIRES
         yield Finding(problem, remedy, loc, kind, f"{end:%Y-%m-%d}")

@@ -55,7 +55,7 @@ MAX_WORKERS: Final = 5000  # what Kubernetes is tested with
 MAX_ITEMS: Final = 32
 MAX_UPSTREAMS: Final = 15  # CoreDNS does not start with more (plugin forward)
 MAX_ERRORS: Final = 100  # the search for each remedy takes time
-REFERENCE: Final = "recipes/docs/reference/cluster-file.md"
+REFERENCE: Final = "recipes/docs/cluster-file.md"
 # Key of a node -> the corresponding key of a pool
 POOL_KEYS: Final = {"address": "firstAddress", "address6": "firstAddress6", "mac": "macs", "serial": "serials"}
 _LIFETIMES: Final = Lifetimes()

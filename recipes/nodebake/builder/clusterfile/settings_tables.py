@@ -34,7 +34,7 @@ OWNED: Final[Mapping[str, Mapping[str, str]]] = {
         ),
         "Remove it: only /livez, /readyz and /healthz answer without a credential.": "anonymous-auth",
         "Use kubernetes.apiServer.auditPolicy.": "audit-policy-file",
-        "Remove it: the log is /var/log/kubernetes/audit.log. See recipes/docs/reference/settings.md#audit-policy.": (
+        "Remove it: the log is /var/log/kubernetes/audit.log. See recipes/docs/kubernetes.md#audit-policy.": (
             "audit-log-format audit-log-path"
         ),
         "Remove it. For Pod Security, use kubernetes.apiServer.podSecurity.": "admission-control-config-file",

@@ -698,7 +698,7 @@ class _Rules:
                 f"flannel on {nodes} nodes: each node watches all others, and has a route and a neighbour for each."
                 f" While nothing changes, the API servers send {events:,.0f} events a second for this, or"
                 f" {megabytes:,.0f} MB/s. To avoid it, write networking.podNetwork: none and install another pod"
-                " network with extraObjects (recipes/docs/reference/sizes.md)",
+                " network with extraObjects (recipes/docs/sizing.md)",
             )
 
     # Files and registries

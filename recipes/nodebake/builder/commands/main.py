@@ -96,7 +96,7 @@ def rekey(build: Build, names: Sequence[str]) -> None:
     if isos and kinds:
         raise BakeError(
             f"cannot replace shared keys together with {isos[0]}.iso: the machine could not decrypt the update bundle",
-            remedy="follow recipes/docs/runbook/revoke-a-control-plane-iso.md",
+            remedy="follow recipes/docs/revoke-access.md",
         )
     build = replace(build, generates=False)
     before = build.secrets

@@ -39,7 +39,7 @@ from nodebake.protocol.rotation import CA, WORKER_FILES
 from nodebake.protocol.tables import table
 from nodebake.protocol.update_round import BLOBS
 
-_REVOKE_AN_ISO = "recipes/docs/runbook/revoke-a-control-plane-iso.md"
+_REVOKE_AN_ISO = "recipes/docs/revoke-access.md"
 ROWS = 24  # machines in the largest table; a longer list is cut to half of this
 
 
@@ -326,7 +326,7 @@ def rekeyed(build: Build, owners: Sequence[str], before: store.Secrets) -> str:
     if CA in kinds and build.cluster.endorsements is not None:
         steps.append(
             "Have your company revoke the old endorsements. Clients that trust only its root fail from round 2 on, "
-            "until you install new endorsements: recipes/docs/how-to/use-your-company-root.md"
+            "until you install new endorsements: recipes/docs/certificates.md"
         )
     revoked = [name for name in machines if build.secrets.iso_revision(name) > before.iso_revision(name)]
     if revoked:
@@ -547,7 +547,7 @@ def _signing_key(build: Build) -> str:
 def _next_steps(build: Build) -> list[str]:
     """Say briefly what to do with this generation. The build host cannot know whether the cluster is installed."""
     number = build.ownership.history().newest.number
-    guide = with_installed_paths("recipes/docs/runbook/install-the-machines.md")
+    guide = with_installed_paths("recipes/docs/install.md")
     install = f"give each machine its ISO from {_short(build.paths.seeds)} ({guide})."
     if number == 1:
         return [f"Next: {install}"]

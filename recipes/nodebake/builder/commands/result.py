@@ -21,7 +21,7 @@ class ExitCode(IntEnum):
 
 @dataclass(frozen=True)
 class Result:
-    """The output of a command with the option --json. recipes/docs/reference/pipeline.md has the formats.
+    """The output of a command with the option --json. recipes/docs/git-and-ci.md has the formats.
 
     Attributes:
         text: For people. It does not contain the errors.

@@ -32,7 +32,7 @@ class Sizing:
     max_mutating_requests_inflight: int
     probes: tuple[int, int]  # interval of a worker's balancer for probing an API server: while up, while down
 
-    # These are the same for every size. recipes/docs/reference/sizes.md gives the reasons.
+    # These are the same for every size. recipes/docs/sizing.md gives the reasons.
     balancer_probes: tuple[int, int] = (2, 1)  # like probes, on machines with the role load-balancer
     client_qps: int = 200  # controller-manager and scheduler
     client_burst: int = 400

@@ -1,4 +1,4 @@
-"""Render overlays: directory trees with the files for the machines (see recipes/docs/reference/overlays.md).
+"""Render overlays: directory trees with the files for the machines (see .github/INTERNALS.md).
 
 The path of a file in its tree is its path on the machine. Files that end in `.j2` are Jinja templates. They become node
 files, so that no setting changes a payload. Templates of a role's trees can use cluster, sizing, reserved_memory,
@@ -33,7 +33,7 @@ from nodebake.builder.render.settings import with_fields, with_flags
 from nodebake.builder.util import machine_content, text_files
 from nodebake.builder.util.cpu_limit import cpu_limit
 from nodebake.builder.util.errors import BakeError, Location
-from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
+from nodebake.builder.util.installation import PACKAGE, PROJECT
 from nodebake.builder.util.portable_yaml import LOADER
 from nodebake.builder.util.quoting import env_value, quoted, unit_argument, word
 from nodebake.protocol.facts import natural_order
@@ -47,7 +47,6 @@ INITRD = "initrd"  # files of that image's initrd
 INSTALLER = "installer"  # files that installation media add to that initrd
 CURRENT = "/opt/nodebake/current"  # where a machine has the contents of its payload
 AGENT = PACKAGE / "agent"
-RUNBOOK = RECIPES / "docs" / "runbook"  # copied to machines, which may be offline
 SNIPPETS = "snippets"  # parts that several templates include; never copied to a machine
 IDENTITY = ".identity.j2"  # the ending of a template whose result no rollback restores
 SYMLINK = ".symlink"  # the ending of a file that describes a symbolic link, because a wheel cannot contain links

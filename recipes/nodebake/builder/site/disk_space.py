@@ -1,4 +1,4 @@
-"""Calculate the disk space that a machine needs. recipes/docs/reference/sizes.md explains the numbers to operators."""
+"""Calculate the disk space that a machine needs. recipes/docs/sizing.md explains the numbers to operators."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Each task hashes its files right after it has written them, and doit keeps this receipt with the task's state. The list
 is made of receipts, never of the folder's content. So no file is read again for the list, and no build signs a file
-that was changed or added afterwards. recipes/docs/how-to/hand-over-media.md has the reviewer's side.
+that was changed or added afterwards. recipes/docs/carry-media.md has the reviewer's side.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def check_sizes(build: Build, files: Mapping[str, Part], *, isos_must_fit: bool)
     if isos and isos_must_fit:
         remedy = f"raise the limit to {max(files[name].size for name in isos) // 10**6 + 1}M"
         if any(node.media == "full" and f"seeds/{node.name}.iso" in isos for node in build.cluster.nodes):
-            remedy = f"set media.type: thin (recipes/docs/reference/thin-media.md), or {remedy}"
+            remedy = f"set media.type: thin (recipes/docs/other-media.md), or {remedy}"
         raise BakeError(
             f"cannot fit {abbreviate(isos)} into media.maxFileSize: a machine cannot start from an ISO in pieces",
             where=locations.parse(build.cluster.file).place("media", "maxFileSize"),

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from nodebake.builder import addons
-from nodebake.builder.artifacts import charts, layers, payload, program_digests
+from nodebake.builder.artifacts import charts, layers, manual, payload, program_digests
 from nodebake.builder.artifacts.operating_system import image as system_image
 from nodebake.builder.formats import helm
 from nodebake.builder.model.cluster import Arch, Cluster, Role
@@ -56,7 +56,7 @@ def outline(
         return debian_updates or [(request.key, request.entry(build.host).claimed()) for request in requests]
 
     files = overlays.payload(cluster, role)
-    files += [*payload.wanted_links(files), *payload.runbook()]
+    files += [*payload.wanted_links(files), *manual.files()]
     packages = overlays.packages(cluster, role)
     runtime = layers.debian_digest(
         digest({"paths": packages, "versions": debian([Request.of(packages, "whole", arch)])})
@@ -124,7 +124,7 @@ def _crd_inputs(build: Build) -> str:
 
 
 def listing_of(files: Iterable[File]) -> Listing:
-    """Return path -> content. The agent and the runbook are large and configure no unit, so they have digests.
+    """Return path -> content. The agent and the manual are large and configure no unit, so they have digests.
 
     Kubernetes objects are listed one by one, with digests, in place of their files.
     """

@@ -139,7 +139,7 @@ class Ownership:
                 "It may have keys and recipients that were revoked",
                 where=self.store,
                 remedy=f"{self._copy_remedy()}restore the store that was committed together with the history. If that "
-                "store is lost, follow recipes/docs/runbook/restore-the-secret-store.md",
+                "store is lost, follow recipes/docs/git-and-ci.md",
             )
 
     def _check_history(self, history: History, summary: Summary) -> None:
@@ -169,7 +169,7 @@ class Ownership:
             where=self.history_path,
             remedy=f"if that build may have reached the cluster, {restore}\n"
             f"  -> If it was only a trial, discard its media, and build with `accept={NO_HISTORY}`\n"
-            "  -> With accept=, repeat any lost doit rekey or doit encrypt: recipes/docs/runbook/undo-a-build.md",
+            "  -> With accept=, repeat any lost doit rekey or doit encrypt: recipes/docs/git-and-ci.md",
         )
 
     def _reverted_version(self, history: History) -> str | None:

@@ -64,7 +64,7 @@ def find(build: Build) -> Finding:
         if not _has(history, generation):
             problem = (
                 f"cannot use {file}: the history lacks its {generation}. If another clone has built that generation, "
-                "run git pull. Otherwise see recipes/docs/runbook/resolve-a-fork.md"
+                "run git pull. Otherwise see recipes/docs/git-and-ci.md"
             )
             return Finding(history, receipt, problem)
     return Finding(replace(history, receipt=receipt, receipt_base=_base(receipt, history)), receipt)

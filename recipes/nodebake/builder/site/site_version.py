@@ -30,7 +30,7 @@ def check(cluster_file: Path, accepted: Collection[str]) -> None:
             f"cannot use this site with Nodebake {NODEBAKE_VERSION}: it was last built with Nodebake {version}",
             where=path,
             remedy=f"install Nodebake {version} or later. To downgrade on purpose, read "
-            f"recipes/docs/reference/compatibility.md, and add accept={','.join(sorted({*accepted, _DOWNGRADE}))}",
+            f"recipes/docs/upgrade-nodebake.md, and add accept={','.join(sorted({*accepted, _DOWNGRADE}))}",
         )
 
 

@@ -32,16 +32,16 @@ def warnings(build: Build, tracked: Collection[Path]) -> Iterator[BakeWarning]:
     store = build.store_dir.resolve()
     in_store = [path.relative_to(store).as_posix() for path in tracked if path.is_relative_to(store)]
     if any(map(_SECRET_OF_STORE.fullmatch, in_store)):
-        yield _warning(store, "the cluster's unencrypted keys", "follow recipes/docs/runbook/rotate-cluster-keys.md")
+        yield _warning(store, "the cluster's unencrypted keys", "follow recipes/docs/rotate-keys.md")
     for path in sorted(path for path in tracked if _opens(path, store / ENCRYPTED)):
         remedy = (
-            f"encrypt the store for a new key with accept={NO_SITE_KEY} (recipes/docs/reference/secrets.md), and then "
-            "follow recipes/docs/runbook/rotate-cluster-keys.md"
+            f"encrypt the store for a new key with accept={NO_SITE_KEY} (recipes/docs/git-and-ci.md), and then "
+            "follow recipes/docs/rotate-keys.md"
         )
         yield _warning(path, "the key of the secret store", remedy)
     for path in map(Path.resolve, build.paths.kubeconfigs.values()):
         if path in tracked:
-            yield _warning(path, "an administrator's key", "follow recipes/docs/runbook/revoke-a-kubeconfig.md")
+            yield _warning(path, "an administrator's key", "follow recipes/docs/revoke-access.md")
 
 
 def _warning(path: Path, content: str, remedy: str) -> BakeWarning:

@@ -15,7 +15,7 @@
 #            no release host is reachable, or if `doit source=modules` requires it.
 #   packages   the main package of each file. For a component with one file, modules/<component>/<file>.go can replace it.
 #   tags       build tags of upstream's release; more_tags adds tags for single files. Components that share
-#              Kubernetes' libraries need its tags instead: see recipes/docs/reference/dependencies.md
+#              Kubernetes' libraries need its tags instead: see .github/INTERNALS.md
 #   stamp      Go variables that the linker sets, so that programs report their version
 #   cgo        architectures for which a C compiler is needed
 #   headers    C library to compile and link with, such as libseccomp

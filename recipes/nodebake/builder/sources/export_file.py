@@ -25,7 +25,7 @@ from nodebake.protocol.manifest import MAX_BYTES
 
 DOWNLOADS = "downloads/"
 CHECKSUMS = ".pieces"  # suffix of the list of an export's pieces, in the format of sha256sum
-INSTALL = "install Nodebake from this export, and import it again: recipes/docs/how-to/build-inside-the-air-gap.md"
+INSTALL = "install Nodebake from this export, and import it again: recipes/docs/build-hosts.md"
 _COPY_AGAIN = "compare the digest with the output of doit export, and copy the file again"
 
 

@@ -25,7 +25,7 @@ def check(cluster: Cluster, build_host: BuildHost) -> None:
     if not DEBIAN_VERSION.exists():
         raise BakeError(
             "cannot build on this host: a build runs apt and Linux binaries, so it needs Debian or Ubuntu",
-            remedy="run doit in a container: see recipes/docs/how-to/build-in-a-container.md",
+            remedy="run doit in a container: see recipes/docs/build-hosts.md",
         )
     missing = {program: package for program, package in _PROGRAMS.items() if not shutil.which(program)}
     if not build_host.imported and not mirrors.candidates(cluster.debian_mirror)[0]:

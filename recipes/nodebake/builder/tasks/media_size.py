@@ -21,7 +21,7 @@ def check_media_size(build: Build) -> None:
         text = (
             f"the full media of {len(full)} machines need at least {amount(total, 'bytes')}, because each has its own "
             "copies of the payload. A build directory needs less only on XFS or Btrfs. To write the payloads only "
-            "once, set media.type: thin (recipes/docs/reference/thin-media.md)"
+            "once, set media.type: thin (recipes/docs/other-media.md)"
         )
         warning = BakeWarning(Kind.HUGE_MEDIA, text)
         if not warning.matches(cluster.acknowledged_warnings):

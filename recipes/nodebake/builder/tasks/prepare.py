@@ -65,7 +65,7 @@ def _warnings(build: Build) -> list[BakeWarning]:
         text = (
             f"the lock file {build.host.choices.path} is missing. This build selects the sources of components and the "
             "versions of Debian packages again, so payloads may differ from those of installed machines "
-            "(recipes/docs/reference/pipeline.md)"
+            "(recipes/docs/git-and-ci.md)"
         )
         warnings.append(BakeWarning(Kind.NO_LOCK_FILE, text))
     warnings += history.revocation_warnings(build)

@@ -1,4 +1,4 @@
-"""The table of all warnings. recipes/docs/reference/warnings.md is generated from it, so links start at that page.
+"""The table of all warnings. recipes/docs/warnings.md is generated from it, so links start at that page.
 
 Cluster files contain the names. If you rename or merge a kind, add its old name to FORMER_KINDS.
 """
@@ -43,21 +43,20 @@ class Kind(StrEnum):
         "no-backup-target",
         Group.STOP,
         "claim",
-        "the cluster has no [backup target](../runbook/set-up-a-backup-target.md), so a lost disk loses the claim's "
-        "data",
+        "the cluster has no [backup target](back-up.md#set-up-a-backup-target), so a lost disk loses the claim's data",
     )
     UNPROTECTED_CLAIM = (
         "unprotected-claim",
         Group.STOP,
         "claim",
         "the claim gets no local file system that the build knows of, and no pod has a [backup "
-        "command](../runbook/back-up-volumes.md)",
+        "command](back-up.md#back-up-volumes)",
     )
     ABANDONED_CLAIM = (
         "abandoned-claim",
         Group.STOP,
         "claim",
-        "an application would [continue without the claim's data](helm-charts.md#abandoned-claims), for example "
+        "an application would [continue without the claim's data](helm-releases.md#abandoned-claims), for example "
         "because its StatefulSet has another name",
     )
     LOST_SECRET = (
@@ -71,35 +70,35 @@ class Kind(StrEnum):
         "replaced-storage",
         Group.STOP,
         "object",
-        "`extraObjects` replaces the provisioner of [`addons.localStorage`](add-ons.md#volumes) or its `teardown` "
+        "`extraObjects` replaces the provisioner of [`addons.localStorage`](kubernetes.md#volumes) or its `teardown` "
         "script, so a deleted claim's data is no longer kept for seven days",
     )
     CHANGING_SECRET = (
         "changing-secret",
         Group.STOP,
         "object",
-        "each upgrade [generates another password](helm-charts.md#generated-secrets), and stored data may need the "
+        "each upgrade [generates another password](helm-releases.md#generated-secrets), and stored data may need the "
         "old one",
     )
     REJECTED_UPGRADE = (
         "rejected-upgrade",
         Group.STOP,
         "object",
-        "the API server [rejects the change](helm-charts.md#rejected-upgrades) since the base generation or the last "
+        "the API server [rejects the change](helm-releases.md#rejected-upgrades) since the base generation or the last "
         "build",
     )
     STORE_NOT_IN_GIT = (
         "store-not-in-git",
         Group.STOP,
         "",
-        "git ignores the encrypted [secret store](secrets.md#the-secret-store), so `git clean` or a lost disk loses "
+        "git ignores the encrypted [secret store](git-and-ci.md#the-secret-store), so `git clean` or a lost disk loses "
         "the cluster's keys",
     )
     MULTUS_TOKEN = (
         "multus-token",
         Group.STOP,
         "object",
-        "[Multus](host-paths.md#multus) would stop working after an hour",
+        "[Multus](networks.md#multus) would stop working after an hour",
     )
     SECRET_IN_GIT = (
         "secret-in-git",
@@ -112,14 +111,14 @@ class Kind(StrEnum):
         Group.STOP,
         "file name",
         "git does not ignore a manifest, a Helm values file or a file of a chart directory in which [a secret is "
-        "written out](helm-charts.md#secret-values)",
+        "written out](helm-releases.md#secret-values)",
     )
     CLUSTER_KEYS_IN_GIT = (
         "cluster-keys-in-git",
         Group.STOP,
         "file name",
-        "git tracks an unencrypted file of the [secret store](secrets.md), an age key that opens the store, or an "
-        "administrator's kubeconfig",
+        "git tracks an unencrypted file of the [secret store](git-and-ci.md#secrets), an age key that opens the "
+        "store, or an administrator's kubeconfig",
     )
     FAULTY_LINE = (
         "faulty-line",
@@ -131,7 +130,7 @@ class Kind(StrEnum):
         "logged-credentials",
         Group.STOP,
         "`auditPolicy/` and resource",
-        "a rule of the [audit policy](settings.md#audit-policy) logs everybody's Secrets or tokens",
+        "a rule of the [audit policy](kubernetes.md#audit-policy) logs everybody's Secrets or tokens",
     )
 
     LOW_REDUNDANCY = (
@@ -154,13 +153,13 @@ class Kind(StrEnum):
         Group.FILE,
         "limit",
         "there is room for more pods than Kubernetes is tested with, or an add-on needs much memory or API traffic "
-        "at [this size](sizes.md)",
+        "at [this size](sizing.md)",
     )
     WEAK_SETTING = (
         "weak-setting",
         Group.FILE,
         "component and setting",
-        "[the value](settings.md#warnings) weakens security or availability",
+        "[the value](kubernetes.md#warnings) weakens security or availability",
     )
     UNSTABLE_DISK_NAME = (
         "unstable-disk-name",
@@ -178,7 +177,7 @@ class Kind(StrEnum):
         "advisories",
         Group.FILE,
         "component and fixed version",
-        "the version has [known security advisories](component-versions.md#known-advisories)",
+        "the version has [known security advisories](update-the-cluster.md#known-advisories)",
     )
     UNTESTED_VERSION = (
         "untested-version",
@@ -232,8 +231,9 @@ class Kind(StrEnum):
         "rejected",
         Group.OBJECTS,
         "kind of object, object or release",
-        "the object works only if a controller [defines its kind](completeness.md#kinds) or a webhook completes it, "
-        "or `accept=` has overridden [the API server or Helm](completeness.md#objects-and-charts)",
+        "the object works only if a controller [defines its kind](ship-an-application.md#kinds) or a webhook "
+        "completes it, or `accept=` has overridden "
+        "[the API server or Helm](ship-an-application.md#objects-and-charts)",
     )
     POD_SECURITY = (
         "pod-security",
@@ -245,20 +245,20 @@ class Kind(StrEnum):
         "unchecked-upgrade",
         Group.OBJECTS,
         "generation or release",
-        "the build [could not try the upgrade](helm-charts.md#rejected-upgrades)",
+        "the build [could not try the upgrade](helm-releases.md#rejected-upgrades)",
     )
     UNUSED_VALUE = (
         "unused-value",
         Group.OBJECTS,
         "release and key",
-        "[the chart ignores the key](helm-charts.md#values-without-effect)",
+        "[the chart ignores the key](helm-releases.md#values-without-effect)",
     )
     MISSING_OBJECT = (
         "missing-object",
         Group.OBJECTS,
         "object, and key or port",
-        "[a name](completeness.md#names) refers to an object, a key or a port that is not in the build, or a Service "
-        "selects no pod",
+        "[a name](ship-an-application.md#names) refers to an object, a key or a port that is not in the build, or a "
+        "Service selects no pod",
     )
     TINY_SIZE = (
         "tiny-size",
@@ -295,7 +295,7 @@ class Kind(StrEnum):
         "possible-image",
         Group.OBJECTS,
         "image",
-        "the artifacts lack [a guessed image](completeness.md#images)",
+        "the artifacts lack [a guessed image](ship-an-application.md#images)",
     )
     MISSING_PROGRAM = (
         "missing-program",
@@ -309,14 +309,14 @@ class Kind(StrEnum):
         "old-security-index",
         Group.BUILD,
         "date, or `missing`",
-        "Debian's packages were chosen [without a current security index](pipeline.md#debian-package-versions)",
+        "Debian's packages were chosen [without a current security index](git-and-ci.md#debian-package-versions)",
     )
     SECURITY_FIXES = (
         "security-fixes",
         Group.BUILD,
         "",
         "`doit update` or `doit export` has kept versions for which Debian has [security "
-        "fixes](../runbook/update-the-operating-system.md)",
+        "fixes](update-the-cluster.md#update-the-operating-system)",
     )
     SKIPPED_CHECK = (
         "skipped-check",
@@ -330,14 +330,14 @@ class Kind(StrEnum):
         Group.BUILD,
         "the first removed name",
         "the last change has removed a machine or an administrator, [perhaps by "
-        "mistake](../runbook/undo-a-build.md#a-machine-was-removed-by-mistake)",
+        "mistake](git-and-ci.md#a-machine-was-removed-by-mistake)",
     )
     HUGE_MEDIA = (
         "huge-media",
         Group.BUILD,
         "",
-        "the full media of two or more machines need over 20 GB. [Thin media](thin-media.md) share one copy of each "
-        "payload",
+        "the full media of two or more machines need over 20 GB. [Thin media](other-media.md#thin-media) share one "
+        "copy of each payload",
     )
     NO_RELEASE_HOST = (
         "no-release-host",
@@ -350,13 +350,13 @@ class Kind(StrEnum):
         "package-setup",
         Group.BUILD,
         "package",
-        "the image [skips steps](extra-packages.md#skipped-setup) of the package's installation",
+        "the image [skips steps](machines.md#skipped-setup) of the package's installation",
     )
     LVM_ACTIVATION = (
         "lvm-activation",
         Group.BUILD,
         "",
-        "machines activate only the [volume groups that you list](extra-packages.md#lvm)",
+        "machines activate only the [volume groups that you list](machines.md#lvm)",
     )
     SECURE_BOOT_MODULES = (
         "secure-boot-modules",

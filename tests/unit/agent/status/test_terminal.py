@@ -79,7 +79,7 @@ def test_an_unhealthy_status_fits_the_console_and_ends_with_the_next_steps(statu
         "not healthy",
         "  etcd has failed",
         "Read the log: sudo journalctl -e -u etcd.service",
-        "Look up the problem: less /opt/nodebake/runbook/README.md",
+        "Look up the problem: less /opt/nodebake/runbook/troubleshoot.md",
     ]
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from nodebake.builder.artifacts import layers, payload
+from nodebake.builder.artifacts import layers, manual, payload
 from nodebake.builder.model.cluster import Role
 from nodebake.builder.model.files import File
 from nodebake.builder.render.overlays import CURRENT
 from nodebake.builder.util.errors import BakeError
 from tests.support import artifacts, samples
-from tests.support.runbook import RUNBOOK
+from tests.support.runbook import DOCS
 
 
 @pytest.fixture
@@ -49,12 +49,12 @@ def test_each_role_has_its_programs(parts: artifacts.Parts) -> None:
     assert not names(parts.payload(balanced, balanced.with_role("load-balancer")[0]), "bin") & programs
 
 
-def test_every_machine_has_the_runbook(parts: artifacts.Parts) -> None:
+def test_every_machine_has_the_manual(parts: artifacts.Parts) -> None:
     """An operator at a machine may have no network, and no copy of the project."""
     cluster = samples.external_etcd()
     for node in (cluster.workers[0], cluster.etcd_members[0], cluster.control_planes[0]):
         files = {file.path: file.data for file in parts.payload(cluster, node)}
-        assert all(files[f"/opt/nodebake/runbook/{page.name}"] == page.read_bytes() for page in RUNBOOK.iterdir())
+        assert all(files[f"/opt/nodebake/runbook/{page.name}"] == page.read_bytes() for page in DOCS.glob("*.md"))
 
 
 def test_without_flannel_there_is_no_flanneld(parts: artifacts.Parts) -> None:
@@ -121,7 +121,8 @@ def test_a_worker_payload_contains_no_worker_s_name(parts: artifacts.Parts) -> N
     more = replace(cluster, nodes=(*cluster.nodes, samples.node("worker-4", "worker", 24)))
     files = parts.payload(cluster, cluster.workers[0])
     assert files == parts.payload(more, more.workers[0])
-    assert not [file.path for file in files if b"worker-1" in (file.data or b"")]
+    pages = manual.files()  # their examples have such names
+    assert not [file.path for file in files if b"worker-1" in (file.data or b"") and file not in pages]
 
 
 def test_roles_share_all_layers_but_the_last(parts: artifacts.Parts) -> None:

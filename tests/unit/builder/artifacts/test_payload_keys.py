@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from nodebake.builder import addons
-from nodebake.builder.artifacts import payload
+from nodebake.builder.artifacts import manual, payload
 from nodebake.builder.clusterfile import schema, validation
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.render import overlays
@@ -193,7 +193,7 @@ def test_no_setting_changes_a_payload(tmp_path: Path, monkeypatch: pytest.Monkey
     """A new key needs a value in VALUES, or an entry in CHOICES."""
     one_module = overlays.agent_modules()[:1]
     monkeypatch.setattr(overlays, "agent_modules", lambda: one_module)  # saves time
-    monkeypatch.setattr(payload, "runbook", list)
+    monkeypatch.setattr(manual, "files", list)
     parts = artifacts.Parts(tmp_path / "cache", addons=True)
     private_ca(tmp_path, "192.168.10.6")[0].rename(tmp_path / "logs.pem")
     private_ca(tmp_path, "corp.example.internal")[0].rename(tmp_path / "ca.pem")

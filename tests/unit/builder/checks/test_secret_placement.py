@@ -25,8 +25,7 @@ from nodebake.builder.model.cluster import BackupTarget, Cluster, ManifestFile, 
 from nodebake.builder.model.files import File
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol.generation import Generation, Lineage
-from tests.support import artifacts, samples, tables
-from tests.support.runbook import REFERENCE
+from tests.support import artifacts, samples
 from tests.support.secret_values import PASSWORD, forms, values
 
 OBJECTS = "/etc/nodebake/objects/10-cluster.yaml"
@@ -368,11 +367,6 @@ def test_the_audit_of_a_machine_does_not_slow_down_with_the_cluster(parts: artif
 
 
 # ---- the table ------------------------------------------------------------------------------------------------------
-
-
-def test_the_documentation_has_the_table() -> None:
-    text = (REFERENCE / "secrets.md").read_text()
-    assert tables.secrets_table() in text
 
 
 def test_every_secret_of_a_store_is_in_the_table(ha: BuildHost) -> None:

@@ -12,8 +12,8 @@ from nodebake.builder.commands import diff
 from nodebake.builder.site import history
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol import descent
+from tests.support import runbook
 from tests.support.build_host import FILE, Host
-from tests.support.runbook import RUNBOOK
 
 ALONE = FILE.replace("taints: [], ", "").replace(
     "nodes:", "pools: [{name: more, role: control-plane, count: 2, firstAddress: 192.168.10.12}]\nnodes:"
@@ -57,7 +57,7 @@ def test_the_first_and_the_last_worker_need_a_choice(
     with pytest.raises(BakeError, match=r"ha.yaml:7:\d+: cannot .* worker: .*control-1, more-1") as caught:
         host.build(host.file("ha.yaml", after))
     line = re.findall("`(.*?)`", str(caught.value))[choice]
-    assert line in (RUNBOOK / "add-a-worker.md").read_text()
+    assert line in runbook.section("add-a-worker")
     assert changed_machines(host, choose(after, line)) == expected
 
 

@@ -23,12 +23,12 @@ from nodebake.builder.site.history import recorded
 from nodebake.builder.util.errors import BakeErrors
 from nodebake.protocol import versions
 from nodebake.protocol.facts import Topic, between, describe
+from tests.support import runbook
 from tests.support.build_host import FILE, Host
 from tests.support.cluster_files import NOW, SMALL, dual_stack, errors, load, merged
 from tests.support.rendered import texts
-from tests.support.runbook import DOCS
 
-TEXT = dedent((DOCS / "how-to/use-dual-stack.md").read_text().partition("```yaml\n")[2].partition("```")[0])
+TEXT = dedent(runbook.section("use-dual-stack").partition("```yaml\n")[2].partition("```")[0])
 POOL = 'firstAddress6: "fd00:10::21"'
 ELSEWHERE = 'firstAddress6: "fd00:11::21", machineNetwork: {ipv6: {subnet: "fd00:11::/64"}}'
 

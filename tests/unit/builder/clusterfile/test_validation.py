@@ -19,11 +19,10 @@ from nodebake.builder.clusterfile import schema as clusterfile
 from nodebake.builder.clusterfile import validation
 from nodebake.builder.model.cluster import Cluster, Endpoint, Link, ManifestFile
 from nodebake.builder.util.errors import BakeError
-from tests.support import samples
+from tests.support import runbook, samples
 from tests.support.certificates import private_ca
 from tests.support.cluster_files import NOW, cluster, errors, load, node
 from tests.support.progress import by_name
-from tests.support.runbook import REFERENCE
 
 CLUSTERS = Path(validation.__file__).parents[3] / "clusters"
 DIGEST = f"sha256:{'0123456789abcdef' * 4}"
@@ -977,7 +976,7 @@ def test_any_values_under_known_keys(values: dict[tuple[str, ...], Any], tmp_pat
 
 
 def test_the_reference_names_every_key() -> None:
-    reference = (REFERENCE / "cluster-file.md").read_text()
+    reference = runbook.page("cluster-file")
     schema = clusterfile.json_schema()
     shapes = [schema, *schema["$defs"].values()]
     keys = {key for shape in shapes for key in shape.get("properties", {})}
@@ -986,7 +985,7 @@ def test_the_reference_names_every_key() -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [CLUSTERS.parents[1] / "README.md", REFERENCE / "cluster-file.md"],
+    [CLUSTERS.parents[1] / "README.md", runbook.DOCS / "cluster-file.md"],
     ids=["project", "clusters"],
 )
 def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from nodebake.builder.clusterfile import validation
 from nodebake.builder.commands.new import MAX_WORKERS, create_site
 from nodebake.builder.model.cluster import Cluster
 from nodebake.builder.util.errors import BakeError
-from tests.support.runbook import DOCS
+from tests.support import runbook
 
 REQUIRED = {"subnet": "192.168.10.0/24", "interface": "eno1"}
 KEY = Ed25519PrivateKey.generate()
@@ -53,7 +53,7 @@ def test_the_default_is_three_control_planes_and_three_workers(site: Path) -> No
 
 
 def test_the_tutorials_command_creates_the_tutorials_machines(site: Path) -> None:
-    [words] = re.findall(r"doit new \. (.+)", (DOCS / "tutorial.md").read_text())
+    [words] = re.findall(r"doit new \. (.+)", runbook.section("tutorial-your-first-cluster"))
     create_site(site, dict(word.split("=") for word in words.split()))
     assert addresses(site) == {"control-1": "192.168.77.11"}
 

@@ -25,7 +25,6 @@ from nodebake.builder.model.files import File
 from nodebake.builder.model.lifetimes import Lifetimes
 from tests.support import samples, tables
 from tests.support.certificates import Pair, Refused, data, embedded, handshake
-from tests.support.runbook import REFERENCE
 
 NOW = datetime.now(UTC)  # handshakes use the computer's clock
 PLANE = samples.ha().control_planes[0]
@@ -640,8 +639,3 @@ def test_the_documentation_shows_every_profile() -> None:
 def test_every_component_has_its_own_certificate() -> None:
     assert len({spec.name for spec in PROFILES}) == len({spec.common_name for spec in PROFILES}) == len(PROFILES)
     assert not [spec for spec in PROFILES if spec.organization == "system:masters"]
-
-
-def test_the_documentation_has_the_table() -> None:
-    text = (REFERENCE / "certificates.md").read_text()
-    assert f"\n\n{tables.profile_table()}\n" in f"{text}\n"

@@ -25,9 +25,8 @@ from nodebake.builder.credentials.profiles import AUTHORITIES, admin_owner, hold
 from nodebake.builder.credentials.store import Secrets
 from nodebake.builder.model.cluster import Cluster, Endpoint, KeyType
 from nodebake.builder.model.lifetimes import Lifetimes
-from tests.support import samples
+from tests.support import runbook, samples
 from tests.support.certificates import data, embedded
-from tests.support.runbook import REFERENCE
 
 NOW = datetime(2026, 11, 23, 12, 0, tzinfo=UTC)
 LINTER = certificate.create_pkix_certificate_validator_container(
@@ -194,7 +193,7 @@ def test_each_bit_of_a_serial_number_depends_on_the_seed(tmp_path: Path) -> None
 
 
 def test_the_documentation_has_the_default_lifetimes() -> None:
-    text = (REFERENCE / "certificates.md").read_text()
+    text = runbook.page("certificates")
     listed = dict(re.findall(r"^\| [^|]+ \| (\d+) days \| `([\w.]+)` \|", text, re.MULTILINE))
     expected = {f"certificates.validity.{field.name}": getattr(Lifetimes(), field.name) for field in fields(Lifetimes)}
     expected["media.installBy"] = samples.ha().install_by

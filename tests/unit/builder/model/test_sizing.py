@@ -13,11 +13,10 @@ import yaml
 
 from nodebake.builder.model import distribution, sizing
 from nodebake.builder.model.cluster import SCALES, Cluster, Node, Role, scale_of
-from tests.support import samples, tables
+from tests.support import runbook, samples
 from tests.support.layout import payload
-from tests.support.runbook import REFERENCE
 
-SIZES = (REFERENCE / "sizes.md").read_text()
+SIZES = runbook.section("cluster-sizing")
 
 
 def of_size(workers: int) -> Cluster:
@@ -121,7 +120,3 @@ def test_workers_start_their_downloads_evenly_spread() -> None:
     per_period = Counter(time // 90 for time in times)
     assert all(400 < count < 600 for count in per_period.values()) and len(per_period) == 10
     assert after(nodes[17]) == times[17] == after(nodes[17]._replace(serial="X"))
-
-
-def test_the_documentation_has_the_tables() -> None:
-    assert tables.sizes_table() in SIZES

@@ -14,7 +14,7 @@ from nodebake.builder.credentials import certificates, store
 from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.builder.render import monitoring
 from nodebake.protocol import paths
-from tests.support import artifacts, prometheus, samples
+from tests.support import artifacts, prometheus, runbook, samples
 from tests.support.certificates import data
 from tests.support.runbook import DOCS
 
@@ -53,12 +53,13 @@ def test_only_machines_without_a_kubelet_get_a_certificate_and_only_as_servers(t
 
 
 def test_metrics_and_alerts_are_documented_and_have_their_runbook_pages() -> None:
-    page = (DOCS / "how-to/monitor-the-cluster.md").read_text()
+    page = runbook.section("monitor-the-cluster")
     metrics = {gauge.metric for gauge in Gauge}
     assert set(re.findall(r"nodebake_\w+", page)) == metrics
     assert set(re.findall(r"nodebake_\w+", prometheus.VALUES.read_text())) <= metrics
     for rule in prometheus.own_rules()["groups"][0]["rules"]:
         if "alert" in rule:
             name = rule["annotations"]["runbook_url"].removeprefix(f"file://{paths.RUNBOOK}/")
-            assert (DOCS / "runbook" / name).is_file()
-            assert f"[`{rule['alert']}`](../runbook/{name})" in page
+            assert (DOCS / name).is_file()
+            link = re.search(rf"\[`{rule['alert']}`\]\(([^#)]*)", page)
+            assert (link[1] or "monitor.md") == name

@@ -10,10 +10,9 @@ import pytest
 
 from nodebake.builder.model.cluster import Cluster, Endpoint, Registry
 from nodebake.builder.model.settings import Settings
-from nodebake.builder.render.overlays import RUNBOOK
 from nodebake.builder.report import firewall, machines
 from nodebake.protocol import ports
-from tests.support import rendered, samples
+from tests.support import rendered, runbook, samples
 
 OWN_BALANCER = samples.ha(name="own", load_balancer="external", control_plane_endpoint=Endpoint("192.168.10.5", 443))
 
@@ -45,7 +44,7 @@ def test_report_agent_and_runbook_have_the_same_ports() -> None:
     of_agent = {port for port in vars(ports).values() if isinstance(port, ports.Port)}
     cluster = replace(samples.balanced(), monitoring_namespace="monitoring")
     assert {rule.port for rule in firewall.inside(cluster)} == of_agent
-    rows = re.findall(r"^\| ([A-Z]+) (\d*)", (RUNBOOK / "use-a-host-firewall.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| ([A-Z]+) (\d*)", runbook.section("use-a-host-firewall"), re.MULTILINE)
     assert set(rows) == {(port.protocol, str(port.number or "")) for port in of_agent}
 
 

@@ -12,10 +12,10 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.sources import known_hosts
 from nodebake.builder.tasks.steps import sources
 from nodebake.builder.util.errors import BakeError
+from tests.support import runbook
 from tests.support.build_host import FILE, Host
 from tests.support.charts import publish_image
 from tests.support.images_step import obtain, without_own_images  # noqa: F401 # a fixture
-from tests.support.runbook import DOCS
 
 LINE = '- host: "supplier.test:5000"'
 
@@ -67,5 +67,5 @@ def test_naming_a_registry_once_is_enough(
 
 
 def test_the_reference_lists_the_public_hosts() -> None:
-    page = (DOCS / "reference/completeness.md").read_text()
+    page = runbook.section("completeness-checks")
     assert [host for host in known_hosts.PUBLIC if f"`{host}`" not in page] == []

@@ -42,7 +42,7 @@ def is_manual(revision: Json) -> bool:
 
 
 def is_adopted(revision: Json) -> bool:
-    """Return whether the revision with this metadata is from before Nodebake's first run (helm-charts.md)."""
+    """Return whether the revision with this metadata is from before Nodebake's first run (helm-releases.md)."""
     return bool(revision["labels"][REVISION_LABEL] == "0")
 
 
@@ -137,7 +137,7 @@ class ReleaseRecords:
             selector = self._selector(f"!{REVISION_LABEL}")
             raise HelmError(
                 "it has records that a user of the namespace may have written",
-                f"Adopt the release (see helm-charts.md), or delete these records: "
+                f"Adopt the release (see helm-releases.md), or delete these records: "
                 f"kubectl -n {self.namespace} delete secrets -l '{selector}'",
             )
 

@@ -41,7 +41,7 @@ _DNS_ENDPOINTS = (
     "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
     "?labelSelector=kubernetes.io/service-name=kube-dns&limit=1"
 )
-_RUNBOOK = f"{paths.RUNBOOK}/use-a-host-firewall.md"
+_RUNBOOK = f"{paths.RUNBOOK}/networks.md"
 # From ip(7) and RFC 792. Python has no names for these numbers.
 _IP_MTU_DISCOVER = 10
 _IP_PMTUDISC_DO = 2

@@ -34,7 +34,7 @@ _SERVERS = {
 }
 _VRRP = 112  # the number of the IP protocol (RFC 5798)
 _LISTEN_S = 1.5  # the holder of a virtual IP announces it to the other control planes each second
-_RUNBOOK = f"{paths.RUNBOOK}/move-a-cluster.md"
+_RUNBOOK = f"{paths.RUNBOOK}/maintain.md"
 _REMEDY = "If the cluster has moved, correct the cluster file, and update the cluster"
 
 

@@ -32,7 +32,7 @@ from . import earlier_data
 from .earlier_data import EarlierData
 
 _ACTION = "cannot roll back with the data"
-_PAGE = f"{paths.RUNBOOK}/roll-back-the-cluster.md"
+_PAGE = f"{paths.RUNBOOK}/roll-back.md"
 
 
 class Scope(NamedTuple):

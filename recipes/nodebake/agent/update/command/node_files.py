@@ -88,7 +88,7 @@ def save(system: System, content: Client, build: Build) -> None:
     except (AgentError, OSError) as error:
         log.warning(
             "cannot save the undo records of generation %d: %s. No object changes until that works."
-            " If a webhook or a policy refuses them, exempt Nodebake from it (see the-update-went-wrong.md)",
+            " If a webhook or a policy refuses them, exempt Nodebake from it (see roll-back.md)",
             build.number,
             error,
         )

@@ -108,7 +108,7 @@ def check_machines(manifest: UpdateRound, reports: Mapping[str, MachineReport], 
     if planes and offer.target and offer.target.build.number < offer.finalized_generation:
         raise UpdateError(
             f"cannot {action}: {abbreviate(planes)} may have stored data for the new minor version of Kubernetes",
-            f"Power on these machines, or follow {paths.RUNBOOK}/the-update-went-wrong.md",
+            f"Power on these machines, or follow {paths.RUNBOOK}/roll-back.md",
         )
     if set(offline) - set(offer.absent):
         raise UpdateError(

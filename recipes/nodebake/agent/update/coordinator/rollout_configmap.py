@@ -37,7 +37,7 @@ _SEQUENCES_PER_GENERATION = 10**10  # more than the seconds since 1970
 _ADMISSION = re.compile("admission webhook|failed calling webhook|AdmissionPolicy")
 _ADMISSION_REMEDY = (
     "No update or rollback can continue until you exempt Nodebake from that webhook or policy."
-    f" Follow {paths.RUNBOOK}/the-update-went-wrong.md"
+    f" Follow {paths.RUNBOOK}/roll-back.md"
 )
 _STORED = ROLLOUT.at(
     f"the rollout in the ConfigMap {CONFIG_MAP}",

@@ -33,7 +33,7 @@ from . import early_keys
 
 log = logging.getLogger(__name__)
 
-ADVICE = f"See {paths.RUNBOOK}/bring-a-machine-up-to-date.md"
+ADVICE = f"See {paths.RUNBOOK}/replace-a-machine.md"
 ABANDONED = "the API server is out of service until `nodebake restore site` has replaced this empty cluster"
 _REFUSED_S = 10  # the longest time between two questions of a waiting worker
 _MAX_RETRY_S = 0.5

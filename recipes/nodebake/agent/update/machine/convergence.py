@@ -190,7 +190,7 @@ def _compare_software(local: LocalState, target: ClusterTarget, bundles: Bundles
     if _has_outgrown(local, step.software):
         reason = (
             "cannot roll back the machine: its new minor version of Kubernetes or etcd has already stored data."
-            f" To restore the backup from before the update, follow {paths.RUNBOOK}/the-update-went-wrong.md"
+            f" To restore the backup from before the update, follow {paths.RUNBOOK}/roll-back.md"
         )
         return Decision(Verdict.REFUSE, position, reason)
     return Decision(Verdict.INSTALL, position, "it runs a withdrawn update", step._replace(goes_back=True))

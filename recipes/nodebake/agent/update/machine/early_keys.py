@@ -35,7 +35,7 @@ def problem(system: System, keys: Keys, cluster: Finished | None) -> str:
                 " this machine's new keys. Power on that control plane."
                 " If you are restoring a site, apply the same bundles there."
                 " Otherwise, if this persists, reinstall this machine from an ISO for the cluster's current"
-                f" round (round=0 before the update). See {paths.RUNBOOK}/rotate-cluster-keys.md"
+                f" round (round=0 before the update). See {paths.RUNBOOK}/rotate-keys.md"
             )
     return ""
 

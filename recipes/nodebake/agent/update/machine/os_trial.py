@@ -139,7 +139,7 @@ def update_loaders(system: System) -> bool:
     try:
         return slots.update_loaders(system)
     except (UpdateError, OSError) as error:  # the old loaders have just started this system
-        warning = f"cannot update the boot loaders: {error}. Read {paths.RUNBOOK}/update-the-operating-system.md"
+        warning = f"cannot update the boot loaders: {error}. Read {paths.RUNBOOK}/update-the-cluster.md"
         log.warning("%s", warning)
         files.write_atomic(system.path(paths.LOADER_WARNING), warning)
         return False

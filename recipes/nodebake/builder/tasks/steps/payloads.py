@@ -11,14 +11,13 @@ from itertools import chain
 from pathlib import Path
 
 from nodebake.builder import addons
-from nodebake.builder.artifacts import layers, payload, sbom, seed, served_images
+from nodebake.builder.artifacts import layers, manual, payload, sbom, seed, served_images
 from nodebake.builder.checks import closure
 from nodebake.builder.formats import targz
 from nodebake.builder.formats.archive import Blob
 from nodebake.builder.model.cluster import Arch
 from nodebake.builder.model.files import Fetched, File, Image, Origin
 from nodebake.builder.render import overlays
-from nodebake.builder.site.fingerprint import digest_of_files
 from nodebake.builder.sources import records
 from nodebake.builder.sources.debian import metadata, packages, runtime
 from nodebake.builder.sources.debian.packages import Request
@@ -36,7 +35,7 @@ class Payloads(PayloadStep):
         build = self.build
         return {
             "overlays": layers.id_of(overlays.payload(build.cluster, key.role)),  # with the agent
-            "runbook": digest_of_files(overlays.RUNBOOK.glob("*.md"), overlays.RUNBOOK),
+            "manual": layers.id_of(manual.files()),
             "programs": payload.programs(build.cluster, key.role),
             "tools": Request.of(layers.TOOLS, "whole", native_arch() or key.arch).entry(build.host).claimed(),
             "cluster id": build.secrets.cluster_id,
