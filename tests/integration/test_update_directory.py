@@ -127,9 +127,7 @@ def test_the_list_has_only_the_sites_own_files(tmp_path: Path) -> None:
 
 
 def test_a_reviewer_checks_the_directory_with_the_lists_of_all_sites(tmp_path: Path) -> None:
-    copy, compare = (
-        step for step in runbook.steps("carry-updates-to-one-or-many-sites") if "SHA256SUMS" in step.commands
-    )
+    copy, compare = (step for step in runbook.steps("review-the-updates-of-many-sites") if step.commands)
     media = tmp_path / "media"
     write_bundle(site(tmp_path, "south"), SMALL, b"private")
     [blob] = files_of(write_bundle(site(tmp_path, "north"), SMALL))
