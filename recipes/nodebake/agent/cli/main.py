@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-import os
-import select
 import signal
 import sys
 from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
+from nodebake.protocol import output
 from nodebake.protocol.errors import AgentError, InstallError
 from nodebake.protocol.exit_codes import ExitCode
 
@@ -33,9 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> ExitCode:
         return _run(command, parameters)
     except (AgentError, OSError) as error:
         log.debug("traceback of the error", exc_info=error)
-        if isinstance(error, BrokenPipeError) and _is_stdout_closed():  # as in `nodebake status | head`
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes it again at exit
-        else:
+        if not output.discard_if_closed(error):
             _report(error, command.action)
         return error.exit_code if isinstance(error, AgentError) else ExitCode.FAILURE
 
@@ -45,13 +42,6 @@ def _run(command: parser.Command, parameters: dict[str, Any]) -> ExitCode:
     module_name, _, function_name = command.function.partition(":")
     function = getattr(import_module(f"..{module_name}", __package__), function_name)
     return function(**parameters) or ExitCode.OK
-
-
-def _is_stdout_closed() -> bool:
-    """Return whether the reader of standard output has ended. A closed network connection raises the same error."""
-    poller = select.poll()
-    poller.register(sys.stdout, select.POLLERR)
-    return bool(poller.poll(0))
 
 
 def _report(error: AgentError | OSError, action: str) -> None:

@@ -19,6 +19,7 @@ from nodebake.builder.sources.components import load_components
 from nodebake.builder.util.atomic import full_disk_errors
 from nodebake.builder.util.errors import BakeError, single_errors
 from nodebake.builder.util.installation import PROJECT
+from nodebake.protocol import output
 from nodebake.protocol.versions import NODEBAKE_VERSION
 
 
@@ -32,8 +33,9 @@ def main(words: Sequence[str]) -> int:
     except KeyboardInterrupt:
         print("Interrupted. Run the command again to continue.", file=sys.stderr)
         return ExitCode.INTERRUPTED
-    except Exception:  # Python would exit with 1, which pipelines take for the differences of `doit diff`
-        traceback.print_exc()
+    except Exception as error:  # Python would exit with 1, which pipelines take for the differences of `doit diff`
+        if not output.discard_if_closed(error):
+            traceback.print_exc()
         return ExitCode.ERROR
     return _report(result, as_json="--json" in words) if isinstance(result, Result) else result or ExitCode.SUCCESS
 
