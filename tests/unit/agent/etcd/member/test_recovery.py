@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 from dataclasses import replace
 
@@ -50,7 +51,7 @@ def test_a_split_needs_a_choice_and_the_typed_id(
     monkeypatch.setattr(peers, "survey", lambda *_: {peer.url: peer})
     monkeypatch.setattr(recover, "_all_candidates", lambda *_, **__: candidates)
     monkeypatch.setattr(versions, "installed", lambda: {"kubernetes": "v1.37.1"})
-    monkeypatch.setattr("builtins.input", lambda _: "y")
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\ny\n"))
     with pytest.raises(EtcdError, match="--end-cluster mistake" if choice else "cannot recommend a candidate"):
         recover.recover("a", choice, yes=yes, ended=())
     output = capsys.readouterr().out
