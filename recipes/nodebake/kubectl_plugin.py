@@ -988,6 +988,9 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
 
 def main() -> int:
     """Run the plug-in, and return its exit code."""
+    if not hasattr(signal, "SIGHUP"):
+        log("cannot run on Windows\n  -> use a computer with Linux")
+        return 1
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # delete the pod first
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, lambda number, frame: sys.exit(128 + number))

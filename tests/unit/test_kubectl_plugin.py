@@ -6,6 +6,7 @@ import inspect
 import itertools
 import json
 import re
+import signal
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, call
@@ -181,3 +182,19 @@ def test_a_finished_rotation_names_the_everyday_kubeconfig(
 ) -> None:
     follow(replace(RUNNING, state=RolloutState.FINISHED, rounds=rounds, is_rollback=is_rollback))
     assert ("change to NAME.conf" in capsys.readouterr().out) == (len(rounds) > 1)
+
+
+def test_windows_gets_an_error_and_no_traceback(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.delattr(signal, "SIGHUP")
+    assert plugin.main() == 1
+    assert "cannot run on Windows" in capsys.readouterr().err
+
+
+def test_a_missing_signer_is_named_and_leaves_no_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    kubectl = Mock(get=Mock(return_value={"status": {}}))
+    monkeypatch.setattr(plugin, "SIGNING_S", -1)
+    with pytest.raises(plugin.PluginError, match="check kube-controller-manager"):
+        plugin.sign(kubectl, b"request")
+    assert kubectl.run.call_args.args[1] == "delete"
