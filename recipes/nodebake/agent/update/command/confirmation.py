@@ -15,7 +15,7 @@ class Risk(NamedTuple):
 
     Attributes:
         text: The consequence, for the plan and for the error message.
-        word: The answer that accepts it. Each kind of risk has its own, so that a script accepts only what it expects.
+        word: The answer that accepts it. Only related risks share a word, so a script accepts only what it expects.
     """
 
     text: str
