@@ -189,7 +189,7 @@ def test_an_old_or_forged_status_is_never_shown(office: Office) -> None:
 
 def test_checks_run_only_for_readers_and_only_when_due(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     run = Mock(return_value=Mock(code=0))
-    monkeypatch.setattr(published, "connect", lambda _: nullcontext(office.stand.control_plane))
+    monkeypatch.setattr(published, "connect", lambda *_: nullcontext(office.stand.control_plane))
     monkeypatch.setattr(published, "run", run)
     published.refresh(Mock())
     assert run.call_count == 0

@@ -9,11 +9,13 @@ import logging
 import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -105,7 +107,7 @@ class Identity:
 
 def issue(authority: Authority, common_name: str, organization: str | None, start: datetime, end: datetime) -> bytes:
     """Generate a P-256 key and issue a client certificate for it. Return both as one PEM."""
-    issuer_key = load_pem_private_key(authority.key.read_bytes(), password=None)
+    issuer_key = _parse_key(authority.key.read_bytes())
     if not isinstance(issuer_key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise TypeError(
             f"cannot issue a client certificate: the CA key {authority.key} is neither an ECDSA nor an RSA key"
@@ -134,3 +136,9 @@ def issue(authority: Authority, common_name: str, organization: str | None, star
     )
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return certificate.public_bytes(Encoding.PEM) + private
+
+
+@lru_cache(maxsize=1)
+def _parse_key(pem: bytes) -> PrivateKeyTypes:
+    """Parse a key once. OpenSSL's check of an RSA key is slow, and services connect again and again."""
+    return load_pem_private_key(pem, password=None)

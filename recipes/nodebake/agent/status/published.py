@@ -1,6 +1,6 @@
 """Keep the cluster's status in a ConfigMap, for users with read-only access. kubectl_plugin.py prints it.
 
-A cluster without such a user runs no check and writes nothing.
+A cluster without such a user only looks for one. It runs no check, and writes nothing.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
+from nodebake.protocol import paths
 from nodebake.protocol.errors import AgentError
 from nodebake.protocol.exit_codes import ExitCode
 
@@ -26,6 +27,8 @@ log = logging.getLogger(__name__)
 
 NAME = "nodebake-status"  # the prefix lets only control planes write it: see admission/own-objects.yaml
 _DUE = "nodebake.local/due"  # annotation: the time of the next check, in seconds since 1970
+_WRITER = "nodebake:update"
+_POLLER = "nodebake:readers"  # the kept audit log limits each user, so polls must not use up the share of updates
 _POLL_S = 30
 _INTERVAL_S = 120  # at least
 _REST_FACTOR = 10  # a large cluster spends at most a tenth of the time on checks
@@ -40,11 +43,11 @@ class Answer(NamedTuple):
     exit_code: ExitCode
 
 
-def connect(system: System) -> AbstractContextManager[Api]:
-    """Return a client that may write the ConfigMap."""
+def connect(system: System, user: str = _WRITER) -> AbstractContextManager[Api]:
+    """Return a client. Only the default user may write the ConfigMap."""
     from ..kube import masters  # needs `cryptography`, which only control planes have
 
-    return masters.connect(system, "nodebake:update")
+    return masters.connect(system, user)
 
 
 def write(api: Api, answers: Mapping[str, Answer], started: float) -> None:
@@ -55,7 +58,7 @@ def write(api: Api, answers: Mapping[str, Answer], started: float) -> None:
         answers: A command's words, with the options in alphabetical order -> its answer.
         started: The beginning of the check, in seconds since 1970.
     """
-    interval_s = max(_INTERVAL_S, _REST_FACTOR * min(time.time() - started, _CHECK_S))
+    interval_s = _interval_s(started)
     document = {
         "checked": round(started),
         "valid_s": round(_VALID_INTERVALS * interval_s),
@@ -83,15 +86,21 @@ def is_due(api: Api, now: float) -> bool:
 def refresh(system: System) -> float:
     """Publish the status if that is due, and return the seconds until the next call."""
     try:
-        with connect(system) as api:
+        with connect(system, _POLLER) as api:
             if not (readers.review(api) and is_due(api, time.time())):
                 return _POLL_S
     except (AgentError, OSError, ValueError) as error:  # `nodebake status` reports an API that does not answer
         log.debug("cannot look for users with read-only access: %s", error)
         return _POLL_S
+    started = time.time()
     # A process of its own returns the memory for all Nodes and pods, and its failure cannot disturb a rollout.
-    result = run(["/usr/local/bin/nodebake", "publish-status"], seconds=_CHECK_S, errors=True)
+    result = run([paths.NODEBAKE, "publish-status"], seconds=_CHECK_S, errors=True)
     if result.code == 0:
         return _POLL_S
     log.warning("nodebake publish-status has failed: %s", result.error or result.text.strip())
-    return _INTERVAL_S
+    return _interval_s(started)
+
+
+def _interval_s(started: float) -> float:
+    """Return the seconds between two checks, if the check that began at `started` has just ended."""
+    return max(_INTERVAL_S, _REST_FACTOR * min(time.time() - started, _CHECK_S))
