@@ -287,6 +287,21 @@ def test_machines_that_stay_in_the_cluster_keep_no_secret_of_their_lost_isos(
             assert is_a_current_machine(applied, paths.MACHINE_CERTIFICATE, site)
 
 
+def test_a_load_balancer_keeps_its_name_but_no_key_of_its_lost_iso(tmp_path: Path) -> None:
+    cluster = samples.balanced()
+    name = next(node.name for node in cluster.nodes if node.role == "load-balancer")
+    before = Site(cluster, tmp_path)
+    iso = before.iso(name)
+
+    store.rekey(tmp_path / "store", cluster, [name], now=NOW, isos=[name])
+
+    after = Site(cluster, tmp_path)
+    for path in (paths.MACHINE_CERTIFICATE, paths.UPDATE_KEY):
+        assert ATTACKS[path](iso, path, before)
+        assert not ATTACKS[path](iso, path, after)
+        assert ATTACKS[path](after.iso(name), path, after)
+
+
 def private_keys(iso: Iso) -> set[bytes]:
     contents = [embedded(data, "key") if b"client-key-data" in data else data for data in iso.values()]
     return set(re.findall(rb"BEGIN [A-Z ]*PRIVATE KEY-----([^-]+)", b"".join(contents)))

@@ -27,7 +27,7 @@ from nodebake.builder.site.context import Build
 from nodebake.builder.util import samples
 from nodebake.builder.util.errors import BakeError
 from tests.conftest import ROOT
-from tests.support import stores
+from tests.support import runbook, stores
 from tests.support.build_host import FILE, NOW, Host
 from tests.support.kills import copies_at_each_step
 
@@ -324,6 +324,23 @@ def test_a_key_that_git_tracks_can_be_replaced(site: Site, tmp_path: Path) -> No
     joined.write_text(leaked.read_text() + new.read_text())
     site.encrypt(public(new), key=joined, accept="noSiteKey")
     assert secret_files.warnings(site.build(key=new)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.needs("age")
+def test_the_commands_of_the_manual_replace_the_site_key(site: Site) -> None:
+    site.build()
+    key = stores.key_of(site.store)
+    old = pyrage.x25519.Identity.from_str(key.read_text().split()[-1])
+    commands = runbook.section("replace-the-site-key").split("```")[1].removeprefix("sh").replace("SITE-KEY", str(key))
+    for name in ("dodo.py", "doit.cfg"):
+        template = ROOT / f"recipes/nodebake/builder/commands/site_files/{name}.j2"
+        (site.root / name).write_text(template.read_text().replace("{{ name }}", "ha"))
+    (site.root / ".venv").symlink_to(sys.prefix)
+    subprocess.run(["bash", "-ec", commands], cwd=site.root, check=True)
+    site.build(1)
+    with pytest.raises(pyrage.DecryptError):
+        pyrage.decrypt((site.store / ENCRYPTED).read_bytes(), [old])
 
 
 def test_nobody_locks_themselves_out_by_adding_a_colleague(site: Site, tmp_path: Path) -> None:

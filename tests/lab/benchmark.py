@@ -50,7 +50,7 @@ def assert_explained(
 ) -> Counter[str]:
     """Run kube-bench on a machine, and return the number of checks for each result.
 
-    Assert that no check fails or is skipped, and that security.md explains exactly the checks that warn.
+    Assert that no check fails or is skipped, and that AUDITING.md explains exactly the checks that warn.
 
     selects: returns whether to consider a check; all by default
     """
@@ -66,8 +66,9 @@ def assert_explained(
 
 
 def explained_checks() -> set[str]:
-    """Return the checks that security.md explains: those for which kube-bench warns on Nodebake's machines."""
-    return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", runbook.section("hardening"), re.MULTILINE))
+    """Return the checks that AUDITING.md explains: those for which kube-bench warns on Nodebake's machines."""
+    section = runbook.section("cis-benchmark-for-kubernetes")
+    return set(re.findall(r"^\| (\d+\.\d+\.\d+) \|", section, re.MULTILINE))
 
 
 def obtain(folder: Path = LAB / "kube-bench") -> Path:

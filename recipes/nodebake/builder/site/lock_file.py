@@ -2,7 +2,19 @@
 
 The file is beside the cluster file or its base file, and belongs into version control. Its content must not depend on
 the build host's paths or on the time, so that a build of the same state leaves the file as it is. The modules in
-builder/sources/ write its sections.
+builder/sources/ write its sections, and verify each entry before a build host first uses it (lock_entry.py):
+
+    section                    pins                                      is verified against
+    charts                     downloaded Helm charts                    their repository, and signedBy
+    checksums                  releases whose digests Nodebake lacks     upstream's checksum
+    components                 version, source, toolchain and binaries   known digests, a download or a compilation
+    definitions, os, runtime   definitions, system, files of packages    a rebuild
+    packages                   Debian packages                           Debian's signed index, even if expired
+    tags                       the digests of image tags                 the repository, where any image passes
+    signatures                 accepted image signatures                 the repository, and signedBy
+
+`debian` has the date of the security index, and `images` the source of the pause image. `import` names the last
+imported export, and turns off all downloads.
 """
 
 from __future__ import annotations

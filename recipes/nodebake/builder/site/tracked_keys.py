@@ -21,6 +21,8 @@ _SECRET_OF_STORE: Final = re.compile(
 )
 _AGE_KEY: Final = re.compile(rb"AGE-SECRET-KEY-1[0-9A-Z]{58}")
 _MAX_KEY_FILE_BYTES: Final = 4096  # a repository may have gigabytes of images
+# A key rotation is no remedy, because it keeps the key that signs updates.
+_STOLEN_STORE: Final = 'follow "A stolen secret store" in recipes/docs/revoke-access.md'
 
 
 def warnings(build: Build, tracked: Collection[Path]) -> Iterator[BakeWarning]:
@@ -32,12 +34,9 @@ def warnings(build: Build, tracked: Collection[Path]) -> Iterator[BakeWarning]:
     store = build.store_dir.resolve()
     in_store = [path.relative_to(store).as_posix() for path in tracked if path.is_relative_to(store)]
     if any(map(_SECRET_OF_STORE.fullmatch, in_store)):
-        yield _warning(store, "the cluster's unencrypted keys", "follow recipes/docs/rotate-keys.md")
+        yield _warning(store, "the cluster's unencrypted keys", _STOLEN_STORE)
     for path in sorted(path for path in tracked if _opens(path, store / ENCRYPTED)):
-        remedy = (
-            f"encrypt the store for a new key with accept={NO_SITE_KEY} (recipes/docs/git-and-ci.md), and then "
-            "follow recipes/docs/rotate-keys.md"
-        )
+        remedy = f"encrypt the store for a new key with accept={NO_SITE_KEY}, and {_STOLEN_STORE}"
         yield _warning(path, "the key of the secret store", remedy)
     for path in map(Path.resolve, build.paths.kubeconfigs.values()):
         if path in tracked:
