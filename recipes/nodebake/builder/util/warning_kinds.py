@@ -117,8 +117,8 @@ class Kind(StrEnum):
         "cluster-keys-in-git",
         Group.STOP,
         "file name",
-        "git tracks an unencrypted file of the [secret store](git-and-ci.md#secrets), an age key that opens the "
-        "store, or an administrator's kubeconfig",
+        "git tracks an unencrypted file of the [secret store](git-and-ci.md#the-secret-store), an age key that "
+        "opens the store, or an administrator's kubeconfig",
     )
     FAULTY_LINE = (
         "faulty-line",
