@@ -70,14 +70,14 @@ additionalPrometheusRulesMap:
             labels: {severity: warning}
             annotations:
               summary: "{{ $labels.instance }} is not reporting current metrics."
-              runbook_url: file:///opt/nodebake/runbook/monitor.md
+              runbook_url: file:///opt/nodebake/runbook/monitor.md#respond-to-a-machine-alert
           - alert: NodebakeMachineUnhealthy
             expr: nodebake_healthy == 0
             for: 15m
             labels: {severity: warning}
             annotations:
               summary: "{{ $labels.instance }} is not healthy."
-              runbook_url: file:///opt/nodebake/runbook/monitor.md
+              runbook_url: file:///opt/nodebake/runbook/monitor.md#respond-to-a-machine-alert
           - alert: NodebakeRolloutPaused
             # Only control planes count, which the job kube-scheduler lists. Other machines can keep an outdated state.
             expr: >-
@@ -94,14 +94,14 @@ additionalPrometheusRulesMap:
             labels: {severity: critical}
             annotations:
               summary: "{{ $labels.instance }} has written no etcd backup for more than two intervals."
-              runbook_url: file:///opt/nodebake/runbook/back-up.md
+              runbook_url: file:///opt/nodebake/runbook/back-up.md#back-up-etcd
           - alert: NodebakeBackupNotUploaded
             expr: abs(time() - nodebake_uploaded_backup_timestamp_seconds) > nodebake_backup_max_age_seconds
             for: 15m
             labels: {severity: critical}
             annotations:
               summary: "The backup target has no backup of {{ $labels.instance }} from the last two intervals."
-              runbook_url: file:///opt/nodebake/runbook/back-up.md
+              runbook_url: file:///opt/nodebake/runbook/back-up.md#if-uploads-fail
           - alert: NodebakeClaimCopyOverdue
             expr: >-
               abs(time() - max by (claim) (nodebake_claim_copy_timestamp_seconds))
@@ -110,45 +110,45 @@ additionalPrometheusRulesMap:
             labels: {severity: critical}
             annotations:
               summary: "The claim {{ $labels.claim }} has no copy from the last two intervals."
-              runbook_url: file:///opt/nodebake/runbook/back-up.md
+              runbook_url: file:///opt/nodebake/runbook/back-up.md#if-copies-fail
           - alert: NodebakeClaimCopyFailed
             expr: max by (claim) (nodebake_claim_copy_failed) == 1
             for: 15m
             labels: {severity: warning}
             annotations:
               summary: "The last copy of the claim {{ $labels.claim }} has failed."
-              runbook_url: file:///opt/nodebake/runbook/back-up.md
+              runbook_url: file:///opt/nodebake/runbook/back-up.md#if-copies-fail
           - alert: NodebakeClaimsUnprotected
             expr: max(nodebake_unprotected_claims) > 0
             for: 15m
             labels: {severity: warning}
             annotations:
               summary: "No backup covers {{ $value }} of the claims."
-              runbook_url: file:///opt/nodebake/runbook/back-up.md
+              runbook_url: file:///opt/nodebake/runbook/back-up.md#what-is-copied
           - alert: NodebakeRepositoryFailed
             expr: max(nodebake_repository_failed) == 1
             for: 15m
             labels: {severity: critical}
             annotations:
               summary: "The repository for copies of claims is damaged or cannot be used."
-              runbook_url: file:///opt/nodebake/runbook/back-up.md
+              runbook_url: file:///opt/nodebake/runbook/back-up.md#if-copies-fail
           - alert: NodebakeBootMirrorDegraded
             expr: nodebake_boot_mirror_degraded == 1
             for: 5m
             labels: {severity: warning}
             annotations:
               summary: "Only one boot disk of {{ $labels.instance }} is up to date."
-              runbook_url: file:///opt/nodebake/runbook/replace-a-disk.md
+              runbook_url: file:///opt/nodebake/runbook/replace-a-disk.md#replace-a-mirrored-boot-disk
           - alert: NodebakeEtcdNearlyFull
             expr: nodebake_etcd_size_bytes / nodebake_etcd_quota_bytes >= 0.7
             for: 15m
             labels: {severity: warning}
             annotations:
               summary: "The etcd database on {{ $labels.instance }} has reached 70% of its quota."
-              runbook_url: file:///opt/nodebake/runbook/recover-etcd.md
+              runbook_url: file:///opt/nodebake/runbook/recover-etcd.md#free-up-space-in-etcd
           - alert: NodebakeCertificateExpiring
             expr: nodebake:certificate_expiry:days{renewal="manual"} < 90
             labels: {severity: warning}
             annotations:
               summary: "A certificate on {{ $labels.instance }} expires within 90 days."
-              runbook_url: file:///opt/nodebake/runbook/rotate-keys.md
+              runbook_url: file:///opt/nodebake/runbook/rotate-keys.md#renew-certificates

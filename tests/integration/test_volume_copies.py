@@ -161,7 +161,7 @@ def test_a_run_saves_a_namespace_as_one_moment_that_plain_programs_can_read(disk
         saved = objects.load(target, moment.objects).items
     assert ("PersistentVolumeClaim", "files") in [(item["kind"], item["metadata"]["name"]) for item in saved]
 
-    page = runbook.section("back-up-volumes")
+    page = runbook.section("read-the-copies-without-nodebake")
     script = "".join(re.findall(r"```sh\n((?:age|export) .*?)```", page, re.DOTALL))
     script = script.replace("/mnt/backups/CLUSTER", str(site.top)).replace("CLAIM-UID", files.uid)
     environment = {"PATH": f"{site.system.path(str(paths.PROGRAMS))}:/usr/bin:/bin", "HOME": str(site.folder)}

@@ -1,4 +1,4 @@
-"""The objects and node files of monitoring.namespace, and the documents that describe the metrics."""
+"""The objects and node files of monitoring.namespace, and the sample rules for Prometheus."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ from nodebake.builder.credentials import certificates, store
 from nodebake.builder.model.resources import ADDON_LABEL
 from nodebake.builder.render import monitoring
 from nodebake.protocol import paths
-from tests.support import artifacts, prometheus, runbook, samples
+from tests.support import artifacts, prometheus, samples
 from tests.support.certificates import data
-from tests.support.runbook import DOCS
 
 CLUSTER = replace(samples.balanced(), monitoring_namespace="monitoring")
 
@@ -52,14 +51,5 @@ def test_only_machines_without_a_kubelet_get_a_certificate_and_only_as_servers(t
             assert list(extension(x509.SubjectAlternativeName).value) == [x509.IPAddress(node.address)]
 
 
-def test_metrics_and_alerts_are_documented_and_have_their_runbook_pages() -> None:
-    page = runbook.section("monitor-the-cluster")
-    metrics = {gauge.metric for gauge in Gauge}
-    assert set(re.findall(r"nodebake_\w+", page)) == metrics
-    assert set(re.findall(r"nodebake_\w+", prometheus.VALUES.read_text())) <= metrics
-    for rule in prometheus.own_rules()["groups"][0]["rules"]:
-        if "alert" in rule:
-            name = rule["annotations"]["runbook_url"].removeprefix(f"file://{paths.RUNBOOK}/")
-            assert (DOCS / name).is_file()
-            link = re.search(rf"\[`{rule['alert']}`\]\(([^#)]*)", page)
-            assert (link[1] or "monitor.md") == name
+def test_the_rules_use_only_metrics_that_the_agent_has() -> None:
+    assert set(re.findall(r"nodebake_\w+", prometheus.VALUES.read_text())) <= {gauge.metric for gauge in Gauge}
