@@ -241,7 +241,11 @@ class ClusterView:
         return head
 
     def rank(self, rival: ClusterView) -> tuple[bool, bool, int, bool]:
-        """Return the key by which the higher of two unrelated clusters keeps serving. A fork's number never counts."""
+        """Return the key by which the higher of two unrelated clusters keeps serving.
+
+        The first difference decides. A cluster that only its initial members have joined was probably bootstrapped by
+        mistake. Next comes the newer generation, where a fork's number never counts, and then an operator's recovery.
+        """
         head = self.head
         other = rival.head
         is_fork = head and other and (descent.refusal(head, other) or descent.refusal(other, head))
