@@ -1,6 +1,6 @@
 """The states of a rollout, their transitions, and the report of each machine.
 
-recipes/docs/rollouts.md explains the states. Machines with different versions of the agent exchange
+recipes/docs/rollouts.md has the operator's view. Machines with different versions of the agent exchange
 rollouts and reports as JSON, so unknown fields are ignored.
 """
 
@@ -34,9 +34,9 @@ class RolloutState(StrEnum):
     UPDATING = "updating"
     VERIFYING = "verifying"  # all online machines are updated, objects are being applied, and workloads are starting
     COMMITTING = "committing"  # the confirmed removals are carried out
-    FINISHED = "finished"
-    PAUSED = "paused"
-    ABORTED = "aborted"
+    FINISHED = "finished"  # workers that were offline are updated when they come back
+    PAUSED = "paused"  # no further machine begins, and drains stop. An activation that has begun is completed
+    ABORTED = "aborted"  # the Nodes are uncordoned, and each machine keeps what it runs
 
 
 class Trigger(StrEnum):

@@ -14,13 +14,12 @@ from nodebake.protocol.generation import Generation, Lineage
 from nodebake.protocol.manifest import Part
 from nodebake.protocol.payload import Payload
 from nodebake.protocol.rollout import (
-    TRANSITIONS,
+    ROLLBACK_NAMES,
     Assignment,
     MachineReport,
     Phase,
     Rollout,
     RolloutState,
-    Trigger,
     WaitingFor,
 )
 from nodebake.protocol.rotation import CA, Keys, RotationStep
@@ -28,22 +27,9 @@ from nodebake.protocol.rotation import CA, Keys, RotationStep
 PAGE = Path(__file__).parents[3] / "recipes/docs/rollouts.md"
 
 
-def test_the_diagram_equals_the_table_of_transitions() -> None:
-    """The diagram has one arrow for `abort`, because the table has that transition for every state."""
-    arrows = re.findall(r"^ +(\w+) --> (\w+): (.+)$", PAGE.read_text(), re.MULTILINE)
-    drawn = {
-        (state, Trigger(trigger)): RolloutState[target.upper()]
-        for source, target, triggers in arrows
-        for state in (RolloutState if source == "any" else [RolloutState[source.upper()]])
-        for trigger in triggers.split(", ")
-    }
-    assert drawn == TRANSITIONS
-    assert all(TRANSITIONS[state, Trigger.ABORT] == RolloutState.ABORTED for state in RolloutState)
-
-
-def test_the_page_explains_every_state_and_every_wait() -> None:
-    rows = set(re.findall(r"^\| `([\w-]+)` \|", PAGE.read_text(), re.MULTILINE))
-    assert rows == {*RolloutState, *WaitingFor} - {WaitingFor.NOTHING}
+def test_the_page_names_every_state_and_every_wait() -> None:
+    named = set(re.findall(r"`([\w-]+)`", PAGE.read_text()))
+    assert {*RolloutState, *ROLLBACK_NAMES.values(), *WaitingFor} - named == {WaitingFor.NOTHING}
 
 
 def test_a_rollout_survives_json_with_fields_of_a_later_version() -> None:

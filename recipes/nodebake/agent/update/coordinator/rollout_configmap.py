@@ -4,6 +4,10 @@ A write replaces only the version that was read, so two control planes never giv
 admission policy own-objects.yaml lets only control planes write the ConfigMap.
 
 An offer only covers the last rollout. That rollout stays in the ConfigMap, and returns unless the offer is confirmed.
+
+A backup of etcd may contain a rollout that was running. Machines remember the highest sequence that they have seen, so
+control planes abort that rollout after a restore, and workers ignore older orders to reboot or to roll back. If all
+control planes have lost their disks, a new sequence is higher only because it follows the generation and the clock.
 """
 
 from __future__ import annotations
