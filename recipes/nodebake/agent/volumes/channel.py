@@ -149,7 +149,8 @@ class Link:
                 raise AgentError("the control plane has sent no request")
             request += chunk
         logging.getLogger(__package__).addHandler(_Notes(link))
-        threading.Thread(target=link._listen, daemon=True).start()
+        listener = threading.Thread(target=link._listen, daemon=True)
+        listener.start()
         threading.Thread(target=link._send, daemon=True).start()
         try:
             link._last = _Message(result=work(link, reader.parse(request.partition(b"\n")[0])))
@@ -157,7 +158,7 @@ class Link:
             link._last = _Message(error=str(error) or type(error).__name__)
         link._is_finished.set()
         with link.interruptible():
-            link._is_abandoned.wait()
+            listener.join()  # its signal is not enough: one that arrives just before a wait does not end that wait
 
     def report(self, note: str) -> None:
         """Describe the current step for the operator. Each new text counts as progress."""

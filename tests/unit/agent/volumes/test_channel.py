@@ -57,6 +57,12 @@ def test_a_program_whose_control_plane_is_gone_cleans_up_and_ends(ending: str) -
         assert b"cleaned up" in first_line + node.stdout.read()
 
 
+def test_a_finished_program_ends_even_if_the_signal_does_not_wake_it() -> None:
+    script = WORKING.replace("time.sleep(60)", "return {}")
+    script = script.replace("channel.SILENCE_S = 1", "channel.signal.pthread_kill = lambda *_: None")
+    subprocess.run([sys.executable, "-c", script], input=b"{}\n", capture_output=True, check=True, timeout=60)
+
+
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
