@@ -116,8 +116,8 @@ def test_every_exit_code_is_described() -> None:
     assert [code for code in ExitCode if code not in FIRST_BOOT_REASONS and f"\n| {code} |" not in section] == []
 
 
-def test_the_architecture_names_every_package_and_only_files_that_exist() -> None:
-    text = runbook.section("architecture")
+def test_the_code_layout_names_every_package_and_only_files_that_exist() -> None:
+    text = runbook.section("code-layout")
     folders = [ROOT, *(ROOT / "recipes" / name for name in ("", "nodebake", "nodebake/builder", "nodebake/agent"))]
     paths = set(re.findall(r"`([\w/]+(?:/|\.py))`", text))
     assert {path for path in paths if not any((folder / path).exists() for folder in folders)} == set()

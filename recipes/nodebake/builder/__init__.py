@@ -1,1 +1,1 @@
-"""The code that builds the artifacts. docs/concepts.md describes each folder."""
+"""The code that builds the artifacts. .github/INTERNALS.md describes each folder."""
