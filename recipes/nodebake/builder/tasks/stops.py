@@ -45,8 +45,12 @@ def as_errors(cluster: Cluster, stops: Iterable[BakeWarning]) -> list[BakeError]
 
 
 def _accepted_upgrades(build: Build) -> list[str]:
-    """Return a name for each change that `accept=` has permitted since the base, so that nobody decides twice."""
-    records = history.with_base(build, build.ownership.history()).after_base
+    """Return a name for each change that `accept=` has permitted since the base, so that nobody decides twice.
+
+    A receipt that lowers the base may be forged, so it brings back no permission that `since=` has ended.
+    """
+    generations = history.with_base(build, build.ownership.history())
+    records = min(generations.after_base, generations.without_receipt.after_base, key=len)
     accepted = build.host.accepted.union(*(record.accepted for record in records))
     # The name for accept= has no namespace if the manifest has none.
     in_default = {name.replace("/", "/default/") for name in accepted if name.count("/") == 1}

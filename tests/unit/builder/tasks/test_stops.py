@@ -24,6 +24,7 @@ from nodebake.builder.util.installation import PROJECT
 from nodebake.builder.util.warning_kinds import Kind
 from nodebake.builder.util.warnings import BakeWarning
 from tests.support.build_host import FILE, Host
+from tests.support.receipts import send
 
 pytestmark = pytest.mark.needs("git")
 REGISTRY = "registries: [{host: registry.example.internal, username: a, passwordFile: password, machinesPull: all}]\n"
@@ -111,6 +112,20 @@ def test_a_change_that_was_accepted_does_not_stop_later_builds(host):
         check("Job/default/other")
     with pytest.raises(BakeErrors):
         check("Job/default/a", since=2)
+
+
+def test_a_receipt_that_lowers_the_base_revives_no_earlier_acceptance(host):
+    file = host.file("ha.yaml", f"{FILE}extraObjects: [job.yaml]\n")
+    host.file("job.yaml", JOB % "old")
+    host.record(file)
+    host.file("job.yaml", JOB % "new")
+    host.record(file, accept="Job/a")
+    send(host.update(file, since=2), 1)
+    build = host.update(file)
+    assert build.ownership.history().base.newest.number == 1
+    build.host.progress.warn(BakeWarning(Kind.REJECTED_UPGRADE, "rejected", "Job/default/a"))
+    with pytest.raises(BakeErrors, match="rejected"):
+        check_stops(build)
 
 
 def test_a_tracked_plain_store_stops_despite_the_name_for_password_files(host):
