@@ -39,13 +39,16 @@ def receipt(directory: Path | None, *, as_json: bool) -> None:
 
 
 def leave_next_to(system: System, bundle: Path) -> None:
-    """Write the receipt after an update. A failure only prints a line, because the media may be read-only."""
-    if _PLUGIN_UNIT in (system.text("/proc/self/cgroup") or "") or not bundle.is_file():
+    """Write the receipt after an update. A failure is only printed, and never changes the update's exit code."""
+    if _PLUGIN_UNIT in (system.text("/proc/self/cgroup") or ""):
         return  # the plug-in's bundle is a temporary copy, and the plug-in writes the receipt next to the original
     try:
-        _write(system, bundle.parent)
-    except (AgentError, OSError) as error:
+        if bundle.is_file():
+            _write(system, bundle.parent)
+    except AgentError as error:
         print(f"No receipt was written: {error}")
+    except Exception as error:  # the media may be gone, and the update may have replaced this agent's modules
+        print(f"No receipt was written: {error}\n  -> To try again, run: sudo nodebake receipt DIRECTORY")
 
 
 def read(system: System) -> Receipt:

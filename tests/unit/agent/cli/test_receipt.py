@@ -105,6 +105,21 @@ def test_full_media_only_get_a_remedy(
     assert list(site.bundle.parent.iterdir()) == [site.bundle]
 
 
+@pytest.mark.parametrize("error", [ImportError("the update has replaced the agent"), KeyError("status")])
+def test_an_unexpected_error_does_not_fail_the_update(
+    site: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], error: Exception
+) -> None:
+    monkeypatch.setattr(cluster_status, "read_overview", Mock(side_effect=error))
+    receipt.leave_next_to(site.system, site.bundle)
+    assert "sudo nodebake receipt DIRECTORY" in capsys.readouterr().out
+
+
+def test_media_that_were_pulled_out_do_not_fail_the_update(site: Mock, capsys: pytest.CaptureFixture[str]) -> None:
+    bundle = Mock(is_file=Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    receipt.leave_next_to(site.system, bundle)
+    assert "No receipt was written" in capsys.readouterr().out
+
+
 def test_the_plugins_upload_gets_no_receipt(site: Mock) -> None:
     files.write_atomic(site.system.path("/proc/self/cgroup"), "0::/system.slice/kubectl-nodebake-01ab.service\n")
     receipt.leave_next_to(site.system, site.bundle)
