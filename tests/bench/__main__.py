@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import os
 import platform
 import subprocess
+import tempfile
 
 from nodebake.builder.util.workers import CORES
 from tests.bench import (
@@ -31,6 +33,7 @@ from tests.bench import (
     values,
     volumes,
 )
+from tests.bench.comparison import RESULTS
 from tests.conftest import ROOT
 
 # Name -> the module, and the optional number that its main() takes
@@ -72,7 +75,10 @@ def main() -> None:
     options = {name: value for name, value in vars(parser.parse_args()).items() if value is not None}
     name = options.pop("benchmark")
     module = TYPED_COMMANDS.get(name) or BENCHMARKS[name][0]
-    module.main(build_host(), **options)
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="keys-", dir=RESULTS) as keys:
+        os.environ["XDG_DATA_HOME"] = keys  # the keys of throwaway sites do not belong in the user's home
+        module.main(build_host(), **options)
 
 
 def build_host() -> str:

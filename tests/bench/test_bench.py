@@ -10,9 +10,25 @@ from pathlib import Path
 
 import pytest
 
+from nodebake.builder.credentials import site_key
+from tests.bench import __main__ as benchmarks
 from tests.bench import measure, table
 from tests.bench.measure import Goal
 from tests.conftest import ROOT
+
+
+def test_a_benchmark_leaves_no_site_keys(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def generate_key(_: str) -> None:
+        directories.append(site_key.directory())
+        directories[0].mkdir(parents=True)
+
+    directories: list[Path] = []
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(benchmarks, "RESULTS", tmp_path / "results")
+    monkeypatch.setattr(benchmarks.sites, "main", generate_key)
+    monkeypatch.setattr(sys, "argv", ["bench", "sites"])
+    benchmarks.main()
+    assert not directories[0].exists()
 
 
 def test_a_run_is_measured_with_its_children() -> None:
