@@ -222,7 +222,7 @@ def test_a_generation_that_all_control_planes_got_by_hand_is_finished(binaries: 
         install(site.old, site.secrets.previous, FIRST.lineage)
         assert re.search("out of service: .*No other control plane has newer files", reconcile(site.old))
         install(site.old, site.secrets, FORK.lineage)
-        assert re.search("out of service: .*it is a fork.*resolve-a-fork.md", reconcile(site.old))
+        assert re.search("out of service: .*it is a fork.*git-and-ci.md", reconcile(site.old))
         assert reconcile(site.peer) == ""
 
 

@@ -130,7 +130,7 @@ def test_a_rollback_counts_although_the_clock_was_set_back(site: Site) -> None:
         pytest.param({"cluster": "other"}, "from another cluster", id="name"),
         pytest.param({"cluster_id": "0" * 64}, "from another cluster", id="ID"),
         pytest.param({"generation": Generation(9, UNKNOWN)}, "lacks its generation 9", id="future"),
-        pytest.param({"base": Generation(3, UNKNOWN)}, "resolve-a-fork.md", id="fork"),
+        pytest.param({"base": Generation(3, UNKNOWN)}, "git-and-ci.md", id="fork"),
         pytest.param({"kubernetes": "\x1b[2J"}, "no site writes", id="escape sequence"),
         pytest.param({"sequence": "1"}, "must be an integer", id="type"),
     ],
