@@ -46,7 +46,7 @@ def test_another_system_is_sent_to_the_container_before_any_key_exists(tmp_path:
     host.file("dodo.py", (ROOT / "dodo.py").read_text())
     command = [sys.executable, "-c", MACOS, f"cluster={host.file('ha.yaml')}"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    assert result.returncode and "build-in-a-container.md" in result.stderr and "Traceback" not in result.stderr
+    assert result.returncode and "build-hosts.md" in result.stderr and "Traceback" not in result.stderr
     assert not list(tmp_path.glob("*.secrets"))
 
 
