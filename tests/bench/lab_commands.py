@@ -34,11 +34,11 @@ _FILL = (
 )
 
 CASES = (
-    Case("doit lab", note="until the Node is Ready", is_required=True, sizes=[USUAL]),
-    Case("doit lab:attach", sizes=[USUAL]),
-    Case("doit lab:lose only", is_required=True, sizes=[USUAL]),
-    Case("doit lab:start", sizes=[USUAL]),
-    Case("doit lab:down", sizes=[USUAL]),
+    Case("doit lab", note="until the Node is Ready", is_required=True, sizes=(USUAL,)),
+    Case("doit lab:attach", sizes=(USUAL,)),
+    Case("doit lab:lose only", is_required=True, sizes=(USUAL,)),
+    Case("doit lab:start", sizes=(USUAL,)),
+    Case("doit lab:down", sizes=(USUAL,)),
     Case("doit rehearse applications-$SIZE.json from=.", before="doit lab:down"),
 )
 

@@ -95,10 +95,10 @@ CASES = (
     Case("kubectl nodebake reboot --yes", _GET, before="until_healthy"),
     Case("kubectl nodebake backup start-over --yes", _EXEC, before="until_healthy; until_ready"),
     # These leave a cluster that the earlier cases could not use.
-    Case("kubectl nodebake update pause", _EXEC, before=_START_ROLLOUT, sizes=[LARGE]),
-    Case("kubectl nodebake update resume", _EXEC, sizes=[LARGE]),
-    Case("kubectl nodebake update abort", _EXEC, sizes=[LARGE]),
-    Case("kubectl nodebake admit worker-1", _EXEC, before=_ADD_WORKER, sizes=[LARGE]),
+    Case("kubectl nodebake update pause", _EXEC, before=_START_ROLLOUT, sizes=(LARGE,)),
+    Case("kubectl nodebake update resume", _EXEC, sizes=(LARGE,)),
+    Case("kubectl nodebake update abort", _EXEC, sizes=(LARGE,)),
+    Case("kubectl nodebake admit worker-1", _EXEC, before=_ADD_WORKER, sizes=(LARGE,)),
 )
 
 

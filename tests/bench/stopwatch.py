@@ -55,7 +55,7 @@ class Case:
     note: str = ""
     before: str = ""
     is_required: bool = False
-    sizes: Sequence[int] = SIZES
+    sizes: tuple[int, ...] = SIZES
 
     @property
     def title(self) -> str:

@@ -25,6 +25,7 @@ def test_each_command_has_a_benchmark() -> None:
             actions = re.findall(rf"^usage: nodebake {name} ([a-z][a-z-]*)", whole_usage(parser), re.MULTILINE)
             typed |= {f"kubectl nodebake {name} {action}" for action in actions}
     assert "kubectl nodebake backup check" in typed
+    assert len(set(CASES)) == len(CASES)
     missing = sorted(words for words in typed if not any(case.has(words) for case in CASES))
     assert not missing, "add a Case to commands.py, lab_commands.py or plugin.py"
 
