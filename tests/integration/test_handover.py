@@ -133,8 +133,8 @@ def test_the_reviewer_finds_each_manipulation(build: Build, tmp_path: Path) -> N
         assert failing_step(copy, build.secrets.cluster_id) == expected, commands
 
 
-def test_the_reviewer_allows_only_the_sites_own_receipt(build: Build, tmp_path: Path) -> None:
-    bundle = "updates/ha-update-2.tar"
+@pytest.mark.parametrize("bundle", ["updates/ha-update-2.tar", "updates/ha-update-2-full.tar"])
+def test_the_reviewer_allows_only_the_sites_own_receipt(build: Build, tmp_path: Path, bundle: str) -> None:
     copy = hand_over(build.paths.folder, tmp_path / "copy")
     bash(f"mkdir -p updates; touch {bundle}; sha256sum {bundle} >>SHA256SUMS", copy).check_returncode()
     assert not bash(f"echo text >updates/ha-receipt.json; {ADDED.commands}", copy).stdout

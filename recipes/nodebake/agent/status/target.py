@@ -106,4 +106,6 @@ def finished_generation(target: ClusterTarget | None) -> int | None:
 
 def next_bundle_advice(since: int | None) -> list[str]:
     """Return what the operator carries to the build host, for a result of finished_generation()."""
-    return [f"Carry back a receipt (nodebake receipt DIRECTORY), or: doit update since={since}"] if since else []
+    if not since:
+        return []
+    return [f"Carry back to the build host: doit update since={since}", "Or carry back a receipt: nodebake receipt DIR"]

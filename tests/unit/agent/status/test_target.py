@@ -43,7 +43,7 @@ def test_status_shows_a_pause_and_why_the_machine_is_behind(system: System) -> N
 def test_status_shows_the_base_of_the_next_bundle_after_a_reboot(system: System, summarize: bool) -> None:
     status = collect.gather(system)
     lines = terminal.lines(status, colour=False, summarize=summarize)
-    assert "Carry back a receipt (nodebake receipt DIRECTORY), or: doit update since=2" in lines
+    assert "Carry back to the build host: doit update since=2" in lines
     assert json.loads(status.json())["since"] == 2
 
 
