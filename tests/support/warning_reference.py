@@ -7,12 +7,11 @@ from nodebake.builder.util.warning_kinds import Group, Kind
 NOTES = {
     Group.STOP: """\
 These warnings mean a loss of data, a leak of secrets or a certain failure. Until you correct or acknowledge them, a
-build fails before it records a generation or writes media or a bundle. `doit export` and `doit validate` fail too,
-but they do not compare objects with earlier generations. `doit diff` fails for a secret that Git does not ignore.
-The other commands still work, and so do the tasks `admin`, `binaries`, `os` and `packages`.
+build writes no media and no bundle. `doit export` and `doit validate` fail too, but they do not compare objects with
+earlier generations. `doit diff` fails for a secret that Git does not ignore.
 
-A claim needs no backup if it [opts out](back-up.md#back-up-volumes). The build does not know the claims that a
-controller creates. In the name of a StatefulSet's claim, `N` stands for the pod's number.
+The build does not know the claims that a controller creates. In the name of a StatefulSet's claim, `N` stands for the
+pod's number.
 """,
 }
 

@@ -56,8 +56,7 @@ class Kind(StrEnum):
         "abandoned-claim",
         Group.STOP,
         "claim",
-        "an application would [continue without the claim's data](helm-releases.md#abandoned-claims), for example "
-        "because its StatefulSet has another name",
+        "an application would [continue without the claim's data](helm-releases.md#abandoned-claims)",
     )
     LOST_SECRET = (
         "lost-secret",
@@ -70,8 +69,8 @@ class Kind(StrEnum):
         "replaced-storage",
         Group.STOP,
         "object",
-        "`extraObjects` replaces the provisioner of [`addons.localStorage`](kubernetes.md#volumes) or its `teardown` "
-        "script, so a deleted claim's data is no longer kept for seven days",
+        "`extraObjects` replaces a part of [`addons.localStorage`](kubernetes.md#volumes), so a deleted claim's data "
+        "is no longer kept",
     )
     CHANGING_SECRET = (
         "changing-secret",
@@ -84,8 +83,7 @@ class Kind(StrEnum):
         "rejected-upgrade",
         Group.STOP,
         "object",
-        "the API server [rejects the change](helm-releases.md#rejected-upgrades) since the base generation or the last "
-        "build",
+        "the API server [rejects the object's change](helm-releases.md#rejected-upgrades)",
     )
     STORE_NOT_IN_GIT = (
         "store-not-in-git",
@@ -110,8 +108,8 @@ class Kind(StrEnum):
         "secret-manifest-in-git",
         Group.STOP,
         "file name",
-        "git does not ignore a manifest, a Helm values file or a file of a chart directory in which [a secret is "
-        "written out](helm-releases.md#secret-values)",
+        "git does not ignore a manifest, a values file or a chart's file that [contains a "
+        "secret](helm-releases.md#secret-values)",
     )
     CLUSTER_KEYS_IN_GIT = (
         "cluster-keys-in-git",
@@ -239,7 +237,7 @@ class Kind(StrEnum):
         "pod-security",
         Group.OBJECTS,
         "object",
-        "Pod Security rejects the pods, unless a webhook corrects them",
+        "[Pod Security](kubernetes.md#pod-security) rejects the pods, unless a webhook corrects them",
     )
     UNCHECKED_UPGRADE = (
         "unchecked-upgrade",
@@ -271,13 +269,13 @@ class Kind(StrEnum):
         "unserved-object",
         Group.OBJECTS,
         "object, or `addons.ingress`",
-        "nothing in the cluster serves the NetworkPolicy, Ingress, Service or claim",
+        "no [add-on](kubernetes.md#add-ons) or controller serves the NetworkPolicy, Ingress, Service or claim",
     )
     UNKNOWN_IMAGES = (
         "unknown-images",
         Group.OBJECTS,
         "object",
-        "a controller may start pods whose images the build cannot find",
+        "a controller may start pods [whose images the build cannot find](ship-an-application.md#undetectable-images)",
     )
     IMAGE_ARCHITECTURE = (
         "image-architecture",
