@@ -81,6 +81,8 @@ PUBLISHED = "nodebake-status"  # the ConfigMap that agent/status/published.py wr
 READER = "nodebake:reader"  # the Role. Its bindings are READER:NAME, and their users READER:NAME:ID
 READER_LABEL = "nodebake.local/reader"
 READER_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,29}[a-z0-9])?")  # a certificate's common name has 64 characters
+GRANT_USAGE = "kubectl nodebake grant NAME [--output FILE]"
+GRANT_HELP = "Write a kubeconfig with read-only access, by default to NAME.reader.conf."
 RBAC = "rbac.authorization.k8s.io"
 SIGNING_S = 60
 RECEIPT_SUFFIX = "-receipt.json"
@@ -822,10 +824,10 @@ def try_to_pause(kubectl: Kubectl, node_name: str | None) -> bool:
 def grant(kubectl: Kubectl, arguments: argparse.Namespace) -> int:
     """Write a kubeconfig that can read only the published status, and return the exit code."""
     if "--help" in arguments.options:
-        print("usage: kubectl nodebake grant NAME [--output FILE]\n\nWrite a kubeconfig with read-only access.")
+        print(f"usage: {GRANT_USAGE}\n\n{GRANT_HELP}")
         return 0
     if len(arguments.operands) != 1 or arguments.options or arguments.node:
-        raise PluginError("cannot grant access: unexpected arguments. Run: kubectl nodebake grant NAME [--output FILE]")
+        raise PluginError(f"cannot grant access: unexpected arguments. Run: {GRANT_USAGE}")
     name = arguments.operands[0]
     if not READER_NAME.fullmatch(name):
         raise PluginError(f"cannot grant access to {name!r}: use up to 31 lowercase letters, digits, dots and hyphens")
@@ -964,8 +966,8 @@ def utc(seconds: float) -> str:
 # ---- the command line
 
 
-def parse(words: Sequence[str]) -> argparse.Namespace:
-    """Parse a command line. Unknown options are refused, because the audit log would get a --token."""
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser. It refuses unknown options, because the audit log would get a --token."""
     description = "Run `nodebake` on a machine, with this computer's files. For details, add --help to a command."
     parser = argparse.ArgumentParser("kubectl nodebake", description=description, add_help=False, allow_abbrev=False)
     parser.set_defaults(options=[], kubectl=[])
@@ -980,6 +982,12 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
         add(name, dest="options", action="append", type=f"{name}={{}}".format, help=argparse.SUPPRESS)
     for name in FLAGS:
         add(name, dest="options", action="append_const", const=name, help=argparse.SUPPRESS)
+    return parser
+
+
+def parse(words: Sequence[str]) -> argparse.Namespace:
+    """Parse a command line, or print the help and exit."""
+    parser = build_parser()
     if set(words) <= {"-h", "--help"}:
         parser.print_help()
         parser.exit()

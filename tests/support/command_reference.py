@@ -1,4 +1,4 @@
-"""Generate the reference of `doit` and `nodebake` from the code.
+"""Generate the reference of `doit`, `kubectl nodebake` and `nodebake` from the code.
 
 It does not use argparse's own help, whose text depends on the version of Python and on the terminal's width.
 """
@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from nodebake import kubectl_plugin
 from nodebake.agent.cli import parser as agent_parser
 from nodebake.builder.commands.parser import Option
 from nodebake.builder.commands.table import ARGUMENTS, COMMANDS, tasks
@@ -19,28 +20,31 @@ FIRST_BOOT = ROOT / "overlays/common/opt/nodebake/first-boot"
 
 
 def doit() -> str:
-    """Return the section about `doit`."""
+    """Return the tasks, arguments and commands of `doit`."""
     paragraphs = [
-        "## `doit`",
-        "[doit](https://pydoit.org) is a build tool like make: it builds only what has changed. Run it on the build\n"
-        "host, in [your site](install.md#site-directory) or in Nodebake's checkout.\n"
-        "`doit --version` shows Nodebake's version.",
-        "```text\n.venv/bin/doit [TASK ...] [NAME=VALUE ...]\n.venv/bin/doit COMMAND ... [NAME=VALUE ...]\n```",
-        "You can interrupt a build at any time, and the next one continues. Proxies and private CAs come from the\n"
-        "usual environment variables. See also the [exit codes](#doit-exit-codes).",
         "### Tasks",
-        "Without a task, `doit` builds all machines, the administrators' files and the report. A task runs what it\n"
-        "needs. `node:NAME` and `disk:NAME` build one machine.",
-        _table("task", ((f"doit {name}", task.summary) for name, task in tasks().items())),
+        _list((f"doit {name}", task.summary) for name, task in tasks().items()),
         "### Arguments",
         "All tasks and commands except `doit new` accept these arguments, as `NAME=VALUE` or `--NAME VALUE`.",
-        _table("argument", map(_describe_option, ARGUMENTS)),
-        "### Commands",
+        _list(map(_describe_option, ARGUMENTS)),
     ]
     for name, command in COMMANDS.items():
         description = command.parser().description or ""
         options = [_describe_option(option) for option in command.options if option not in ARGUMENTS]
         paragraphs += _command(f"doit {name}", command.usage, description, options)
+    return "\n\n".join(paragraphs) + "\n"
+
+
+def plugin() -> str:
+    """Return the commands and options of `kubectl nodebake`."""
+    commands = ", ".join(f"[`{name}`](#nodebake-{name})" for name in kubectl_plugin.COMMANDS)
+    actions = kubectl_plugin.build_parser()._actions
+    options = [_describe(action) for action in actions if action.option_strings and action.help != argparse.SUPPRESS]
+    paragraphs = [
+        f"It runs these commands: {commands}. It has these options of its own:",
+        _list(options),
+        *_command("kubectl nodebake grant", kubectl_plugin.GRANT_USAGE, kubectl_plugin.GRANT_HELP, []),
+    ]
     return "\n\n".join(paragraphs) + "\n"
 
 
@@ -60,18 +64,10 @@ def whole_usage(parser: argparse.ArgumentParser) -> str:
 
 
 def nodebake() -> str:
-    """Return the section about `nodebake`."""
+    """Return the options and commands of `nodebake`, and the usage of `first-boot`."""
     root = agent_parser.build()
     commands = list(_subcommands(root))
-    paragraphs = [
-        "## `nodebake`",
-        f"{root.description} Run the commands on the machine, as root.",
-        "See also the [exit codes](#nodebake-exit-codes).",
-        "```text\nnodebake [OPTION ...] COMMAND ...\n```",
-        _table("option", (_describe(action) for action in root._actions if action.option_strings)),
-        "`--help` and `--debug` also work after each command.",
-        "### Administrator commands",
-    ]
+    paragraphs = [_list(_describe(action) for action in root._actions if action.option_strings)]
     for name, parser, summary in commands:
         if summary:
             paragraphs += _section(f"nodebake {name}", parser, summary)
@@ -108,9 +104,9 @@ def _section(command: str, parser: argparse.ArgumentParser, summary: str) -> lis
     ]
     usage = " ".join([command, *(_usage(action) for action in actions if action.required or not action.option_strings)])
     description = parser.description or f"{summary[0].upper()}{summary[1:]}."
-    paragraphs = _command(command, usage, _escape(description), [_describe(action) for action in actions])
+    paragraphs = _command(command, usage, escape(description), [_describe(action) for action in actions])
     if parser.epilog:
-        paragraphs.append(_escape(parser.epilog))
+        paragraphs.append(escape(parser.epilog))
     for name, subparser, subsummary in _subcommands(parser):
         paragraphs += _section(f"{command} {name}", subparser, subsummary)
     return paragraphs
@@ -118,12 +114,9 @@ def _section(command: str, parser: argparse.ArgumentParser, summary: str) -> lis
 
 def _command(name: str, usage: str, description: str, arguments: list[tuple[str, str]]) -> list[str]:
     """Return the paragraphs about one command. The usage is left out if it only repeats the heading."""
-    paragraphs = [f"#### `{name}`"]
-    if usage != name:
-        paragraphs.append(f"```text\n{usage}\n```")
-    paragraphs.append(description)
+    paragraphs = [f"### `{name}`", description if usage == name else f"`{usage}`: {description}"]
     if arguments:
-        paragraphs.append("\n".join(f"- `{form}`: {_escape(meaning)}" for form, meaning in arguments))
+        paragraphs.append(_list(arguments))
     return paragraphs
 
 
@@ -148,14 +141,10 @@ def _describe(action: argparse.Action) -> tuple[str, str]:
     return _form(action), (action.help or "") % vars(action)
 
 
-def _escape(text: str) -> str:
+def escape(text: str) -> str:
     """Keep Markdown from reading placeholders such as <node> as HTML."""
     return re.sub(r"`[^`]*`|<", lambda match: r"\<" if match[0] == "<" else match[0], text)
 
 
-def _table(kind: str, rows: Iterable[tuple[str, str]]) -> str:
-    lines = [f"| {kind} | meaning |", "|---|---|"]
-    for name, meaning in rows:
-        cells = (cell.replace("|", r"\|") for cell in (f"`{name}`", _escape(meaning)))
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
+def _list(rows: Iterable[tuple[str, str]]) -> str:
+    return "\n".join(f"- `{form}`: {escape(meaning)}" for form, meaning in rows)

@@ -1,6 +1,6 @@
 """The schema of the cluster file: its keys, their types and formats. It is also the JSON Schema for editors.
 
-validation.py checks the rules between keys.
+The manual's reference of keys is generated from the descriptions. validation.py checks the rules between keys.
 """
 
 from __future__ import annotations
@@ -205,11 +205,15 @@ class Ipv6Networking(Section):
 
 class Networking(Section):
     pod_subnet: Subnet = Field(IPv4Network("10.244.0.0/16"), description="Pod network CIDR")
-    service_subnet: Subnet = Field(IPv4Network("10.96.0.0/16"), description="Service network CIDR, for ClusterIPs")
+    service_subnet: Subnet = Field(IPv4Network("10.96.0.0/16"), description="Service network CIDR, /12 to /28")
     ipv6: Ipv6Networking | None = Field(None, description="IPv6 networks, which make a new cluster dual-stack")
     dns_domain: DnsName = Field("cluster.local", description="The cluster's own DNS domain")
     node_cidr_mask_size: int = Field(
-        24, alias="nodeCIDRMaskSize", ge=16, le=28, description="Prefix length of each node's pod subnet"
+        24,
+        alias="nodeCIDRMaskSize",
+        ge=16,
+        le=28,
+        description="Prefix length of each node's pod subnet. 24 fits 253 pods, and 25 fits 125",
     )
     pod_network: Literal["flannel", "none"] = Field(
         "flannel", description="Pod network plugin. none: install your own with extraObjects"
@@ -218,7 +222,7 @@ class Networking(Section):
         "vxlan", description="How flannel sends packets. host-gw: all machines must be in one network"
     )
     dns_upstream: list[Upstream] = Field(
-        [], max_length=MAX_UPSTREAMS, description="DNS servers that CoreDNS queries for names outside the cluster"
+        [], max_length=MAX_UPSTREAMS, description="DNS servers, without which pods cannot resolve external names"
     )
 
 
@@ -244,14 +248,18 @@ class Ipv6Settings(Section):
 class NetworkSettings(Section):
     """The network of machines. Keys of a node or pool take precedence over those of the cluster."""
 
-    subnet: Subnet | None = Field(None, description="Machine subnet in CIDR notation", examples=["192.168.10.0/24"])
+    subnet: Subnet | None = Field(
+        None, description="Subnet in CIDR notation, which each machine needs", examples=["192.168.10.0/24"]
+    )
     gateway: Address | None = Field(None, description="Default gateway, in any network of the machine")
     ipv6: Ipv6Settings | None = Field(None, description="The IPv6 network of the nodes in a dual-stack cluster")
     nameservers: list[Address] | None = Field(None, max_length=MAX_ITEMS, description="DNS servers for the machines")
     search: list[DnsName] | None = Field(None, max_length=MAX_ITEMS, description="DNS search domains for the machines")
-    mtu: int | None = Field(None, ge=1280, le=9216, description="MTU in bytes")
+    mtu: int | None = Field(None, ge=1280, le=9216, description="MTU in bytes, if it differs from the interface's own")
     interface: InterfaceName | None = Field(
-        None, description="Interface that gets the address: a name, a pattern like e*, or a netplan device"
+        None,
+        description="Interface that gets the address: a name, a pattern like e*, or a netplan device. Default: the"
+        " only one with a link",
     )
     netplan: dict[str, Any] = Field(
         {}, description="Bonds, VLANs, bridges and more: the contents of netplan's network key"
@@ -260,25 +268,34 @@ class NetworkSettings(Section):
 
 
 class MachineNetwork(NetworkSettings):
-    ntp: list[Host] = Field([], max_length=MAX_ITEMS, description="Time servers for the machines")
+    ntp: list[Host] = Field(
+        [],
+        max_length=MAX_ITEMS,
+        description="Time servers. Without them, the control planes serve the time, which may drift",
+    )
 
 
 class Daemon(Section):
-    extra_args: dict[FlagName, FlagValue] = Field({}, description="Command-line flags, without leading dashes")
+    extra_args: dict[FlagName, FlagValue] = Field({}, description="A mapping of flags, without leading dashes")
 
 
 class BackupTargetEntry(Section):
-    path: MountPath | None = Field(None, description="Mount point on the control planes and etcd machines")
+    path: MountPath | None = Field(
+        None,
+        description="Instead of a bucket: a mount point on the control planes and etcd machines",
+        examples=["/mnt/backups"],
+    )
     url: Url | None = Field(None, description="S3 bucket, as https://HOST/BUCKET or https://HOST/BUCKET/PREFIX")
     region: Name = Field("us-east-1", description="Bucket region")
-    username: RegistryUser | None = Field(None, description="Access key ID for the bucket")
+    username: RegistryUser | None = Field(None, description="Access key ID, which a bucket requires")
     password_file: Text | None = Field(None, description="File whose first line is the secret access key")
 
 
 class Etcd(Daemon):
     topology: Literal["stacked", "external"] = Field(
         "stacked",
-        description="Where etcd runs. stacked: on the control planes; external: on machines with the role etcd",
+        description="Where etcd runs, with at most 7 members. stacked: on the control planes; external: on machines"
+        " with the role etcd",
     )
     backup_interval: BackupInterval = Field(
         intervals.DEFAULT, description="Time between backups of etcd, and between copies of claims: 15m to 24h"
@@ -304,7 +321,11 @@ def _expand_kube_proxy(value: object) -> object:
 
 
 class PodSecurity(Section):
-    defaults: dict[str, Text] = Field({}, description="Levels and versions for namespaces without their own labels")
+    defaults: dict[str, Text] = Field(
+        {},
+        description="Levels and versions for namespaces without their own labels. Default: baseline, except in"
+        " kube-system",
+    )
     exemptions: dict[str, list[Text]] = Field({}, description="Exempt namespaces, runtimeClasses and usernames")
 
 
@@ -365,7 +386,7 @@ class SystemSettings(Section):
 
     files: list[FileEntry] = Field([], max_length=MAX_ITEMS, description="Your own files on the machines")
     units: list[Unit] = Field([], max_length=MAX_ITEMS, description="systemd units to enable and start")
-    sysctls: dict[SysctlName, SysctlValue] = Field({}, description="Kernel parameters")
+    sysctls: dict[SysctlName, SysctlValue] = Field({}, description="Kernel parameters, as a mapping")
     kernel_args: list[KernelArgument] = Field([], max_length=MAX_ITEMS, description="Kernel command line arguments")
     kernel_modules: list[KernelModule] = Field([], max_length=MAX_ITEMS, description="Kernel modules to load")
     trusted_cas: list[Text] = Field(
@@ -373,7 +394,9 @@ class SystemSettings(Section):
     )
     disks: list[DiskEntry] = Field([], max_length=MAX_ITEMS, description="Data disks, on machines with a kubelet")
     install_disk: InstallDisk | None = Field(
-        None, description="The disk for the operating system. The rule of a node or pool replaces the cluster's"
+        None,
+        description="The disk for the operating system, by default the only empty one. The rule of a node or pool"
+        " replaces the cluster's",
     )
 
 
@@ -384,14 +407,16 @@ class MachineMedia(Section):
 class MachineEntry(Section):
     """Keys that nodes and pools have in common. A setting that the cluster has too has the same path here."""
 
-    name: HostName = Field(description="Node name (RFC 1123 label); the nodes of a pool are <name>-1 and so on")
+    name: HostName = Field(description="Name without dots (RFC 1123 label). The nodes are <name>-1 and so on")
     role: Role = Field(description="Role of the machine in the cluster")
     arch: Arch | None = Field(None, description="CPU architecture, if it differs from the cluster's")
     media: MachineMedia | None = Field(None, description="The installation media, if they differ from the cluster's")
     machine_network: NetworkSettings = _group(NetworkSettings, "Network settings that differ from the cluster's")
     operating_system: SystemSettings = _group(SystemSettings, "Settings that are added to the cluster's")
-    storage: LabelValue | None = Field(None, description="Value of the label node-restriction.kubernetes.io/storage")
-    labels: dict[LabelKey, LabelValue] = Field({}, description="Node labels")
+    storage: LabelValue | None = Field(
+        None, description="Value of the label node-restriction.kubernetes.io/storage, which a node cannot set itself"
+    )
+    labels: dict[LabelKey, LabelValue] = Field({}, description="Node labels, as a mapping")
     taints: list[Taint] | None = Field(
         None, description="Taints as key=value:Effect. They replace the taint of a control plane"
     )
@@ -403,12 +428,14 @@ class MachineEntry(Section):
 
 
 class NodeEntry(MachineEntry):
-    name: NodeName = Field(description="Node name (RFC 1123 subdomain)")
+    name: NodeName = Field(
+        description="Node name (RFC 1123 subdomain), at most 52 characters for a control plane or a name with dots"
+    )
     address: Address = Field(description="Address of the machine in subnet")
     address6: Address6 | None = Field(None, description="In a dual-stack cluster: IPv6 address of the machine")
-    mac: Mac | None = Field(None, description="MAC address of the machine's network interface")
+    mac: Mac | None = Field(None, description="MAC address of the first NIC below machineNetwork.interface")
     serial: Serial | None = Field(None, description="DMI serial number, checked at first boot")
-    denied: bool = Field(False, description="Whether API servers refuse this machine")
+    denied: bool = Field(False, description="The same as an entry in access.denied")
 
 
 class Pool(MachineEntry):
@@ -418,14 +445,19 @@ class Pool(MachineEntry):
     macs: list[Mac] | None = Field(None, description="MAC addresses in order, one for each machine")
     serials: list[Serial] | None = Field(None, description="DMI serial numbers in order, one for each machine")
     removed: list[HostName] = Field(
-        [], description="Machines removed from the pool. The others keep their names and addresses"
+        [], description="Names of the machines that have left. Keep them in count, macs and serials"
     )
 
 
 class UserEntry(Section):
-    name: UserName = Field(description="Login name, the same on every machine")
-    ssh_authorized_keys: list[SshKey] = Field([], description="Public keys, one line each")
-    password_hash: PasswordHash | None = Field(None, description="Password hash for console login")
+    name: UserName = Field(description="Login name, with at most 32 letters, digits and ._-")
+    ssh_authorized_keys: list[SshKey] = Field(
+        [],
+        description="Lines of authorized_keys, or public keys from PuTTYgen. They replace keys that were added by hand",
+    )
+    password_hash: PasswordHash | None = Field(
+        None, description="For the console only: the output of mkpasswd -m yescrypt or openssl passwd -6"
+    )
 
 
 class RegistryEntry(Section):
@@ -435,7 +467,9 @@ class RegistryEntry(Section):
     username: RegistryUser | None = Field(None, description="User name for the registry")
     password_file: Text | None = Field(None, description="File whose first line is the password. All nodes get it")
     machines_pull: Literal["missing", "all"] | None = Field(
-        None, description="missing: the artifacts include this registry's images; all: the artifacts leave them out"
+        None,
+        description="Required with a password. missing: the artifacts include this registry's images, as by default;"
+        " all: they include only those in images",
     )
 
 
@@ -445,9 +479,13 @@ class ImageEntry(Section):
         None, description="The name and tag for an archive's only image, or for a directory of files"
     )
     pools: list[HostName] = Field(
-        [], description="Only the nodes of these pools get the image, from the control planes"
+        [],
+        description="Only the nodes of these pools get the image, from the control planes. That does not keep it"
+        " confidential",
     )
-    public: bool = Field(False, description="Anybody who reaches a control plane may read it, such as Flux or Argo CD")
+    public: bool = Field(
+        False, description="Anybody who reaches a control plane may read it, such as Flux. It excludes pools"
+    )
     signed_by: Text | None = Field(None, description="File with the public key whose cosign signature it must have")
 
 
@@ -457,7 +495,9 @@ def _expand_image(value: object) -> object:
 
 class ManifestEntry(Section):
     path: Text = Field(description="A manifest, or a directory with manifests")
-    namespace: Name | None = Field(None, description="Default namespace for namespaced objects")
+    namespace: Name | None = Field(
+        None, description="Namespace for objects that name none, instead of default. It is not created"
+    )
     ignore_images: list[Text] = Field([], description="Images that the machines do not need. * matches any text")
 
 
@@ -523,19 +563,23 @@ class OperatingSystem(SystemSettings):
 class ClusterMedia(Section):
     type: Media = Field("full", description="What a machine's ISO contains. full: everything; thin: no payload")
     install_by: InstallBy = Field(
-        timedelta(days=90), description="Deadline for machines to join: a date, or days or weeks"
+        timedelta(days=90),
+        description="Deadline for joining without admission: days or weeks after key generation, or the end of a UTC"
+        " day. At most certificates.validity.leaf",
     )
     payload_server: PayloadServer | None = Field(
-        None, description="URL of the directory from which machines with thin media download the payload"
+        None, description="URL of the payloads for machines with thin media. Default: the control planes"
     )
-    max_file_size: FileSize | None = Field(None, description="Size of the pieces of exports, and of blobs of updates")
+    max_file_size: FileSize | None = Field(
+        None, description="Size of the pieces of exports, and of blobs of updates. Installation ISOs must fit too"
+    )
     iso_passphrase: bool = Field(
         False, description="Whether the ISOs of control planes and etcd machines need a passphrase at the console"
     )
 
 
 class Access(Section):
-    machine_users: list[UserEntry] = Field([], description="Accounts for logging in to the machines")
+    machine_users: list[UserEntry] = Field([], description="Accounts with sudo, for logging in to the machines")
     console_password: ConsolePassword = Field(
         True, description="Root's password at the console. true: generated for each machine; false: none; or a hash"
     )
@@ -543,13 +587,17 @@ class Access(Section):
         ["admin"], min_length=1, description="Cluster administrators, each with a kubeconfig"
     )
     ssh_host_keys: Literal["machine", "baked"] = Field(
-        "machine", description="Who generates the SSH host keys. machine: each machine; baked: the build host"
+        "machine",
+        description="Who generates the SSH host keys. machine: each machine; baked: the build host, which also writes"
+        " known_hosts",
     )
     approval: Approval = Field(
         "inventory",
         description="Who gets a certificate. inventory: machines in this file; group: anyone with a valid token",
     )
-    denied: list[NodeName] = Field([], description="Names of machines that API servers refuse")
+    denied: list[NodeName] = Field(
+        [], description="Names of machines that API servers refuse. Removed machines need no entry"
+    )
 
 
 class EndorsementsEntry(Section):
@@ -558,9 +606,9 @@ class EndorsementsEntry(Section):
 
 
 class CaSubject(Section):
-    country: Country | None = Field(None, description="C")
-    organization: SubjectPart | None = Field(None, description="O, instead of the cluster's name")
-    organizational_unit: SubjectPart | None = Field(None, description="OU")
+    country: Country | None = Field(None, description="The attribute C, with two letters")
+    organization: SubjectPart | None = Field(None, description="The attribute O, instead of the cluster's name")
+    organizational_unit: SubjectPart | None = Field(None, description="The attribute OU")
 
 
 class Certificates(Section):
@@ -582,12 +630,13 @@ class Kubernetes(Section):
     load_balancer: Literal["local", "nodes", "external"] = Field(
         "local",
         description="Where the API servers' load balancer runs. local: on each worker; nodes: on machines with the role"
-        " load-balancer; external: outside the cluster",
+        " load-balancer; external: your own, at controlPlaneEndpoint",
     )
     virtual_ip: Address | None = Field(
         None,
         alias="virtualIP",
-        description="Address that keepalived assigns to one load balancer or control plane at a time",
+        description="Address that keepalived moves between the control planes, or between the load balancer machines,"
+        " which require it",
     )
     api_server: ApiServer = _group(ApiServer, "API server settings")
     controller_manager: Daemon = _group(Daemon, "Controller manager settings")
@@ -604,7 +653,7 @@ class ClusterKubelet(Kubelet):
 
 class Addons(Section):
     core_dns: bool = Field(True, alias="coreDNS", description="Whether Nodebake installs CoreDNS as the cluster's DNS")
-    network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Needs flannel")
+    network_policy: bool = Field(True, description="Whether nodes enforce NetworkPolicies. Off without flannel")
     metrics_server: bool = Field(True, description="Whether the cluster has metrics for kubectl top and autoscaling")
     local_storage: MountPathOrFalse = Field(
         "/srv/volumes", description="Directory on each node for the volumes of the default StorageClass, or false"
@@ -624,7 +673,9 @@ class Syslog(Section):
 class Monitoring(Section):
     syslog: Syslog | None = Field(None, description="The collector of all journals and audit logs, by syslog over TLS")
     namespace: Name | None = Field(
-        None, description="Namespace of your Prometheus. With this key, all machines serve metrics on TCP port 6445"
+        None,
+        description="Namespace of your Prometheus, created if necessary. With this key, all machines serve metrics on"
+        " TCP port 6445",
     )
 
 
@@ -643,7 +694,11 @@ class Downloads(Section):
         description="Debian versions for doit update. current: take Debian's updates; locked: keep the locked ones",
     )
     debian_mirror: Url | None = Field(None, description="Debian mirror, if it differs from the build host's")
-    debian_security_mirror: Url | None = Field(None, description="Mirror of Debian's security archive")
+    debian_security_mirror: Url | None = Field(
+        None,
+        description="Mirror of Debian's security archive. Default: the build host's, or debian-security beside"
+        " debianMirror",
+    )
 
 
 class ClusterFile(Section):
@@ -653,7 +708,9 @@ class ClusterFile(Section):
 
     api_version: Literal["nodebake/v1"] = Field(description="File format version")
     base: Text | None = Field(None, description="File with the settings that several sites share")
-    name: ClusterName = Field(description="Cluster name (RFC 1123 label)")
+    name: ClusterName = Field(
+        description=f"Cluster name, an RFC 1123 label other than {', '.join(fields.BUILD_FOLDERS)}"
+    )
     arch: Arch = Field("amd64", description="CPU architecture")
     machine_network: MachineNetwork = _group(MachineNetwork, "Network settings that all machines share")
     nodes: list[NodeEntry] = Field([], description="Individual machines")
@@ -693,7 +750,10 @@ class _ForEditors(GenerateJsonSchema):
         return self.generate_inner(schema["schema"])
 
     def get_default_value(self, schema: Any) -> Any:
-        return NoDefault if schema.get("default") is None else schema["default"]
+        default = schema.get("default")
+        if isinstance(default, timedelta):  # pydantic would write P90D, which a cluster file cannot contain
+            return f"{default // timedelta(hours=1)}h" if default.seconds else f"{default.days}d"
+        return NoDefault if default is None else default
 
     def field_title_should_be_set(self, schema: Any) -> bool:
         return False
