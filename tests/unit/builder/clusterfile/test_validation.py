@@ -1027,3 +1027,11 @@ def test_removing_a_machine_from_a_pool_changes_no_other_machine(tmp_path: Path,
 def test_only_some_machines_of_the_pool_can_be_removed(tmp_path: Path, names: str, column: int) -> None:
     [error] = errors(tmp_path, pool_without(names))
     assert error[:2] == (9, column) and error[2].startswith("cannot remove")
+
+
+def test_editors_offer_durations_that_the_cluster_file_accepts() -> None:
+    shapes = clusterfile.json_schema()["$defs"]
+    keys = {"ClusterMedia": "installBy", "Etcd": "backupInterval", "ValidityEntry": "leaf"}
+    for name, key in keys.items():
+        section = getattr(clusterfile, name)
+        assert section.model_validate({key: shapes[name]["properties"][key]["default"]}) == section()
