@@ -985,8 +985,8 @@ def test_the_reference_names_every_key() -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [CLUSTERS.parents[1] / "README.md", runbook.DOCS / "cluster-file.md"],
-    ids=["project", "clusters"],
+    [CLUSTERS.parents[1] / "README.md", *(runbook.DOCS / f"{name}.md" for name in ("cluster-file", "install"))],
+    ids=["project", "clusters", "install"],
 )
 def test_cluster_files_in_the_documentation_are_valid(document: Path, tmp_path: Path) -> None:
     examples = [
