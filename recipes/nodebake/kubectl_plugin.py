@@ -682,7 +682,7 @@ def follow(states: Iterator[tuple[Any, str]]) -> int:
         print("The key rotation is complete. If you use NAME.rotation.conf, change to NAME.conf now.")
     if rollout["target"] and rollout["target"]["is_finished"]:
         [number, _], *_ = rollout["target"]["build"]
-        print(f"Without a receipt, carry back to the build host: doit update since={number}", flush=True)
+        print(f"Carry back to the build host: doit update since={number}", flush=True)
     return 0
 
 
@@ -727,7 +727,7 @@ def write_receipt(kubectl: Kubectl, node_name: str | None, directory: Path | Non
     except OSError as error:
         remedy = "name a writable directory: kubectl nodebake receipt DIRECTORY"
         raise PluginError(f"cannot write {path}: {error.strerror}\n  -> {remedy}") from None
-    print(f"Wrote the receipt {path}. Carry it back to the build host.", flush=True)
+    print(f"Wrote the receipt {path}. Carry it back to the build host, which then needs no number.", flush=True)
     if directory:
         with suppress(OSError):
             last.parent.mkdir(parents=True, exist_ok=True)

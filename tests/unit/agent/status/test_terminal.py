@@ -62,7 +62,7 @@ def test_each_release_has_a_row_with_its_versions(status: Status) -> None:
         Release("db/old", "deployed", "", "", ""),
     ]
     rows = console_rows(status)
-    assert rows[rows.index("Helm releases:") + 1 :][:4] == [
+    assert rows[rows.index("Helm releases:") + 1 :][:5] == [
         "  web/shop  deployed  chart podinfo 6.9.1  application v2?",
         "  db/main   failed    chart sql 1.0.0",
         "  db/old    deployed  unreadable record",
