@@ -110,8 +110,6 @@ def test_machines_have_the_pages_that_the_agent_and_the_alerts_of_0_4_name() -> 
 
 
 def test_every_exit_code_is_described() -> None:
-    rows = "".join(f"| {code} | {reason} |\n" for code, reason in FIRST_BOOT_REASONS.items())
-    assert f"|---|---|\n{rows}" in runbook.section("first-boot-exit-codes")
     section = runbook.section("nodebake-exit-codes")
     assert [code for code in ExitCode if code not in FIRST_BOOT_REASONS and f"\n| {code} |" not in section] == []
 

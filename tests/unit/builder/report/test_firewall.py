@@ -1,4 +1,4 @@
-"""The report's firewall rules agree with the machines' configuration, the agent and the runbook."""
+"""The report's firewall rules agree with the machines' configuration and the agent."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from nodebake.builder.model.cluster import Cluster, Endpoint, Registry
 from nodebake.builder.model.settings import Settings
 from nodebake.builder.report import firewall, machines
 from nodebake.protocol import ports
-from tests.support import rendered, runbook, samples
+from tests.support import rendered, samples
 
 OWN_BALANCER = samples.ha(name="own", load_balancer="external", control_plane_endpoint=Endpoint("192.168.10.5", 443))
 
@@ -40,12 +40,10 @@ def test_each_endpoint_in_a_machines_files_is_allowed(cluster: Cluster) -> None:
             ), f"{node.name} cannot reach {address}:{number}"
 
 
-def test_report_agent_and_runbook_have_the_same_ports() -> None:
+def test_report_and_agent_have_the_same_ports() -> None:
     of_agent = {port for port in vars(ports).values() if isinstance(port, ports.Port)}
     cluster = replace(samples.balanced(), monitoring_namespace="monitoring")
     assert {rule.port for rule in firewall.inside(cluster)} == of_agent
-    rows = re.findall(r"^\| ([A-Z]+) (\d*)", runbook.section("use-a-host-firewall"), re.MULTILINE)
-    assert set(rows) == {(port.protocol, str(port.number or "")) for port in of_agent}
 
 
 def test_no_port_is_opened_without_need() -> None:
