@@ -102,7 +102,7 @@ def first_round(fleet: Fleet) -> None:
 
 def roll_back_and_lose_a_receipt(fleet: Fleet) -> None:
     updates.on_workstation(fleet.labs[ROLLED_BACK], f"kubectl nodebake update rollback {OPTIONS}")
-    checks.wait_max_pods(fleet.labs[ROLLED_BACK], MACHINE, 110)
+    checks.wait_max_pods(fleet.labs[ROLLED_BACK], MACHINE, 100)
     assert fleet.receipt(ROLLED_BACK).is_rollback and fleet.base(ROLLED_BACK) == 1
     (fleet.stick / receipt.file_name(LOST)).unlink()
 
