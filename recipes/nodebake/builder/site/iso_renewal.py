@@ -3,7 +3,6 @@
 A machine from an old ISO catches up with the cluster, or takes a bundle when its site is restored. So the ISO has to be
 right only about what the machine needs until then. The history records a digest of these inputs for each machine.
 A thin seed, together with the boot.iso and payloads.iso of its build, counts as one ISO.
-recipes/docs/restore-the-cluster.md lists them for operators.
 """
 
 from __future__ import annotations
