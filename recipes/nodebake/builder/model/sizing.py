@@ -32,13 +32,13 @@ class Sizing:
     max_mutating_requests_inflight: int
     probes: tuple[int, int]  # interval of a worker's balancer for probing an API server: while up, while down
 
-    # These are the same for every size. recipes/docs/sizing.md gives the reasons.
-    balancer_probes: tuple[int, int] = (2, 1)  # like probes, on machines with the role load-balancer
-    client_qps: int = 200  # controller-manager and scheduler
+    # These are the same for every size. Those without a reason here are upstream's defaults.
+    balancer_probes: tuple[int, int] = (2, 1)  # like probes, on the few machines with the role load-balancer
+    client_qps: int = 200  # controller-manager and scheduler. Like the burst, above the tests with 5,000 nodes
     client_burst: int = 400
-    etcd_quota: int = 8 << 30  # bytes
+    etcd_quota: int = 8 << 30  # bytes; etcd's recommended maximum
     etcd_compaction: int = 300  # interval at which the API servers compact etcd
-    etcd_retention: int = 8  # hours; for etcd's own compaction
+    etcd_retention: int = 8  # hours; etcd compacts itself while no API server runs
     lease_duration: int = 40  # the kubelet renews its lease four times in this period
     status_report: int = 300  # interval at which an unchanged Node status is written
     conntrack_per_core: int = 32_768
