@@ -136,8 +136,8 @@ def test_isos_with_files_of_the_same_sizes_share_no_content(tmp_path: Path) -> N
     assert first != second == first.replace(b"secret-1", b"secret-2")
 
 
-def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    size = 4_300_000_000
+@pytest.mark.parametrize("size", [4_300_000_000, 8_600_000_000], ids=["two extents", "three extents"])
+def test_tarballs_over_4_gib_are_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     copy = os.copy_file_range
 
     def copy_except_holes(source: int, out: int, length: int, start: int, to: int) -> int:
