@@ -17,6 +17,7 @@ from typing import IO, NamedTuple
 
 from nodebake.builder.util import filecopy, hashing
 from nodebake.builder.util.atomic import atomic_write
+from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.image_archive import parts_at
 from nodebake.protocol.image_files import Span
 
@@ -70,40 +71,58 @@ def write(pieces: Sequence[Piece], target: Path, hashers: Executor | None = None
             Reading the file itself would be slower, because the page cache does not have shared blocks.
     """
     is_large = size_of(pieces) >= filecopy.CHUNK
+    sources = {piece.path: hashing.stat_key(piece.path.stat()) for piece in pieces if isinstance(piece, Extent)}
     digest = hashers.submit(_sha256, pieces) if hashers and is_large else None
     new_copies: dict[_Content, Extent] = {}
     with atomic_write(target, defer_sync=True) as out:
         for piece in pieces:
             if isinstance(piece, Extent) and piece.size >= filecopy.CHUNK:
-                content = _Content(hashing.stat_key(piece.path.stat()), piece, out.tell() % filecopy.BLOCK)
-                if (earlier := _first_copy(content)) is None:
+                content = _Content(sources[piece.path], piece, out.tell() % filecopy.BLOCK)
+                if not _reuse_first_copy(content, out):
                     new_copies[content] = Extent(target, out.tell(), piece.size)
-                copy([earlier or piece], out)
+                    copy([piece], out)
             elif isinstance(piece, bytes) and len(piece) >= filecopy.BLOCK and piece == bytes(len(piece)):
                 out.seek(len(piece), os.SEEK_CUR)  # leave a hole: each of thousands of thin ISOs begins with zeros
             else:
                 copy([piece], out)
         out.truncate()
+        written = os.fstat(out.fileno())
     if not is_large:
         return
-    stat = target.stat()
+    stat = target.stat()  # renaming has set a new change time
+    if not os.path.samestat(stat, written):
+        return
     _first_copies.update({content: (extent, hashing.stat_key(stat)) for content, extent in new_copies.items()})
 
     def remember(result: Future[str]) -> None:
-        with suppress(OSError):  # sha256_of() then reads the file
-            hashing.remember(stat, result.result())
+        # The copy and the digest come from two readings. In case of doubt, sha256_of() reads the file.
+        with suppress(OSError):
+            if all(_is_unchanged(path, state) for path, state in sources.items()):
+                hashing.remember(stat, result.result())
 
     if digest:
         digest.add_done_callback(remember)
 
 
-def _first_copy(content: _Content) -> Extent | None:
-    """Return where this process has written the content before, unless that file has changed since."""
-    with suppress(KeyError, OSError):
+def _reuse_first_copy(content: _Content, out: IO[bytes]) -> bool:
+    """Copy the content from where this process has written it before, and return whether that has worked.
+
+    That file also has another machine's secrets, so nothing of it is used unless it is unchanged before and after.
+    If this returns False, `out` is at its earlier position, and the caller must overwrite the range.
+    """
+    start = out.tell()
+    with suppress(KeyError, OSError, BakeError):
         extent, state = _first_copies[content]
-        if hashing.stat_key(extent.path.stat()) == state:
-            return extent
-    return None
+        if _is_unchanged(extent.path, state):
+            copy([extent], out)
+            if _is_unchanged(extent.path, state):
+                return True
+    out.seek(start)
+    return False
+
+
+def _is_unchanged(path: Path, state: FileState) -> bool:
+    return hashing.stat_key(path.stat()) == state
 
 
 def _sha256(pieces: Iterable[Piece]) -> str:

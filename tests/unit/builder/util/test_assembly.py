@@ -6,9 +6,12 @@ import hashlib
 import os
 import shutil
 import subprocess
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 import pytest
 
@@ -16,6 +19,7 @@ from nodebake.builder.artifacts import seed
 from nodebake.builder.formats.archive import Blob, Contents
 from nodebake.builder.util import assembly, hashing
 from nodebake.builder.util.assembly import Extent
+from nodebake.builder.util.atomic import atomic_write
 from nodebake.builder.util.errors import BakeError
 from nodebake.protocol.manifest import Part
 
@@ -42,6 +46,12 @@ def xfs(tmp_path: Path) -> Iterator[Path]:
     image.unlink()
 
 
+def replace_with_zeros(path: Path) -> None:
+    other = path.with_name("other")
+    other.write_bytes(bytes(path.stat().st_size))
+    other.replace(path)
+
+
 def test_each_file_has_its_pieces_and_a_known_digest(tmp_path: Path, extent: Extent) -> None:
     heads = {tmp_path / "first": b"a", tmp_path / "same phase": b"b" * 4097, tmp_path / "other phase": b"cc"}
     with ThreadPoolExecutor() as hashers:
@@ -63,6 +73,54 @@ def test_only_an_intact_and_current_copy_is_a_source(tmp_path: Path, extent: Ext
         changed.write_bytes(bytes(len(DATA) + 6))
     assembly.write([extent], tmp_path / "second")
     assert (tmp_path / "second").read_bytes() == extent.path.read_bytes()[6:][: len(DATA)]
+
+
+def test_a_source_that_changes_before_it_is_hashed_gives_no_wrong_digest(tmp_path: Path, extent: Extent) -> None:
+    target = tmp_path / "target"
+    has_changed = threading.Event()
+    with ThreadPoolExecutor(1) as hashers:
+        hashers.submit(has_changed.wait)
+        try:
+            assembly.write([extent], target, hashers)
+            replace_with_zeros(extent.path)
+        finally:
+            has_changed.set()
+    assert hashing.sha256_of(target) == hashlib.sha256(DATA).hexdigest()
+
+
+def test_a_copy_that_is_replaced_at_the_last_moment_is_no_source(
+    tmp_path: Path, extent: Extent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = tmp_path / "first"
+    assembly.write([extent], first)
+    copy = assembly.copy
+
+    def replace_and_copy(pieces: list[assembly.Piece], out: IO[bytes]) -> None:
+        replace_with_zeros(first)
+        copy(pieces, out)
+
+    monkeypatch.setattr(assembly, "copy", replace_and_copy)
+    assembly.write([extent, b"end"], tmp_path / "second")
+    assert hashing.hash_file(tmp_path / "second") == hashlib.sha256(DATA + b"end").hexdigest()
+
+
+def test_a_target_that_is_replaced_at_once_is_not_remembered(
+    tmp_path: Path, extent: Extent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = tmp_path / "first"
+
+    @contextmanager
+    def write_and_replace(target: Path, *, defer_sync: bool) -> Iterator[IO[bytes]]:
+        with atomic_write(target, defer_sync=defer_sync) as out:
+            yield out
+        replace_with_zeros(first)
+
+    monkeypatch.setattr(assembly, "atomic_write", write_and_replace)
+    with ThreadPoolExecutor() as hashers:
+        assembly.write([extent], first, hashers)
+    assert hashing.sha256_of(first) == hashing.hash_file(first)
+    assembly.write([extent], tmp_path / "second")
+    assert hashing.hash_file(tmp_path / "second") == hashlib.sha256(DATA).hexdigest()
 
 
 def test_a_short_source_leaves_the_old_file(tmp_path: Path, extent: Extent) -> None:
