@@ -203,7 +203,7 @@ def working(iso: Iso, site: Site) -> set[str]:
 
 
 def rekey(cluster: Cluster, folder: Path) -> None:
-    """Replace the keys that the runbook's command names."""
+    """Replace the keys that the manual's command names."""
     [command] = [step.commands for step in runbook.steps(PAGE) if "rekey ca" in step.commands]
     kinds = command.split()[2:]
     assert set(kinds) <= set(KINDS)

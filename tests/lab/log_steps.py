@@ -21,7 +21,7 @@ def stopped_collector(lab: Lab) -> Iterator[Collector]:
 
 
 def procedure(lab: Lab, collector: Collector) -> Procedure:
-    """Return the runbook's page for an Operator. Its update must succeed although the collector is down."""
+    """Return the manual's page for an Operator. Its update must succeed although the collector is down."""
     [address] = lab.switch.addresses.values()
     keys = f"monitoring: {{syslog: {{server: {address}, ca: {collector.ca}}}}}"
     by_hand = {1: None, 2: lambda: cluster_files.edit(lab.cluster.file, keys)}

@@ -62,7 +62,7 @@ def installed(bake: Baker, cluster: str, database_node: str = "") -> Iterator[Si
 
 
 def set_up_target(site: Site, lines: Sequence[str], *others: Procedure) -> None:
-    """Follow the runbook's page with these lines for the cluster file, and other pages in the same update."""
+    """Follow the manual's page with these lines for the cluster file, and other pages in the same update."""
     by_hand = {1: None, 2: lambda: cluster_files.edit(site.lab.cluster.file, *lines)}
     site.operator.follow_together(Procedure("set-up-a-backup-target", by_hand=by_hand), *others)
     wait_healthy(site.plane)

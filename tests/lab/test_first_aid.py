@@ -1,4 +1,4 @@
-"""Cause the faults that operators meet first, and follow the runbook's pages for them."""
+"""Cause the faults that operators meet first, and follow the manual's pages for them."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ def test_wrong_guesses_are_corrected_at_the_console(bake: Baker, tmp_path: Path)
         machine.run("cmp -n 1M /dev/nvme0n1 /dev/zero")
         machine.run("systemctl start network-online.target && systemctl is-active systemd-networkd-wait-online")
 
-        # The runbook describes the same file for a choice by hand.
+        # The manual describes the same file for a choice by hand.
         step = runbook.steps("choose-an-interface-or-disk")[-2].text
         [(file, lines)] = re.findall(r"`(/etc/\S+)`.*```ini (.*=)", step)
         assert {*f"{lines}{mac}".split()} <= {*machine.read(file.replace("NAME", "eno1")).split()}

@@ -112,7 +112,7 @@ def update(site: Site) -> None:
 
 
 def restore_the_updates_backup(site: Site) -> None:
-    """Restore the backup that the update has taken at its start, and reapply, as the runbook says."""
+    """Restore the backup that the update has taken at its start, and reapply, as the manual says."""
     lab = site.lab
     plane = lab.machine("control-1")
     containers = web_containers(lab)
@@ -242,7 +242,7 @@ def replace_a_disk(site: Site) -> None:
 
 
 def restore_a_backup(site: Site) -> None:
-    """Make a backup, lose the disks of all control planes, and restore the backup as the runbook says."""
+    """Make a backup, lose the disks of all control planes, and restore the backup as the manual says."""
     lab = site.lab
     operator = Operator(lab, site.project)
     containers = web_containers(lab)

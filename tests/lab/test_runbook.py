@@ -1,4 +1,4 @@
-"""Follow the pages of the runbook on small clusters. Several pages share one update, which takes a minute."""
+"""Follow the pages of the manual on small clusters. Several pages share one update, which takes a minute."""
 
 from __future__ import annotations
 

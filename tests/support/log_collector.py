@@ -1,4 +1,4 @@
-"""Debian's rsyslog as a site's log collector, with the configuration from the runbook."""
+"""Debian's rsyslog as a site's log collector, with the configuration from the manual."""
 
 from __future__ import annotations
 

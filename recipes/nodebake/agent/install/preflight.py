@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 _KUBELET = "kubelet.service"
 # What the operating system has to have: program -> the unit that needs it, or "" if every machine needs it.
-# The runbook lists the programs for operators.
+# recipes/docs/install.md lists their packages for operators.
 PROGRAMS = {
     "systemctl": "",
     "systemd-sysusers": "",

@@ -231,14 +231,14 @@ class _Comparison:
 
     def _minor_versions(self) -> Iterator[Refusal]:
         """Refuse a new minor version that is neither the same nor the next one."""
-        runbook = "recipes/docs/update-the-cluster.md"
+        page = "recipes/docs/update-the-cluster.md"
         for name, old, version in self._changed(Restricted.VERSIONS):
             steps = distance(old, version)
             if name in _WITH_DATA and steps not in (0, 1):
                 problem = f"cannot change {name} of a running cluster from {old} to {version}"
                 problem += ": that is a downgrade" if steps < 0 else ": that skips a minor version"
                 remedy = f"write {setting(name)}: {old}, or a release of the minor version after {minor(old)}"
-                yield self._version_refusal(name, problem, f"{remedy}: {runbook}")
+                yield self._version_refusal(name, problem, f"{remedy}: {page}")
 
     def _version_refusal(self, component: str, problem: str, remedy: str) -> Refusal:
         key = setting(component)
