@@ -112,8 +112,11 @@ def test_without_a_target_only_a_failed_clone_needs_more_than_yes(site: Site, da
     assert "look for earlier clones: kubectl nodebake free --dry-run --node worker-1\n" in output
 
 
-def test_without_a_target_a_key_rotation_neither_waits_nor_asks(site: Site, data: ClaimData, capsys: Output) -> None:
+def test_without_a_target_a_key_rotation_waits_for_no_clone(
+    site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch, capsys: Output
+) -> None:
     site.manifest = replace(site.manifest, keys=Keys(("a",), (CA,), RotationStep.TRUST))
+    monkeypatch.setattr("sys.stdin", io.StringIO("continue\n"))
     site.update(SECOND)
     assert "nothing can undo what this update does to the data: shop/db-0\n" in capsys.readouterr().out
     assert data.saved == []
@@ -180,6 +183,18 @@ def test_a_revocation_does_not_wait_for_a_copy(
     site.update(head)
     assert ("run: kubectl nodebake backup volumes shop/db-0\n" in capsys.readouterr().out) != waits
     assert site.cluster.rollout.is_running and bool(target.saved) == waits
+
+
+def test_a_revocation_needs_more_than_yes_if_it_skips_a_clone(
+    site: Site, data: ClaimData, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {paths.GENERATION: REKEYED.to_json().encode(), paths.FACTS: json.dumps(REKEYED.facts).encode()}
+    monkeypatch.setattr(site, "_files", lambda _: files)
+    with pytest.raises(UpdateError, match="no new, consistent copy of shop/db-0"):
+        site.update(REKEYED)
+    site.objects.namespaces = set()
+    site.update(REKEYED)
+    assert site.cluster.rollout.is_running and data.saved == []
 
 
 def test_a_key_rotation_needs_more_than_yes_only_if_it_skips_a_copy(

@@ -141,7 +141,7 @@ class VolumePlan:
     @property
     def _missing(self) -> list[str]:
         """The claims that should have a new clone or copy, and have neither."""
-        if not (self._has_target or self._expects_clones):
+        if not self._has_target and self._target.way_back is None:  # a clone serves only a rollback
             return []
         return [name for name in self._names if name not in self._attempted and not self._is_kept(name)]
 
