@@ -56,7 +56,7 @@ kill $!
 _ADD_WORKER = """
 sed -i 's/, stuck.json//' $CLUSTER
 echo '  - {name: worker-1, role: worker, address: 192.168.10.21, mac: "52:54:00:00:10:15"}' >>$CLUSTER
-doit update os=locked
+doit update os=locked accept=taints
 kubectl nodebake update --yes "$(ls -t build/updates/site-update-*.tar | head -1)"
 """
 
