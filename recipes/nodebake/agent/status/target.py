@@ -108,4 +108,7 @@ def next_bundle_advice(since: int | None) -> list[str]:
     """Return what the operator carries to the build host, for a result of finished_generation()."""
     if not since:
         return []
-    return [f"Carry back to the build host: doit update since={since}", "Or carry back a receipt: nodebake receipt DIR"]
+    return [
+        "Write a receipt for the build host with `nodebake receipt DIR`, or else:",
+        f"Carry back to the build host: doit update since={since}",
+    ]

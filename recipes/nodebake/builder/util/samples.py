@@ -11,7 +11,7 @@ from nodebake.builder.util.installation import RECIPES
 # File name -> digest(). git cannot tell an edited sample from a shipped one once the operator has committed the edit.
 DIGESTS: Final = {
     "external-etcd.yaml": "78e14b76117ec767",
-    "ha.yaml": "ff1311438f98d49e",
+    "ha.yaml": "428a4de0a7a8046b",
     "large.yaml": "151b5b95f3ef7b5f",
     "single.yaml": "72620c0475926048",
 }

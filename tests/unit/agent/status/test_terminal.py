@@ -66,8 +66,8 @@ def test_each_release_has_a_row_with_its_versions(status: Status) -> None:
         "  web/shop  deployed  chart podinfo 6.9.1  application v2?",
         "  db/main   failed    chart sql 1.0.0",
         "  db/old    deployed  unreadable record",
+        "Write a receipt for the build host with `nodebake receipt DIR`, or else:",
         "Carry back to the build host: doit update since=3",
-        "Or carry back a receipt: nodebake receipt DIR",
     ]
 
 
