@@ -1,6 +1,7 @@
 """Configure the documentation site. The pages stay plain Markdown, which also works on a code host and in less."""
 
 import re
+from pathlib import Path
 
 from sphinx.application import Sphinx
 
@@ -17,6 +18,7 @@ html_show_copyright = False
 html_use_index = False
 html_static_path = ["tables.css"]
 html_css_files = ["tables.css"]
+html_search_scorer = str(Path(__file__).with_name("search.js"))
 
 LISTED_LINK = re.compile(r"^- \[(.+?)\]\((\S+)\.md\)", re.MULTILINE)
 TEST_LINK = re.compile(r"\[([^]]+)\]\([./]*(tests/(?:frozen|lab)/\w+\.md)[^)]*\)")
