@@ -14,7 +14,10 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: python3 -m venv .venv && .venv/bin/pip install -e '.[docs]'
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: python3.15 -m venv .venv && .venv/bin/pip install -e '.[docs]'
       - run: .ci/docs build/site
       - uses: actions/upload-pages-artifact@v4
         with:

@@ -18,6 +18,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: .ci/release "$GITHUB_REF_NAME"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md ./*.whl requirements.txt SHA256SUMS
         working-directory: build/release

@@ -16,9 +16,12 @@ jobs:
         with:
           fetch-depth: 0 # tests read earlier commits
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: actions/setup-go@v6
         with:
-          go-version: stable
+          go-version: "1.27"
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - name: Free disk space

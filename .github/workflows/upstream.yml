@@ -15,13 +15,16 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet
       - name: Install
         run: |
           sudo apt-get update
-          sudo apt-get install -y python3-venv python-apt-common systemd-container iproute2 nftables libarchive-tools
-          python3 -m venv .venv
+          sudo apt-get install -y python-apt-common systemd-container iproute2 nftables libarchive-tools
+          python3.15 -m venv .venv
           .venv/bin/pip install -e .
       - name: Build the sample
         run: .venv/bin/doit source=release

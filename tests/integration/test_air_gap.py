@@ -20,7 +20,6 @@ from debian.debian_support import Version
 
 from nodebake.builder.formats.update_directory import files_of
 from nodebake.builder.site import lock_file
-from nodebake.builder.sources import wheels
 from nodebake.builder.sources.debian.versions import debian_versions
 from nodebake.builder.util.statefile import StateFile
 from nodebake.protocol import os_image
@@ -43,10 +42,10 @@ LOG_IN = f"""
 ip link set lo up
 mount --bind passwd /etc/passwd
 mount --bind . /home
-for go in /usr/bin/go /usr/local/go/bin/go; do [ ! -e $go ] || mount --bind /dev/null $go; done
+for go in /usr/bin/go /usr/local/bin/go /usr/local/go/bin/go; do [ ! -e $go ] || mount --bind /dev/null $go; done
 cd /home/newcomer/fra1
-exec setpriv --reuid={UID} --regid={UID} --clear-groups env -i HOME=/home/newcomer PATH=/usr/bin:/bin NO_FAKE_STAT=1 \
-  faketime -m -f +31d bash -ec "$0"
+exec setpriv --reuid={UID} --regid={UID} --clear-groups env -i HOME=/home/newcomer PATH=/usr/local/bin:/usr/bin:/bin \
+  NO_FAKE_STAT=1 faketime -m -f +31d bash -ec "$0"
 """
 
 
@@ -149,7 +148,6 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     inside.step(4, first[0], "0" * 64, fails=True)
     assert list(inside.site.iterdir()) == [], "nothing is unpacked from a file with another digest"
     inside.step(4, *first)
-    check_other_pythons(inside.site / "build/wheels")
     inside.step(5)
     inside.file.write_text(cluster_file)
     inside.step(7, *first)
@@ -180,13 +178,6 @@ def test_a_new_user_builds_and_updates_a_cluster_from_exports(outside: Host, ins
     assert subprocess.run(["grep", "-qF", "layer of 6.9.2", *files_of(bundle)]).returncode == 0
     with bundle.open("rb") as file:
         assert [part for part in parse(read_manifest(file)).parts if part.name.endswith(os_image.IMAGE)]
-
-
-def check_other_pythons(folder: Path) -> None:
-    """Let pip resolve Nodebake's dependencies for each Python, with only the exported wheels."""
-    pip = [sys.executable, "-m", "pip", "--isolated", "download", "--quiet", "--no-index", "--only-binary=:all:"]
-    for python in wheels.PYTHONS:
-        subprocess.run([*pip, "--find-links=.", f"--python-version={python}", "nodebake"], cwd=folder, check=True)
 
 
 def run_every_task(inside: Host) -> None:

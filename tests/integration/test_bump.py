@@ -50,7 +50,7 @@ pause:
 GO_MOD = """\
 module nodebake.invalid/tool
 
-go 1.26.0
+go 1.27.0
 
 require example.invalid/tool v1.0.0 // indirect
 

@@ -47,6 +47,7 @@ EXTENSIONS = (
     "nameConstraints=permitted;email:@a.test",
     "nameConstraints=permitted;URI:192.0.2.1",
     "nameConstraints=permitted;IP:10.0.0.0/255.0.255.0",
+    "nameConstraints=permitted;IP:::ffff:0:0/ffff:ffff:ffff:ffff:ffff:ffff::",
 )
 OPTIONS = (
     *(f"-newkey {key}" for key in ("rsa:1024", "rsa:1024 -md5", "rsa-pss", "ed25519", "ed448")),
@@ -94,11 +95,3 @@ def test_the_build_and_go_agree(tmp_path):
     in_go = {name: answer == "true" for name, answer in zip(files, answers, strict=True)}
     assert [(name, in_go[name]) for name, file in files.items() if is_accepted(file) != in_go[name]] == []
     assert set(in_go.values()) == {True, False}
-
-
-def test_the_build_refuses_what_only_newer_versions_of_go_refuse(tmp_path):
-    """Go 1.26 loads a constraint with an IPv4-mapped address, and Go 1.27 does not."""
-    constraint = "nameConstraints=permitted;IP:::ffff:0:0/ffff:ffff:ffff:ffff:ffff:ffff::"
-    file = tmp_path / "ca.der"
-    file.write_bytes(issue(tmp_path, f"{P256} -addext {shlex.quote(constraint)}"))
-    assert not is_accepted(file)

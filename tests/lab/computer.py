@@ -1,6 +1,7 @@
 """An operator's computer in QEMU: Debian 13 with its standard kernel, systemd, AppArmor, cgroup v2 and swap.
 
 Builds would take hours there, so this host puts the built project and its Python environment on the disk.
+That includes Python itself, which must have a directory of its own, because Debian 13 has an older one.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ mkswap /swap
 echo '/swap none swap sw 0 0' >/etc/fstab
 ln -sf /dev/null /etc/tmpfiles.d/tmp.conf # the project may be below /tmp
 systemctl mask tmp.mount
-python3 -m venv /opt/venv
+/opt/python/bin/python3 -m venv /opt/venv
 {PYTHON} -m pip install --no-index /wheels/*
 """
 
@@ -48,7 +49,7 @@ class Computer(SlowClock):
         root = rootfs.obtain(rootfs.COMPUTER)
         dependencies = [requirement for requirement in requires("nodebake") or () if "extra ==" not in requirement]
         dependencies += [f"{name}=={version(name)}" for name in LIBRARIES]  # other versions would build again
-        inputs = [root, dependencies, _SET_UP, self.node.address, access()]
+        inputs = [root, sys.version, dependencies, _SET_UP, self.node.address, access()]
         kept = LAB / "disks" / f"{digest({'computer': inputs})[:16]}.raw"
         if not kept.exists():
             self._create(root, dependencies)
@@ -59,10 +60,11 @@ class Computer(SlowClock):
     def _create(self, root: Path, dependencies: list[str]) -> None:
         host.run(["mkfs.ext4", "-q", "-d", root, self._folder / "disk.raw", "20G"])
         wheels = self._folder / "wheels"
-        download = [sys.executable, "-m", "pip", "download", "--python-version=3.13", "--only-binary=:all:"]
+        download = [sys.executable, "-m", "pip", "download", "--only-binary=:all:"]
         host.run([*download, f"--dest={wheels}", *dependencies])
         with self._mounted() as disk:
             self._namespaces.run(["mv", wheels, disk])
+            self._namespaces.run(["cp", "--archive", Path(sys.base_prefix).resolve(), disk / "opt/python"])
             command: list[Argument] = ["chroot", disk, "sh", "-ec", _SET_UP, "sh", str(self.node.address)]
             self._namespaces.run(command, stdin=key().with_suffix(".pub").read_text(), timeout=900)
 

@@ -21,7 +21,7 @@ def driver(root: Path) -> Path:
     libraries = root / "usr/lib/x86_64-linux-gnu"
     for folder in (libraries, root / "usr/bin", root / "usr/lib/tmpfiles.d"):
         folder.mkdir(parents=True)
-    compiler = ["gcc", f'-DVERSION="{DRIVER}"', str(Path(__file__).with_name("nvml.c"))]
+    compiler = ["gcc", "-std=c23", f'-DVERSION="{DRIVER}"', str(Path(__file__).with_name("nvml.c"))]
     for name in ("libcuda.so", "libnvidia-ml.so"):
         library = libraries / f"{name}.{DRIVER}"
         subprocess.run([*compiler, "-shared", "-fPIC", f"-Wl,-soname,{name}.1", "-o", library], check=True)

@@ -94,7 +94,6 @@ COMPUTER = Root(
         "linux-sysctl-defaults",
         "nftables",
         "procps",
-        "python3-venv",
         "systemd-container",
     ),
     _MACHINE_OPTIONS,

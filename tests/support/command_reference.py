@@ -132,9 +132,7 @@ def _form(action: argparse.Action) -> str:
 
 
 def _usage(action: argparse.Action) -> str:
-    # Python 3.12 changed `required` of positional arguments, so nargs decides for them.
-    is_required = action.required if action.option_strings else action.nargs not in ("?", "*")
-    return _form(action) if is_required else f"[{_form(action)}]"
+    return _form(action) if action.required else f"[{_form(action)}]"
 
 
 def _describe(action: argparse.Action) -> tuple[str, str]:

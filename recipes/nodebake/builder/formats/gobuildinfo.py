@@ -31,7 +31,7 @@ class BuildInfo:
     """The build information of a Go program.
 
     Attributes:
-        go: Version of the toolchain, such as "go1.26.8".
+        go: Version of the toolchain, such as "go1.27.5".
         package: Import path of the main package.
         modules: The linked modules, including the main module.
     """

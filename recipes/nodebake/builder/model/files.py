@@ -31,7 +31,7 @@ class Origin:
 
     component: str
     version: str
-    source: str  # "release", "modules (go1.26.8)", "debian", "operator"
+    source: str  # "release", "modules (go1.27.5)", "debian", "operator"
 
 
 # The origin of node files whose content the operator has chosen. They may refer to anything on the machine.

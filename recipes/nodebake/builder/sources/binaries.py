@@ -30,6 +30,7 @@ from nodebake.builder.sources.golang import (
     Toolchain,
     find_c_compiler,
     find_go,
+    is_new_enough,
     find_packages,
     go_build,
     library_identity,
@@ -199,7 +200,7 @@ def check_toolchain(components: Collection[Component], *arches: Arch) -> None:
         BakeError: Go or required C compilers are missing. The one error names all of them.
     """
     recipes = [component.modules for component in components if component.modules is not None]
-    finders: list[Callable[[], object]] = [partial(_go_for, *components)] if recipes else []
+    finders: list[Callable[[], object]] = [find_go] if recipes else []
     arches_with_c = {arch for recipe in recipes for arch in recipe.cgo if arch in arches}
     finders += [partial(find_c_compiler, arch) for arch in sorted(arches_with_c)]
     errors = []
@@ -210,17 +211,6 @@ def check_toolchain(components: Collection[Component], *arches: Arch) -> None:
             errors.append(error)
     if errors:
         raise combined(errors)
-
-
-def _go_for(*components: Component) -> Go:
-    """Return the first Go that can build all these components. Raises BakeError if the build host has none."""
-    requirements = [
-        (numbers(go), f"{component.name} {component.version}")
-        for component in components
-        for first, go in component.newer_go.items()
-        if numbers(first) <= numbers(component.version)
-    ]
-    return find_go(*max(requirements)) if requirements else find_go()
 
 
 class _Target:
@@ -375,7 +365,7 @@ class _ModuleBuild:
         self._target = target
         self._build_host = target.build_host
         self.component = target.component
-        go = _go_for(target.component)
+        go = find_go()
         compiler = find_c_compiler(target.arch) if target.arch in recipe.cgo else None
         identity = [go.version]
         directory = None
@@ -461,11 +451,13 @@ class _ModuleBuild:
         if earlier and (changed := _changed_files(digests, earlier)):
             previous = self._target.remembered["toolchain"]
             if self._build_host.source != "modules":
+                is_supported = is_new_enough(previous.split(" ")[0])
+                keep = f"build with {previous}" if is_supported else "use the build host that has the earlier files"
                 raise BakeError(
                     f"cannot use {title}: {changed}, built with {identity}, differs from what {previous} built for "
                     "this cluster",
                     where=self._build_host.choices.path,
-                    remedy=f"build with {previous}, or accept the new files: doit source=modules",
+                    remedy=f"{keep}, or accept the new files: doit source=modules",
                 )
             self._build_host.progress.note(f"{title}: the toolchain changed from {previous} to {identity}")
         return self._target.keep(digests, identity)
@@ -492,7 +484,6 @@ def _inputs(component: Component, arch: Arch) -> str:
     del definition["is_pinned"]  # the version shows it
     del definition["released"]  # another version
     del definition["cluster_file"]  # only for messages
-    del definition["newer_go"]  # it only selects the toolchain
     del definition["definitions"]  # not part of any program
     digest = hashlib.sha256(json.dumps([definition, arch, COMPILER_FLAGS], sort_keys=True).encode())
     if component.is_pinned:  # other versions generate their go.mod and go.sum
@@ -535,7 +526,7 @@ def generate_module(component: Component, build_host: BuildHost, downloaded: Cal
     current = (MODULES / component.name / "go.mod").read_text(encoding="utf-8")
     packages = sorted(component.modules.packages.values() if component.modules else ())
     title = f"{component.name} {component.version}"
-    go = _go_for(component)  # if Go is missing, raise that error here, outside of the try block
+    go = find_go()  # if Go is missing, raise that error here, outside of the try block
     try:
         with build_host.cache.temporary_folder() as scratch:
             return module_at(current, component.version, packages, scratch, downloaded, go=go, title=title)

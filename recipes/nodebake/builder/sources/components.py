@@ -83,7 +83,6 @@ class Component:
     release: Release
     modules: GoModules | None = None
     definitions: Definitions | None = None
-    newer_go: Mapping[str, str] = field(default_factory=dict)  # minor version -> the Go that it and later ones need
     is_pinned: bool = True  # False: modules/ has no go.sum for this version
     cluster_file: Path | None = None  # the file that has chosen a version which is not pinned
     released: Component | None = None  # a later release, which is the default if the component is downloaded
@@ -185,7 +184,6 @@ def _component(name: str, entry: Mapping[str, Any]) -> Component:
         release=Release(**release),
         modules=GoModules(**modules) if modules is not None else None,
         definitions=Definitions(**entry["definitions"]) if "definitions" in entry else None,
-        newer_go=entry.get("newer_go", {}),
     )
     if "released" not in entry:
         return component

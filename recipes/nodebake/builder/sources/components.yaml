@@ -2,7 +2,6 @@
 #
 # version    upstream's version
 # released   a later release, which replaces version for downloads. The digests in release are then for this one.
-# newer_go   the version of Go that compiling needs from each later minor version on
 # install    bin or cni: directories below /opt/nodebake/current. image: each file becomes a container image.
 # release    Upstream's binaries. Nodebake downloads them unless the cluster uses Go modules.
 #   url        the file itself, or an archive if there is a member
@@ -32,7 +31,6 @@
 
 kubernetes:
   version: v1.37.3
-  newer_go: {v1.38: "1.27"}
   install: bin
   release:
     url: https://dl.k8s.io/release/{version}/bin/linux/{arch}/{file}
@@ -95,8 +93,7 @@ etcd:
       etcdutl: [version]
 
 containerd:
-  version: v2.3.8  # 2.3 has long-term support
-  released: v2.3.9  # one of its Go modules could not be downloaded
+  version: v2.3.9  # 2.3 has long-term support
   install: bin
   release:
     url: https://github.com/containerd/containerd/releases/download/{version}/containerd-{number}-linux-{arch}.tar.gz
@@ -166,7 +163,7 @@ cni-plugins:
       github.com/containernetworking/plugins/pkg/utils/buildversion.BuildVersion: "{version}"
 
 flannel:
-  version: v0.28.7  # the newest release whose Go modules could all be verified
+  version: v0.28.10  # the newest release whose Go modules could all be verified
   install: bin
   release:
     image: ghcr.io/flannel-io/flannel:{version}
@@ -237,7 +234,6 @@ kube-network-policies:
 
 metrics-server:
   version: v0.8.1
-  newer_go: {v0.9: "1.27"}
   install: image
   release:
     image: registry.k8s.io/metrics-server/metrics-server:{version}

@@ -23,7 +23,7 @@ from nodebake.builder.sources.http_client import Unreachable
 from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.workers import CORES
 
-OLDEST_GO = (1, 26, 8)  # required by containerd 2.3
+OLDEST_GO = (1, 27)
 TRIPLETS: dict[Arch, str] = {"amd64": "x86_64-linux-gnu", "arm64": "aarch64-linux-gnu"}
 # The linker drops all debug information (-w), so the compiler need not write any. Other flags need new pins.
 COMPILER_FLAGS = ("-trimpath", "-gcflags=all=-dwarf=false")
@@ -73,7 +73,7 @@ STATIC_PARTS = (
 @dataclass(frozen=True, slots=True)
 class Go:
     program: Path
-    version: str  # "go1.26.8"
+    version: str  # "go1.27.5"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class CCompiler:
 
     Attributes:
         program: Name of the compiler on PATH.
-        identity: Its version, and a digest of compiler, linker and STATIC_PARTS: "gcc 12.2.0 (3f2a9c01d4e5)".
+        identity: Its version, and a digest of compiler, linker and STATIC_PARTS: "gcc 16.2.0 (3f2a9c01d4e5)".
     """
 
     program: str
@@ -95,13 +95,15 @@ def native_arch() -> Arch | None:
     return names.get(platform.machine())
 
 
-@cache
-def find_go(oldest: tuple[int, ...] = OLDEST_GO, title: str = "") -> Go:
-    """Return the first Go that is new enough: on PATH, or in the directory of the running Python.
+def is_new_enough(version: str) -> bool:
+    """Return whether Nodebake compiles with a version of Go, such as "go1.27.5"."""
+    numbers = re.fullmatch(r"go(\d+)\.(\d+)(?:\.\d+)?", version)
+    return numbers is not None and tuple(map(int, numbers.groups())) >= OLDEST_GO
 
-    Args:
-        oldest: The oldest suitable version, such as (1, 27).
-        title: The component that needs this version, for the error.
+
+@cache
+def find_go() -> Go:
+    """Return the first Go that is new enough: on PATH, or in the directory of the running Python.
 
     Raises:
         BakeError: The build host has no such Go.
@@ -110,13 +112,11 @@ def find_go(oldest: tuple[int, ...] = OLDEST_GO, title: str = "") -> Go:
     unsuitable = []
     for program in filter(None, candidates):
         version = _output([program, "env", "GOVERSION"], {**os.environ, "GOTOOLCHAIN": "local"}).split(" ")[0]
-        numbers = re.fullmatch(r"go(\d+)\.(\d+)(?:\.(\d+))?", version)
-        if numbers and tuple(int(number or 0) for number in numbers.groups()) >= oldest:
+        if is_new_enough(version):
             return Go(Path(program), version)
         unsuitable.append(f"{program} is {version or 'broken'}")
-    owner = f" of {title}" if title else ""
     raise BakeError(
-        f"cannot build Go modules{owner}: Go {'.'.join(map(str, oldest))} or newer is required, but "
+        f"cannot build Go modules: Go {'.'.join(map(str, OLDEST_GO))} or newer is required, but "
         f"{', '.join(unsuitable) or 'this build host has no Go'}",
         remedy=f"{sys.executable} -m pip install 'nodebake[go]', or install Go from go.dev",
     )
@@ -280,7 +280,7 @@ def module_at(
         packages: Import paths of the main packages.
         scratch: An empty directory.
         downloaded: Called for each module that go downloads.
-        go: A Go that is new enough for this version.
+        go: The Go toolchain.
         title: Name of the component in messages.
 
     Returns:

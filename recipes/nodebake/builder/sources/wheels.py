@@ -19,7 +19,7 @@ from nodebake.builder.util.errors import BakeError
 from nodebake.builder.util.hashing import hash_file
 from nodebake.builder.util.installation import PACKAGE, PROJECT, RECIPES
 
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHON = "3.15"
 REQUIREMENTS = RECIPES / "requirements.txt"
 # pip adds older tags only for manylinux2014. Debian 12 has glibc 2.36.
 _PLATFORMS = [f"manylinux{glibc}_{platform.machine()}" for glibc in ("2014", "_2_17", "_2_28", "_2_34")]
@@ -27,12 +27,12 @@ _WHEEL = b"Wheel-Version: 1.0\nGenerator: nodebake\nRoot-Is-Purelib: true\nTag: 
 
 
 def collect(folder: Path, host: BuildHost) -> None:
-    """Fill an empty folder with wheels for all PYTHONS on this architecture, and requirements.txt with their digests.
+    """Fill an empty folder with wheels for PYTHON on this architecture, and requirements.txt with their digests.
 
     Raises:
         BakeError: pip cannot download a locked wheel from the package index of its own configuration.
     """
-    inputs = [hash_file(REQUIREMENTS), PYTHONS, _PLATFORMS]
+    inputs = [hash_file(REQUIREMENTS), PYTHON, _PLATFORMS]
     with zipfile.ZipFile(host.cache.derived(inputs, lambda: _download(folder, host))) as archive:
         archive.extractall(folder)
     wheel = own_wheel()
@@ -45,16 +45,15 @@ def _download(folder: Path, host: BuildHost) -> Path:
     """Download the dependencies into an empty folder. Return a ZIP archive of that folder in the cache."""
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-input", "--no-deps", "--only-binary=:all:"]
     command += ["--require-hashes", f"--requirement={REQUIREMENTS}", f"--dest={folder}"]
-    command += [f"--platform={name}" for name in _PLATFORMS]
-    with host.progress.step("download Python's wheels", len(PYTHONS), "steps") as advance:
-        for number, python in enumerate(PYTHONS, 1):
-            result = subprocess.run([*command, f"--python-version={python}"], capture_output=True, text=True)
-            if result.returncode:
-                raise BakeError(
-                    f"cannot download the wheels for Python {python}: {result.stderr.strip()}",
-                    remedy="give pip access to your package index. `pip config list` shows its settings",
-                )
-            advance(number)
+    command += [f"--python-version={PYTHON}", *(f"--platform={name}" for name in _PLATFORMS)]
+    with host.progress.step("download Python's wheels", 1, "steps") as advance:
+        result = subprocess.run(command, capture_output=True, text=True)
+        if result.returncode:
+            raise BakeError(
+                f"cannot download the wheels for Python {PYTHON}: {result.stderr.strip()}",
+                remedy="give pip access to your package index. `pip config list` shows its settings",
+            )
+        advance(1)
     with host.cache.temporary() as temporary:
         with zipfile.ZipFile(temporary, "w") as archive:
             for wheel in sorted(folder.iterdir()):

@@ -1,7 +1,7 @@
 """Tell why Go's crypto/x509 cannot load a certificate that `cryptography` has loaded.
 
 containerd and Kubernetes skip such a certificate in a file of CAs, and a TLS handshake that contains one fails.
-The rules are those of x509.ParseCertificate in Go 1.26. A test compares them with Go itself.
+The rules are those of x509.ParseCertificate in Go 1.27. A test compares them with Go itself.
 """
 
 from __future__ import annotations

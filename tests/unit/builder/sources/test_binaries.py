@@ -290,31 +290,19 @@ def program(folder: Path, name: str, text: str) -> None:
 
 
 def test_an_old_go_on_path_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    program(tmp_path / "old", "go", "echo go1.19.8")
+    program(tmp_path / "old", "go", "echo go1.26.8")
     program(tmp_path / "venv", "go", "echo go1.27.3")
     monkeypatch.setenv("PATH", f"{tmp_path / 'old'}:{os.environ['PATH']}")
     monkeypatch.setattr(sys, "executable", str(tmp_path / "venv/python"))
     assert find_go().version == "go1.27.3"
     find_go.cache_clear()
     (tmp_path / "venv/go").unlink()
-    with pytest.raises(BakeError, match=r"Go 1\.26\.8 or newer is required, but .*/old/go is go1\.19\.8"):
+    with pytest.raises(BakeError, match=r"Go 1\.27 or newer is required, but .*/old/go is go1\.26\.8"):
         find_go()
 
 
-def test_only_versions_that_need_a_newer_go_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    program(tmp_path / "old", "go", "echo go1.26.8")
-    monkeypatch.setenv("PATH", str(tmp_path / "old"))
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "venv/python"))
-    default = load_components()["kubernetes"]
-    later = default.at("v1.38.0-rc.0")
-    with pytest.raises(BakeError, match=r"kubernetes v1\.38\.0-rc\.0: Go 1\.27 or newer is required, but .*go1\.26\.8"):
-        check_toolchain([default, later], "amd64")
-    program(tmp_path / "venv", "go", "echo go1.27.3")
-    assert [binaries._go_for(component).version for component in (default, later)] == ["go1.26.8", "go1.27.3"]
-
-
 def test_only_components_with_c_code_need_a_c_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    program(tmp_path / "bin", "go", "echo go1.26.8")
+    program(tmp_path / "bin", "go", "echo go1.27.3")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:/nonexistent")
     program(tmp_path / "bin", "sh", 'exec /bin/sh "$@"')
     monkeypatch.setattr(golang, "native_arch", lambda: "amd64")
@@ -357,7 +345,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Replace recipes/nodebake/builder/sources/modules by a directory with the module of `tool`, and without pins."""
     folder = tmp_path / "modules/tool"
     folder.mkdir(parents=True)
-    (folder / "go.mod").write_text("module example.invalid/tool\n\ngo 1.26.0\n")
+    (folder / "go.mod").write_text("module example.invalid/tool\n\ngo 1.27.0\n")
     (folder / "main.go").write_text(MAIN)
     monkeypatch.setattr(binaries, "MODULES", tmp_path / "modules")
     monkeypatch.setattr(binaries, "PINS", tmp_path / "pins.yaml")
@@ -398,7 +386,7 @@ def test_without_any_release_host_a_component_is_built_from_modules(
 FAKE_GO = """\
 for word; do test "$before" = -o && folder=$word; before=$word; done
 case "$1 $2" in
-"env GOVERSION") echo go1.26.8 ;;
+"env GOVERSION") echo go1.27.3 ;;
 "env -json") echo '{}' ;;
 list*) printf 'compiled-before\\tfalse\\t\\nshared\\ttrue\\t\\n%s\\ttrue\\t\\n' "$word" ;;
 build*)
@@ -426,21 +414,21 @@ def test_one_progress_bar_for_all_components(tmp_path: Path, module: Path, monke
     assert build_host.progress.counts == {"compile components": (3, 3, "packages")}
 
 
-@pytest.mark.parametrize(("toolchain", "error"), [("go1.26.8", "that Nodebake pins"), ("go9", "differs from what go9")])
+@pytest.mark.parametrize(("toolchain", "error"), [("go1.27.3", "that Nodebake pins"), ("go9", "differs from what go9")])
 def test_the_lock_file_cannot_replace_a_compiled_program(
     tmp_path: Path, module: Path, monkeypatch: pytest.MonkeyPatch, toolchain: str, error: str
 ) -> None:
     program(tmp_path / "bin", "go", FAKE_GO)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     file, host = build_from_modules(tmp_path, tool("0" * 64))
-    pin(tmp_path / "pins.yaml", "go1.26.8", file.sha256)
+    pin(tmp_path / "pins.yaml", "go1.27.3", file.sha256)
     [(key, entry)] = host.choices.section("components").items()
     host.choices.remember("components", key, entry | {"toolchain": toolchain, "files": {"tool": plant(host)}})
     with pytest.raises(BakeError, match=error):
         build_from_modules(tmp_path, tool("0" * 64), source=None)
 
 
-@pytest.mark.parametrize(("pinned", "warns"), [("go1.26.8 gcc 1", False), ("go1.26.80", True)])
+@pytest.mark.parametrize(("pinned", "warns"), [("go1.27.3 gcc 1", False), ("go1.27.30", True)])
 def test_a_second_cluster_compiles_nothing_without_pins(
     tmp_path: Path, module: Path, monkeypatch: pytest.MonkeyPatch, pinned: str, warns: bool
 ) -> None:
@@ -579,20 +567,24 @@ def test_a_changed_source_is_reported_and_stored(tmp_path: Path, module: Path, g
     assert "the source changed from modules to release" in messages(build_host)
 
 
-def test_another_toolchain_changes_files_only_on_request(tmp_path: Path, module: Path, go: golang.Go) -> None:
+@pytest.mark.parametrize(
+    ("earlier", "remedy"), [("go1.27.0", "build with go1.27.0"), ("go1.26.8", "use the build host that has the earlier")]
+)
+def test_another_toolchain_changes_files_only_on_request(tmp_path, module, go, earlier, remedy):
     component = tool("0" * 64)
     arch = golang.native_arch() or "amd64"
     file, _ = build_from_modules(tmp_path, component)
     record = StateFile(tmp_path / "secrets/choices.json").get("components", f"tool/{arch}")
     assert record
     StateFile(tmp_path / "secrets/choices.json").remember(
-        "components", f"tool/{arch}", {**record, "toolchain": "go1.26.9", "files": {"tool": "1" * 64}}
+        "components", f"tool/{arch}", {**record, "toolchain": earlier, "files": {"tool": "1" * 64}}
     )
-    with pytest.raises(BakeError, match=r"differs from what go1\.26\.9 built for this cluster"):
+    with pytest.raises(BakeError, match=f"differs from what {earlier} built for this cluster") as caught:
         obtain(component, arch, new_run(tmp_path))
+    assert caught.value.remedy.startswith(remedy)
     new, build_host = build_from_modules(tmp_path, component)
     assert new == file
-    assert "the toolchain changed from go1.26.9" in messages(build_host)
+    assert f"the toolchain changed from {earlier}" in messages(build_host)
 
 
 def test_an_unreachable_module_proxy_is_not_a_compile_error(
@@ -603,7 +595,7 @@ def test_an_unreachable_module_proxy_is_not_a_compile_error(
         build_from_modules(tmp_path, tool("0" * 64))
     assert not isinstance(caught.value, Unreachable)
     (module / "main.go").write_text('package main\n\nimport _ "example.invalid/lib"\n\nfunc main() {}\n')
-    (module / "go.mod").write_text("module example.invalid/tool\n\ngo 1.26.0\n\nrequire example.invalid/lib v1.0.0\n")
+    (module / "go.mod").write_text("module example.invalid/tool\n\ngo 1.27.0\n\nrequire example.invalid/lib v1.0.0\n")
     (module / "go.sum").write_text("example.invalid/lib v1.0.0 h1:x\nexample.invalid/lib v1.0.0/go.mod h1:x\n")
     monkeypatch.setenv("GOPROXY", "http://127.0.0.1:1")
     with pytest.raises(Unreachable, match="cannot download the Go modules"):

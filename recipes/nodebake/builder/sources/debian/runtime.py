@@ -119,7 +119,7 @@ def listing(archive: Fetched) -> Listing:
 def extract(archive: Fetched, folder: Path) -> dict[str, Path]:
     """Unpack an archive from obtain(). Return its files: path in the payload -> path on the build host."""
     files: dict[str, Path] = {}
-    for member, content in _members(archive):  # not extractall(): Debian 12's Python does not have its filters
+    for member, content in _members(archive):
         path = folder / member.name
         files[member.name] = path
         path.parent.mkdir(parents=True, exist_ok=True)

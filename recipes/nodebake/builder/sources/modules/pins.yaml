@@ -29,10 +29,10 @@ go1.26.8:
       tuning: 0c5cb52a846227bc3b29fdc336aef566b155ac6a9461286cd20aff93e45c6b1c
       vlan: 9e1e0c0c7a47adbee88a24b4a2e49fd7342ddd2094e6eb089b3035f3e8e73f5f
       vrf: d6a12bbfea5fcc0facef00ab0dfea913c21d184e012d895217d32a382f0ead35
-    containerd v2.3.8:
-      containerd: 224de92faa431a19dfadd1f2db0633426a7fd7222e63cf80150e35be56a8e47a
-      containerd-shim-runc-v2: 3b28752c8e929b6625041f510b48015ad03f6a984bf6b15f2a59cfce69ff8ae6
-      ctr: bd386867be99fc78e4948aebc5dafab420e2b86abc19c64093fc33abc71feaf8
+    containerd v2.3.9:
+      containerd: e44c7ac148110a9446f26bfdca1a8ef09d1537e9463ca679e301e3b3973bb008
+      containerd-shim-runc-v2: cd5ccabf8ee57afb5b3999855e39bd34b643565fa838a1f81dc79e81822b2580
+      ctr: 77f26f862a3e10369607c9c761631a8d847c185e86ee734120b9dc08a18e6974
     coredns v1.14.7:
       coredns: d3e9723504ac289778dfa981415ecd29cb47f4bf71d54b2f88da80133f5a7ad5
     cri-tools v1.36.0:
@@ -81,10 +81,10 @@ go1.26.8:
       tuning: d61a5e7c35392e34442ef41ee25f5924ed3dc3d65fdf2f93faee3dac625d86d5
       vlan: 93311e7ab58003341be739ce37baf01d07692c1110a42c8514b16cb23adec524
       vrf: 287d74b9d5f9c76000613d09f7363ac61299698e0c6d3ef2f81e902cc7371cbe
-    containerd v2.3.8:
-      containerd: bee632c95d76cf04564dfa65b63be7ddcd619d613c79f50b0f0ee98f79d61b2e
-      containerd-shim-runc-v2: 8fe6f9d49b220088b3b7c244ae371a4f61d9354eef84d000e423101d4905b456
-      ctr: d4bd086a68ff57f543e1a5e98d8a9065c73781590e8fe2f77adfd1e66cd8e2f0
+    containerd v2.3.9:
+      containerd: 1b0584d6206cc2aeaf524b59f9debc936ead77e831f55d3d053dd37e81ebe353
+      containerd-shim-runc-v2: 22355923501b212ace1f8b400bfcb89e27561e29d61ec8ba05c55b1da5efbd00
+      ctr: cf92722e312daee6f5b74163896913320e02eb49a6eb1fc8d01240868cdfcd98
     coredns v1.14.7:
       coredns: c250356824ebde534adfbcb8da6c3a211d98007a5bada269bdb4b0319f823969
     cri-tools v1.36.0:
@@ -93,8 +93,8 @@ go1.26.8:
       etcd: ba0185abc3c73dd1c44d15fa1bbcfed91e4541ea33b2e28ab8ebb5b198683ab6
       etcdctl: b02f48eac51982160ebe00dd36486f587bdd7c7f336226cf2c027f3a4fba590c
       etcdutl: 92642d13f851a739c418af6a44ec16a0c7639391fcb52f67b003354df0ca6065
-    flannel v0.28.7:
-      flanneld: 04b5f96ec33e5035a91cc07a84d6da69795e3b28f5834c913cf0f93be9114327
+    flannel v0.28.10:
+      flanneld: a58c732a375dd8a713a94cf5460bd37c58785c8de1141f225229d45012ab8718
     helm v4.3.3:
       helm: e7208ebfc28d34f47e9f54806805d8c24e21b1683b71dabb249b5a5afa8a5c79
     kube-network-policies v0.8.0:
@@ -115,11 +115,6 @@ go1.26.8:
       metrics-server: 858805016111b3fa4051d7df7e79d4f9d8016b047a5fd88cb573963655229cfa
     traefik v3.6.25:
       traefik: ecd42d5629d2d1afe900ba73e9bbefbcb7e5ba78ff0cc664be2937ffe26d6d9e
-
-go1.26.8 gcc 12.2.0 (9dea8d35b853):
-  amd64:
-    flannel v0.28.7:
-      flanneld: d1d01c0f72ed4df65ab5918c9c8d6b07ee7349d9e04dd25008da78166e40a8f1
 
 go1.26.8 gcc 12.2.0 (446c61908e38) libseccomp 2.6.0 (460072d4da83):
   arm64:
@@ -148,11 +143,6 @@ go1.27.3:
       vlan: 6c8bdaab05185d3381abf7b0c0bec54bf38a978620eaec3b9d917573e3e904ab
       vrf: 5f5247873416b9af256eb18f631876fbaafd74571efe1d8875671525385b44cc
 
-go1.27.3 gcc 12.2.0 (9dea8d35b853):
-  amd64:
-    flannel v0.28.7:
-      flanneld: ba7a2285d5d7be97adf07fe6d86cd4cbf93385f9656a2d35705270f057aa0c65
-
 go1.26.8 gcc 12.2.0 (929fdbf5370c) libseccomp 2.6.0 (024c01f4d9ce):
   amd64:
     runc v1.5.4:
@@ -162,3 +152,8 @@ go1.26.8 gcc 12.2.0 (9dea8d35b853) libseccomp 2.6.0 (024c01f4d9ce):
   amd64:
     runc v1.5.4:
       runc: 2f2c704084197b57fc61f4ba07d11a73ff11e427b1d094841f7f3b9142845cec
+
+go1.26.8 gcc 12.2.0 (9dea8d35b853):
+  amd64:
+    flannel v0.28.10:
+      flanneld: 42b567125b2241bc6ffb1172d532e8067cdf8cd861abbb725d662917f3bd4c0e
